@@ -22,6 +22,12 @@ if TYPE_CHECKING:
     from cdc.position.window import SentBatch, Window
 
 
+BEHIND_S = 20.0
+"""A streaming relay counts the events that it has not read once it is this far behind.
+
+They are only sampled, which would misstate an ordinary delay.
+"""
+
 _MS = 1000
 _LATENCY_BUCKETS_S = (
     *(0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5),
@@ -45,6 +51,8 @@ class RelayMetrics:
             streaming.
         halt: set from a failure until the relay streams or stands by again.
         oldest_unread_at_s: the commit time of the first event that waits in the slot.
+        unread_until: the end of the WAL when that was sampled. A stream that has
+            reached it has left no such event.
 
     """
 
@@ -108,8 +116,8 @@ class RelayMetrics:
             (
                 "walferry_oldest_unacked_seconds",
                 (
-                    "Age of the oldest unacknowledged commit, also while the relay"
-                    " retries; 0 if none is known"
+                    "Age of the oldest unacknowledged commit, also if the relay has not"
+                    " received it yet; 0 if none is known"
                 ),
                 self.oldest_unacked_s,
             ),
@@ -126,6 +134,11 @@ class RelayMetrics:
         self.healthy = gauge(
             "walferry_healthy",
             "1 while /status lists no problem, else 0",
+        )
+        self.retention_stalled = gauge(
+            "walferry_retention_stalled_seconds",
+            "How long pruning has failed or been unable to delete old rows; 0 while it"
+            " works or is off",
         )
         self._deleted_rows = gauge(
             "walferry_rows_deleted_unpolled",
@@ -163,6 +176,8 @@ class RelayMetrics:
         self._backlog_s = 0.0
         self.halt: Halt | None = None
         self.oldest_unread_at_s: float | None = None  # Unix time
+        self.unread_until: Lsn = ZERO
+        self._acknowledged_at = -math.inf  # monotonic
         self.confirmed_lsn: Lsn = ZERO
         self.losses = KnownLosses()
         self.parked_events = 0
@@ -186,6 +201,7 @@ class RelayMetrics:
 
     def acknowledged(self, batch: SentBatch, *, now_s: float) -> None:
         self._detached_oldest_at_s = None
+        self._acknowledged_at = time.monotonic()
         self.events.inc(batch.events - batch.refused)
         self.transactions.inc(batch.transactions)
         self.last_ack.set(now_s)
@@ -217,15 +233,16 @@ class RelayMetrics:
     def oldest_unacked_s(self) -> float:
         """Return the age of the oldest unacknowledged commit in seconds, 0 if none.
 
-        The age keeps growing while the relay is disconnected. It then also covers the
-        events that the relay has not read yet, which the source's monitor reports.
+        The age keeps growing while the relay is disconnected. Then, and while the relay
+        is behind, it also covers the unread events that the source's monitor reports.
         """
         since_s = self._detached_oldest_at_s
         if since_s is None and self.window and self.window.oldest:
             since_s = self.window.oldest.committed_at_s
-        commits_s = since_s, self.oldest_unread_at_s if self.halt else None
+        is_behind = self.window and self.window.position < self.unread_until
+        commits_s = since_s, self.oldest_unread_at_s if self.halt or is_behind else None
         ages_s = [0.0, *(time.time() - one for one in commits_s if one is not None)]
-        if self.halt:
+        if self.halt or self._backlog_s >= BEHIND_S:
             ages_s.append(self._backlog_s)
         return max(ages_s)
 
@@ -243,6 +260,11 @@ class RelayMetrics:
         """
         oldest = self.window and self.window.oldest
         return time.monotonic() - oldest.sent_at if oldest else 0.0
+
+    def silence_s(self) -> float:
+        """Return how long the sink has had events without acknowledging any."""
+        since_last_s = time.monotonic() - self._acknowledged_at
+        return min(self.oldest_unacknowledged_s(), since_last_s)
 
     def window_full_s(self) -> float:
         """Return how long backpressure has paused reading; 0 if it is not paused."""

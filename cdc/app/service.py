@@ -63,6 +63,9 @@ _SILENT_S: Final = 2.0
 _START_S: Final = 0.2
 """How often the source's monitor checks whether startup has finished."""
 
+_RECOVERY_S: Final = 300.0
+"""An automatic recovery has this long to replace the slot before that is critical."""
+
 _NS_PER_MS: Final = 1_000_000
 
 _log = structlog.get_logger("cdc.app")
@@ -114,6 +117,10 @@ class Service:
         self._stop_signals: list[str] = []
         self._is_console = is_console(settings)
         self._recent = RecentProgress(metrics)
+        keep_s = settings.retention.keep_s
+        self._pruning = None if keep_s is None else self._new_pruning(keep_s)
+        if self._pruning is not None:
+            metrics.retention_stalled.set_function(self._pruning.stalled_s)
         self.supervisor = Supervisor(
             self._attempt,
             RetryPolicy(
@@ -167,14 +174,14 @@ class Service:
                     group.create_task(self._keep_watching(watch), name="slot watch")
                 ]
                 secrets = secrets_of(self._settings)
-                heartbeats = send_heartbeats(self._config, self.status, secrets)
+                heartbeats = send_heartbeats(self._config, self._heartbeat, secrets)
                 background.append(group.create_task(heartbeats, name="heartbeat"))
                 if self._settings.http.listen is not None:
                     sampling = self._recent.run()
                     background.append(group.create_task(sampling, name="sampling"))
-                if self._settings.retention.keep_s is not None:
-                    pruning = self._pruning(self._settings.retention.keep_s)
-                    background.append(group.create_task(pruning.run(), name="pruning"))
+                if self._pruning is not None:
+                    pruning = self._pruning.run()
+                    background.append(group.create_task(pruning, name="pruning"))
                 if self._is_console:
                     progress_logger = self._log_progress(progress)
                     background.append(
@@ -228,16 +235,20 @@ class Service:
         name = "walferry_sessions_started_total"
         return bool(self._metrics.registry.get_sample_value(name))
 
-    def _pruning(self, keep_s: float) -> Pruning:
+    def _new_pruning(self, keep_s: float) -> Pruning:
         return Pruning(
             self._config.target,
             self._config.source.tables,
             retention_of(self._settings, keep_s),
             interval_s=self._settings.retention.interval_s,
-            outcomes=lambda: Outcomes(
-                self._session.trusted_position if self._session else None,
-                self._parking.log,
-            ),
+            outcomes=self._outcomes,
+        )
+
+    def _outcomes(self) -> Outcomes:
+        # Pruning pauses with the stream, so that an outage does not look like a stall.
+        session = self._session if self.supervisor.state is State.STREAMING else None
+        return Outcomes(
+            session.trusted_position if session else None, self._parking.log
         )
 
     def _log_start(self) -> None:
@@ -289,6 +300,15 @@ class Service:
             return self._has_streamed() or self.supervisor.state in OPERATOR
         return self.supervisor.has_begun
 
+    def _is_recovering(self) -> bool:
+        """Return whether a lost slot can be left to the automatic recovery for now."""
+        state, halt = self.supervisor.state, self._metrics.halt
+        if state in OPERATOR or (
+            halt and time.monotonic() - halt.since_s > _RECOVERY_S
+        ):
+            return False
+        return state is State.RESNAPSHOT or self._settings.on_slot_loss == "resnapshot"
+
     async def _watch(self, stack: AsyncExitStack) -> SourceWatch:
         """Create the source's monitor, with alarms to the log, metrics and webhook."""
         alarms = self._settings.alarms
@@ -301,6 +321,7 @@ class Service:
             sinks,
             lambda: self.health().own_alarms,
             self._source_must_exist,
+            self._is_recovering,
         )
         return self._source.watch(monitoring)
 
@@ -308,14 +329,18 @@ class Service:
         supervisor, standby_wait = self.supervisor, None
         if self._session and (notice := self._session.standby_notice):
             standby_wait = Problem(notice, without_standby(self._settings.slot.name))
+        metrics = self._metrics
+        is_idle = metrics.window is not None and metrics.window.oldest is None
         activity = Activity(
             state=supervisor.state,
             reason=supervisor.reason,
             # The latest error may be unrelated to what the operator must decide.
             remedy=supervisor.remedy or getattr(supervisor.failure, "hint", ""),
             troubles=self._sink.troubles,
-            unacknowledged_s=self._metrics.oldest_unacknowledged_s(),
-            window_full_s=self._metrics.window_full_s(),
+            is_stalled=self._sink.is_stalled,
+            unacknowledged_s=metrics.silence_s(),
+            unsent_s=metrics.oldest_unacked_s() if is_idle else 0.0,
+            window_full_s=metrics.window_full_s(),
             standby_wait=standby_wait,
         )
         return readiness(activity)
@@ -335,6 +360,7 @@ class Service:
             losses=replace(metrics.losses, lost_topics=topics),
             parked=metrics.parked_events,
             alarms=watch.findings() if watch else (),
+            retention=self._pruning.alarm() if self._pruning else None,
         )
         return assess(evidence)
 
@@ -372,6 +398,13 @@ class Service:
             # For example, that the server is waiting for a standby.
             "server_notice": session.server_notice if session else "",
         }
+
+    def _heartbeat(self) -> dict[str, object]:
+        """Return the status for ``cdc status``, which cannot see stalled pruning."""
+        status, stall = self.status(), self._pruning and self._pruning.alarm()
+        if stall and status["reason"] == State.STREAMING:
+            status |= {"reason": stall.text, "remedy": stall.remedy}
+        return status
 
     def page(self, watch: SourceWatch) -> Page:
         """Build the status page, using the monitor's latest sample."""

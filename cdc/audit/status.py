@@ -180,12 +180,12 @@ def _process_problems(status: RelayStatus, *, can_start: bool) -> Iterator[Probl
         return
     is_healthy = True
     for one in [status.leader] if status.leader else status.processes:
+        reported = Readiness(one.state, one.ready, one.reason, one.remedy)
         if one.age_s >= STALE_S:
             reason = f"{one} has sent no heartbeat for {show_seconds(one.age_s)}"
             yield Problem(reason, "restart it: it is frozen or cut off from Postgres")
-        elif not one.ready:
-            reported = Readiness(one.state, one.ready, one.reason, one.remedy)
-            yield from reported.obstacles(str(one))
+        elif obstacles := reported.obstacles(str(one)):
+            yield from obstacles
         else:
             continue
         is_healthy = False

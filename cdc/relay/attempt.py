@@ -120,8 +120,7 @@ class Attempt(ABC):
 
     @property
     def _stand_by(self) -> StandBy:
-        positions = self._sink.positions
-        return partial(self.standby.wait, positions=positions, on_state=self._on_state)
+        return partial(self.standby.wait, sink=self._sink, on_state=self._on_state)
 
     async def _start_recovery(
         self, lease: LeaderLease, position: Position, reason: str
@@ -195,6 +194,19 @@ class Attempt(ABC):
             appends_once=self._sink.appends_once,
             sink_digest=destination.address if destination else None,
         )
+
+    def _warn_of_earlier_rows(self, initial: Position) -> None:
+        """Log that the position from ``cdc init`` leaves out rows of the outbox.
+
+        That command says so too, but often runs in a job whose output nobody reads.
+        """
+        if any(table.gaps for table in initial.coverage.covered):
+            _log.warning(
+                "rows_not_in_stream",
+                reason="rows that were written before `cdc init` are not published",
+                remedy="to publish them, stop the relay and run:"
+                " cdc replay --unproven --yes",
+            )
 
     def _annotated(self, position: Position) -> Position:
         position = self._with_sink(self._parking.annotate(position))

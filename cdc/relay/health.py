@@ -20,7 +20,10 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
 UNREADY_AFTER_S: Final = 60.0
-"""A relay is not ready once a batch has been unacknowledged for this long."""
+"""A relay is not ready once its sink has acknowledged nothing for this long."""
+
+_UNSENT_S: Final = 60.0
+"""Events that Postgres has not sent for this long are a problem."""
 
 _FULL_S: Final = 1.0
 """How long the in-flight window must stay full before /readyz mentions it.
@@ -33,7 +36,14 @@ _TRANSIENT: Final = frozenset({State.STARTING, State.DRAINING, State.RESNAPSHOT}
 _MISMATCHED: Final = frozenset({State.SLOT_LOST, State.POSITION_MISMATCH})
 
 _OWN_KINDS: Final = frozenset(
-    {Kind.CONSUMER, Kind.OUTAGE, Kind.PARKED, Kind.ROWS_DELETED, Kind.TOPIC_LOST}
+    {
+        Kind.CONSUMER,
+        Kind.OUTAGE,
+        Kind.PARKED,
+        Kind.ROWS_DELETED,
+        Kind.TOPIC_LOST,
+        Kind.RETENTION_STALLED,
+    }
 )
 """The alarms that :func:`assess` itself raises.
 
@@ -59,6 +69,9 @@ class Activity:
     Attributes:
         reason: why the process is not streaming; ``remedy`` says what to do about it.
         troubles: what the sink is waiting for.
+        is_stalled: whether that holds back all events, not just some keys or topics.
+        unacknowledged_s: how long the sink has had events without acknowledging any.
+        unsent_s: the age of the oldest waiting event, if the sink has none.
         standby_wait: set while Postgres withholds events until a standby has them.
 
     """
@@ -67,13 +80,18 @@ class Activity:
     reason: str = ""
     remedy: str = ""
     troubles: Sequence[str] = ()
+    is_stalled: bool = False
     unacknowledged_s: float = 0.0
+    unsent_s: float = 0.0
     window_full_s: float = 0.0
     standby_wait: Problem | None = None
 
 
 class Readiness(NamedTuple):
-    """Whether a process delivers events or could take over, and otherwise why not."""
+    """Whether a process delivers events or could take over, and otherwise why not.
+
+    A leader that delivers only some events is ready, and gives the reason too.
+    """
 
     state: str
     is_ready: bool
@@ -89,7 +107,7 @@ class Readiness(NamedTuple):
 
     def obstacles(self, process: str) -> list[Problem]:
         """Return what keeps the named process from delivering, if anything."""
-        if self.is_ready:
+        if self.is_ready and not (self.state == State.STREAMING and self.cause):
             return []
         remedy = self.remedy or f"see the log of {process}"
         return [Problem(self.cause or self.state, remedy)]
@@ -98,8 +116,9 @@ class Readiness(NamedTuple):
 def readiness(activity: Activity) -> Readiness:
     """Return whether a process is ready, and if not, why.
 
-    Losses, parked events and alarms do not count: a new process would inherit them,
-    and a rolling update would never finish.
+    A leader is ready unless it can deliver nothing. A backlog, a waiting key or topic,
+    losses, parked events and alarms do not count: a new process would inherit them, so
+    a rolling update or a node drain would never finish.
     """
     state = activity.state
     if state is State.RESNAPSHOT and activity.troubles:
@@ -109,21 +128,36 @@ def readiness(activity: Activity) -> Readiness:
     if state is not State.STREAMING:
         reason = f"{state}: {activity.reason}".rstrip(": ")
         return Readiness(state, state is State.STANDBY, reason, activity.remedy)
-    remedy = ""
+    return _while_streaming(activity)
+
+
+def _while_streaming(activity: Activity) -> Readiness:
+    state, remedy, is_ready = activity.state, "", False
+    is_silent = activity.unacknowledged_s > UNREADY_AFTER_S
+    is_full = activity.window_full_s > _FULL_S
     if activity.troubles:
         reason = activity.troubles[0]
-    elif activity.unacknowledged_s > UNREADY_AFTER_S:
+        # Silence alone proves nothing here: perhaps only the waiting keys have events.
+        is_ready = not (activity.is_stalled or (is_silent and is_full))
+    elif is_silent:
         reason = f"the sink has not answered for {activity.unacknowledged_s:.0f} s"
     elif wait := activity.standby_wait:
         reason = f"the server is waiting for a standby: {wait.reason}"
         remedy = wait.remedy
+    elif activity.unsent_s > _UNSENT_S:
+        reason = f"events have waited in Postgres for {activity.unsent_s:.0f} s"
+        remedy = (
+            "look for a large transaction, a lagging standby or an overloaded server;"
+            " with a slot, `slots why` shows the cause"
+        )
+        is_ready = True
     else:
         return Readiness(state, is_ready=True, reason=state.value)
-    if activity.window_full_s > _FULL_S:
+    if is_full:
         reason = (
             f"the window is full (CDC_WINDOW__BYTES), so reading is paused: {reason}"
         )
-    return Readiness(state, is_ready=False, reason=reason, remedy=remedy)
+    return Readiness(state, is_ready, reason, remedy)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -135,6 +169,7 @@ class Evidence:
         is_blocked: a recovery is waiting for the sink, instead of making progress.
         parked_reason: why the oldest parked event was rejected, if known.
         alarms: the alarms of the slot or the backlog.
+        retention: set while pruning is stalled.
 
     """
 
@@ -145,6 +180,7 @@ class Evidence:
     parked: int = 0
     parked_reason: str = ""
     alarms: Sequence[Finding] = ()
+    retention: Finding | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,8 +188,8 @@ class Health:
     """A relay's health: what keeps it from delivering, and what else is wrong.
 
     Attributes:
-        findings: lost or parked events, and the source's alarms that do not just repeat
-            one of the ``obstacles``.
+        findings: lost or parked events, stalled retention, and the source's alarms that
+            do not just repeat one of the ``obstacles``.
 
     """
 
@@ -196,7 +232,8 @@ class Health:
 
 def assess(evidence: Evidence) -> Health:
     """Combine the evidence about a relay into its health."""
-    findings = *_undelivered(evidence), *_new_alarms(evidence)
+    retention = [evidence.retention] if evidence.retention else []
+    findings = *_undelivered(evidence), *retention, *_new_alarms(evidence)
     return Health(
         evidence.state, tuple(evidence.obstacles), findings, evidence.is_blocked
     )

@@ -4,13 +4,17 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
+from slots.state import Finding, Kind, Level
+from slots.state.limits import parse_age_threshold, show_seconds
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from cdc.metrics import RelayMetrics
+    from cdc.relay.leadership import RelayConfig
     from slots.notify import AlarmSink
     from slots.page import Section
-    from slots.state import Finding, Limits
+    from slots.state import Limits
     from slots.watch import View
 
 
@@ -21,6 +25,7 @@ class Monitoring(NamedTuple):
         findings: returns the relay's own alarms.
         has_begun: returns whether startup is far enough that a missing slot is an
             alarm.
+        is_recovering: returns whether the relay replaces a lost slot by itself.
 
     """
 
@@ -29,6 +34,23 @@ class Monitoring(NamedTuple):
     sinks: Sequence[AlarmSink]
     findings: Callable[[], Sequence[Finding]]
     has_begun: Callable[[], bool]
+    is_recovering: Callable[[], bool]
+
+
+def backlog_alarm(
+    config: RelayConfig, waiting: str, age_s: float, active: Sequence[Finding]
+) -> list[Finding]:
+    """Return the alarm for events that have waited too long, if any.
+
+    ``waiting`` is the subject of its text. The ``active`` alarms provide hysteresis.
+    """
+    was = max(
+        (one.level for one in active if one.kind is Kind.BACKLOG), default=Level.OK
+    )
+    level = parse_age_threshold(config.polling.backlog_age).level(age_s, was)
+    text = f"{waiting} waiting, the oldest for {show_seconds(age_s)}"
+    remedy = "they are safe in the outbox; `cdc status` shows what delays them"
+    return [Finding(Kind.BACKLOG, level, text, remedy)] if level else []
 
 
 class SourceWatch(Protocol):
@@ -37,7 +59,7 @@ class SourceWatch(Protocol):
     latest: View | None
 
     async def poll(self) -> object:
-        """Take one sample; a failure raises an alarm, not an error."""
+        """Take one sample; lasting failure raises an alarm, never an error."""
 
     def findings(self) -> list[Finding]:
         """Return the current alarms, as evidence of the relay's health."""

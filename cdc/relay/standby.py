@@ -15,6 +15,8 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
+from cdc.check_result import Status
+from cdc.errors import SinkUnavailable
 from cdc.relay.destination import Destination, LeadersPosition, standby_limit_s
 from cdc.relay.leadership import parse_stored
 from cdc.relay.lock import lock_holder
@@ -28,7 +30,7 @@ if TYPE_CHECKING:
 
     from cdc.relay.leadership import RelayConfig, TakeLock
     from cdc.relay.lock import LockHolder
-    from cdc.sinks import PositionStore
+    from cdc.sinks import PositionStore, Sink
     from slots.postgres import Connection
 
 _LEADER_POLL_S: Final = 1.0
@@ -119,6 +121,21 @@ async def _find_position(
     return LeadersPosition.IN_SINK
 
 
+async def _require_usable(sink: Sink) -> None:
+    """Raise SinkUnavailable if a sink fails its checks.
+
+    Opening it instead could disturb the leader. A sink that stores the position needs
+    no check, because the standby has just read from it.
+    """
+    positions = sink.positions
+    if not isinstance(positions, TablePositions):
+        return
+    for found in await sink.check(()):
+        # A takeover creates the position table if it is missing.
+        if found.status is Status.FAILURE and found.name != positions.check_name:
+            raise SinkUnavailable(found.detail, hint=found.remedy)
+
+
 class Standby:
     """Waits for the lock, and remembers across sessions where the leader publishes."""
 
@@ -135,7 +152,7 @@ class Standby:
         connection: Connection,
         require: Callable[[], Awaitable[object]],
         *,
-        positions: PositionStore,
+        sink: Sink,
         on_state: Callable[[State, str], None],
     ) -> None:
         """Acquire the relay's lock, then create its position store if that is missing.
@@ -147,9 +164,10 @@ class Standby:
                 time.
             SlotBusy: a leader that published elsewhere has released the lock, but may
                 only be restarting.
+            SinkUnavailable: this relay could not use its sink.
 
         """
-        name, state = self._config.name, State.WAITING
+        name, state, positions = self._config.name, State.WAITING, sink.positions
         # Do not report a brief wait, such as for our own previous connection to close.
         while not await take(_LEADER_POLL_S):
             holder = await lock_holder(connection, name)
@@ -160,6 +178,7 @@ class Standby:
                 # A rolling update stops the old relays once the new ones are ready, so
                 # a relay that could not take over must not report ready.
                 await require()
+                await _require_usable(sink)
                 state = State.STANDBY
             if holder.destination and (
                 holder.destination != self._leaders

@@ -261,6 +261,14 @@ class Sink(ABC):
         return ()
 
     @property
+    def is_stalled(self) -> bool:
+        """Whether ``troubles`` hold back all events, which makes the relay unready.
+
+        Override it if a trouble can be confined to some keys or topics.
+        """
+        return bool(self.troubles)
+
+    @property
     def appends_once(self) -> bool:
         """Whether an event that is resent after a failure is stored only once."""
         return False

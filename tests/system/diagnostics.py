@@ -20,6 +20,7 @@ _ALARMS = {
     "outage": "while there was no slot",
     "topic_lost": "deleted, recreated or truncated",
     "rows_deleted": "deleted before being polled",
+    "retention": "has not been pruned",
     "parked": " parked",
     "backlog": "waiting, the oldest for",
 }
@@ -135,6 +136,8 @@ async def status(system, *, is_healed=False):
             due.add("waiting")
             allowed.add("backlog")
             alarms = {"waiting" if system.missing_topics[0] in a else a for a in alarms}
+        if system.settings["retention"] == "1s" and await system.application.rows():
+            allowed.add("retention")  # rows that must stay may have piled up
         if parked := await _parked(system):
             due.add("parked")
         checks = {

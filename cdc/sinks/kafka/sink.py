@@ -148,6 +148,12 @@ class KafkaSink(Sink):
         """A line for each delay: a waiting topic, or missing acknowledgements."""
         return [] if self._session is None else self._session.troubles()
 
+    @property
+    def is_stalled(self) -> bool:
+        """Whether the brokers are silent; a waiting topic delays no other."""
+        session = self._session
+        return session is not None and bool(session.sender.in_flight.silence())
+
     def has(self, event: Event) -> bool:
         """Return whether this event was found in Kafka, written by an earlier run."""
         once = None if self._session is None else self._session.sender.once

@@ -187,6 +187,11 @@ class Publisher:
             lines.append(self._alarm())
         return lines
 
+    @property
+    def is_stalled(self) -> bool:
+        """Whether the broker takes nothing; a held routing key delays no other."""
+        return self._connection.lost is not None or bool(self._connection.blocked)
+
     def fail(self, error: CdcError) -> None:
         """Fail every pending delivery. If an earlier error is known, it is used."""
         if self.broken is None:

@@ -175,6 +175,11 @@ class RabbitmqSink(BrokerSink):
         """Routing keys without a queue, and the broker's resource alarms."""
         return self._publisher.troubles if self._is_entered else ()
 
+    @property
+    def is_stalled(self) -> bool:
+        """Whether the connection is lost, or blocked by a resource alarm."""
+        return self._is_entered and self._publisher.is_stalled
+
     async def check(self, constant_topics: Sequence[str]) -> list[CheckResult]:
         """Check the broker, then the position store."""
         del constant_topics

@@ -9,6 +9,7 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
 from cdc.errors import CdcError
+from cdc.relay.monitoring import backlog_alarm
 from cdc.sources.polling.backlog import Backlog, measure
 from cdc.sources.polling.setup.steps import unused_slot
 from cdc.sources.polling.verification.requirements import has_slot
@@ -17,35 +18,30 @@ from cdc.sources.polling.verification.state import (
     open_connection,
     read_state,
 )
-from slots.alarm_tracker import Alarms
+from slots.alarm_tracker import READING_FAILED, Alarms
 from slots.errors import SlotError
 from slots.metrics import SlotMetrics
 from slots.page import Figure, Section
 from slots.postgres import address
 from slots.postgres.steps import SHORT_TRANSACTIONS
 from slots.state import Finding, History, Kind, Level, Limits
-from slots.state.limits import parse_age_threshold, show_seconds
+from slots.state.limits import show_seconds
 from slots.text import counted
 from slots.watch import View
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from cdc.relay.leadership import RelayConfig
     from cdc.relay.monitoring import Monitoring
 
 
 async def findings(
-    state: PollState, backlog: Backlog, was: Level = Level.OK
+    state: PollState, backlog: Backlog, active: Sequence[Finding] = ()
 ) -> list[Finding]:
     """Return the alarms for a backlog, and for a slot that was left behind."""
-    found = []
-    threshold = parse_age_threshold(state.config.polling.backlog_age)
-    level = threshold.level(backlog.age_s, was)
-    if level is not Level.OK:
-        age = show_seconds(backlog.age_s)
-        waiting = counted(backlog.events, "event is", "events are")
-        text = f"{waiting} waiting, the oldest for {age}"
-        remedy = "they are safe in the outbox; `cdc status` shows what delays them"
-        found.append(Finding(Kind.BACKLOG, level, text, remedy))
+    waiting = counted(backlog.events, "event is", "events are")
+    found = backlog_alarm(state.config, waiting, backlog.age_s, active)
     if await has_slot(state.connection, state.config):
         found.append(Finding(Kind.INACTIVE, Level.WARNING, *unused_slot(state.config)))
     return found
@@ -65,25 +61,27 @@ class BacklogWatch:
         self._state: PollState | None = None
         self._backlog: Backlog | None = None
         self._published_until = -math.inf
+        self._failing_since: float | None = None
         self.latest: View | None = None
 
     async def poll(self) -> None:
         """Measure the backlog, and send the alarms that have changed.
 
-        A failure to measure it raises an alarm too.
+        A lasting failure to measure it raises an alarm too.
         """
         try:
             found = await self._sample()
         except (CdcError, SlotError) as exc:
             await self.close()
             self._backlog = None
-            text = f"the backlog cannot be measured: {exc}"
-            found = [
-                Finding(
-                    Kind.READING_FAILED, Level.WARNING, text, exc.hint or "cdc check"
-                )
-            ]
-            found += [one for one in self.findings() if one.kind is Kind.BACKLOG]
+            self._failing_since = self._failing_since or time.monotonic()
+            found = [one for one in self.findings() if one.kind is Kind.BACKLOG]
+            if level := READING_FAILED.level(time.monotonic() - self._failing_since):
+                text = f"the backlog cannot be measured: {exc}"
+                remedy = exc.hint or "cdc check"
+                found.append(Finding(Kind.READING_FAILED, level, text, remedy))
+        else:
+            self._failing_since = None
         found += self._consumer()
         name, now = self._config.source.slot, datetime.now(UTC)
         for change in self._alarms.report(name, found, now):
@@ -116,6 +114,7 @@ class BacklogWatch:
         """Clear the alarms and metrics, because this relay is no longer the leader."""
         await self.close()
         self._alarms, self._backlog, self.latest = Alarms(Limits()), None, None
+        self._failing_since = None
         self._alarm_metrics.clear()
         self._metrics.show_backlog(0, 0)
 
@@ -137,7 +136,4 @@ class BacklogWatch:
         # did.
         self._published_until = max(self._published_until, now - backlog.age_s)
         self._backlog = backlog._replace(age_s=now - self._published_until)
-        levels = {alarm.kind: alarm.level for alarm in self._alarms.up}
-        return await findings(
-            self._state, self._backlog, levels.get(Kind.BACKLOG, Level.OK)
-        )
+        return await findings(self._state, self._backlog, self.findings())

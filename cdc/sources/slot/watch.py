@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import time
+from collections import deque
 from typing import TYPE_CHECKING, Final
 
 import structlog
 from typing_extensions import override
 
+from cdc.metrics import BEHIND_S
+from cdc.relay.monitoring import backlog_alarm
 from cdc.relay_states import State
 from cdc.sources.slot.queries.unread import UnreadEvents
 from slots.errors import SlotError
@@ -19,6 +22,7 @@ from slots.watch import View, Watch
 if TYPE_CHECKING:
     from cdc.relay.leadership import RelayConfig
     from cdc.relay.monitoring import Monitoring
+    from slots.lsn import Lsn
     from slots.state import Limits
 
 _SEARCH_AFTER_S: Final = 5.0
@@ -26,6 +30,8 @@ _SEARCH_AFTER_S: Final = 5.0
 
 _RESUMABLE: Final = (State.RETRYING, State.PARKED)
 """The states in which publishing has stopped, but can resume from the same slot."""
+
+_MAX_WAL_ENDS: Final = 1000
 
 _log = structlog.get_logger("cdc.relay")
 
@@ -37,7 +43,10 @@ class SlotWatch(Watch):
         self._slot = slot = config.source.slot
         self._page_limits = limits = relay.limits
         self._config, self._relay_metrics = config, relay.metrics
+        self._relay_findings = relay.findings
         self._unread = UnreadEvents(config)
+        self._wal_ends: deque[tuple[Lsn, float]] = deque()
+        """The sampled ends of the WAL that the stream has yet to reach, with times."""
         super().__init__(
             config.target,
             limits=limits,
@@ -45,30 +54,73 @@ class SlotWatch(Watch):
             relay_slots=[slot],
             sinks=relay.sinks,
             metrics=SlotMetrics(relay.metrics.registry, limits=limits, names=[slot]),
-            consumer=lambda: [(slot, finding) for finding in relay.findings()],
+            consumer=lambda: [(slot, finding) for finding in self._own_alarms()],
             # Normal before `cdc init`. Once a position is stored, the relay itself
             # reports a missing slot.
             may_lack=lambda: not relay.has_begun(),
+            is_recovering=relay.is_recovering,
         )
 
     @override
     async def poll(self) -> View:
-        """Sample the slot and, while the relay is halted, find its oldest event."""
+        """Sample the slot, and find the oldest event if the relay is held up."""
         view, metrics = await super().poll(), self._relay_metrics
-        halt = metrics.halt
-        if halt is None or halt.state not in _RESUMABLE:
+        halt, window = metrics.halt, metrics.window
+        behind_since_s = self._behind_since_s(view)
+        if halt is not None and halt.state in _RESUMABLE:
+            if time.monotonic() - halt.since_s >= _SEARCH_AFTER_S:
+                await self._search(metrics.confirmed_lsn)
+                if metrics.halt and metrics.halt.since_s == halt.since_s:
+                    metrics.oldest_unread_at_s = self._unread.oldest_at_s
+        elif window is None or time.time() - behind_since_s < BEHIND_S:
             await self._unread.close()
             self._unread = UnreadEvents(self._config)
             metrics.oldest_unread_at_s = None
-        elif time.monotonic() - halt.since_s >= _SEARCH_AFTER_S:
-            try:
-                await self._unread.search(metrics.confirmed_lsn)
-            except SlotError as exc:
+        else:
+            # The stream is up, but Postgres may be waiting for a standby or decoding a
+            # large transaction. Only a search shows whether any event is affected.
+            until = self._wal_ends[-1][0]
+            if window.oldest is not None:
+                # Keep this time, in case the window is empty at the next scrape.
+                at_s: float | None = window.oldest.committed_at_s
                 await self._unread.close()
-                _log.debug("slots_not_read", reason=str(exc))
-            if metrics.halt and metrics.halt.since_s == halt.since_s:
-                metrics.oldest_unread_at_s = self._unread.oldest_at_s
+            elif await self._search(window.position, even_active=True):
+                lacks_slot = self._unread.lacks_slot
+                at_s = behind_since_s if lacks_slot else self._unread.oldest_at_s
+            else:
+                at_s = self._unread.oldest_at_s
+            metrics.oldest_unread_at_s, metrics.unread_until = at_s, until
         return view
+
+    def _behind_since_s(self, view: View) -> float:
+        """Return the Unix time of the first sampled WAL that the stream lacks."""
+        ends, window, now_s = self._wal_ends, self._relay_metrics.window, time.time()
+        if window is None:
+            return now_s
+        if view.reading and (end := view.reading.server.wal_position):
+            if ends and end < ends[-1][0]:
+                ends.clear()  # another server's WAL
+            if len(ends) == _MAX_WAL_ENDS:
+                ends.pop()
+            ends.append((end, now_s))
+        while ends and ends[0][0] <= window.position:
+            ends.popleft()
+        return ends[0][1] if ends else now_s
+
+    async def _search(self, acknowledged: Lsn, *, even_active: bool = False) -> bool:
+        """Continue the search for the oldest unread event; return False if it fails."""
+        try:
+            await self._unread.search(acknowledged, even_active=even_active)
+        except SlotError as exc:
+            await self._unread.close()
+            _log.debug("slots_not_read", reason=str(exc))
+            return False
+        return True
+
+    def _own_alarms(self) -> list[Finding]:
+        age_s = self._relay_metrics.oldest_unacked_s()
+        backlog = backlog_alarm(self._config, "events are", age_s, self.findings())
+        return [*self._relay_findings(), *backlog]
 
     @override
     async def close(self) -> None:

@@ -202,7 +202,7 @@ async def test_d05_an_unknown_topic_does_not_block_other_topics(
 
         async def told() -> str:
             status, reason = await relay.get("/readyz")
-            return reason if status == 503 and f"{topic}.ordr" in reason else ""
+            return reason if status == 200 and f"{topic}.ordr" in reason else ""
 
         reason = await eventually(told, 10.0, what="the missing topic is told")
         assert await relay.metric("walferry_in_flight_events") >= 1

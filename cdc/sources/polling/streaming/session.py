@@ -99,6 +99,8 @@ class PollSession(Attempt):
         ):
             self._parking.check_before_writing(lease.lock.check)
             missed = await MissedRows.resume(lease.state, position, newest)
+            if position.appends_once is None:  # no relay has run with it
+                self._warn_of_earlier_rows(position)
             position = self._with_sink(missed.annotate(position))
             position = await lease.write(position)
             await lease.lock.announce(self._config.destination)

@@ -1,4 +1,4 @@
-"""Finds the oldest unpublished event in a slot while the relay is not streaming.
+"""Finds the oldest unpublished event in a slot that is not read, or is held back.
 
 Peeking at the slot itself would keep a relay from acquiring it, and would decode the
 same WAL on every call. A temporary copy of the slot can be consumed instead, and is
@@ -95,6 +95,11 @@ class UnreadEvents:
         """When the oldest event was committed; None while none is known."""
         self.is_complete = False
         """Whether the last search has reached the end of the WAL."""
+
+    @property
+    def lacks_slot(self) -> bool:
+        """Whether the last search had no copy of the slot, as when none is free."""
+        return not self._copy and self.oldest_at_s is None
 
     async def search(self, acknowledged: Lsn, *, even_active: bool = False) -> None:
         """Search further, and update :attr:`oldest_at_s`. May raise SlotError.

@@ -23,7 +23,7 @@ from cdc.relay.assembler import Assembler
 from cdc.relay.attempt import Attempt
 from cdc.relay.batching import ReplicationSource
 from cdc.relay.checkpoint import Checkpointer
-from cdc.relay.leadership import QUERY_TIMEOUT_S
+from cdc.relay.leadership import PREPARED, QUERY_TIMEOUT_S, parse_stored
 from cdc.relay.ownership import NameTaken
 from cdc.relay_states import State
 from cdc.sinks import remedies_of
@@ -215,6 +215,8 @@ class Session(Attempt):
                 walsender = await own_walsender(replication)
                 await stream.start(source.slot, options, at=lease.start)
             position = await lease.begin(self._with_sink(position), info.tables)
+            if lease.stored is not None and lease.stored.term == PREPARED:
+                self._warn_of_earlier_rows(parse_stored(lease.stored))
             self.stream = stream
             self._metrics.sessions.inc()
             self._metrics.confirmed(lease.start)

@@ -71,6 +71,16 @@ def test_unresponsive_sink_makes_the_relay_not_ready(metrics: RelayMetrics) -> N
     assert reason == "the sink has not answered for 70 s"
 
 
+def test_slow_sink_that_works_through_a_backlog_is_ready(metrics: RelayMetrics) -> None:
+    metrics.window = window(10, sent_s_ago=HOUR_S, committed_s_ago=HOUR_S)
+
+    metrics.acknowledged(
+        SentBatch(events=1, size_bytes=1, sent_at=0), now_s=time.time()
+    )
+
+    assert service(metrics).ready() == (True, "streaming")
+
+
 def test_full_window_is_reported_with_its_cause(
     metrics: RelayMetrics,
 ) -> None:

@@ -35,7 +35,8 @@ def test_only_a_ready_process_is_healthy_and_only_a_pause_raises_an_alarm(state)
 @pytest.mark.parametrize(
     "facts",
     [
-        {"troubles": ["no such topic"], "window_full_s": 5},
+        {"troubles": ["no connection"], "is_stalled": True},
+        {"troubles": ["no such topic"], "window_full_s": 5, "unacknowledged_s": 61},
         {"unacknowledged_s": 61},
         {"standby_wait": Problem("slot b is behind", "start b")},
     ],
@@ -48,6 +49,23 @@ def test_readiness_and_health_give_the_same_reason_for_a_blocked_delivery(facts)
     assert not found.is_ready
     assert [one.reason for one in health.problems] == [found.reason]
     assert health.level is Level.WARNING
+
+
+@pytest.mark.parametrize(
+    "facts",
+    [
+        {"troubles": ["retrying 1 key"], "unacknowledged_s": 3600},
+        {"troubles": ["retrying 1 key"], "window_full_s": 5},
+        {"unsent_s": 61},
+    ],
+)
+def test_delay_that_a_successor_would_inherit_is_a_problem_of_a_ready_leader(facts):
+    activity = Activity(state=STREAMING, **facts)
+
+    found, health = readiness(activity), health_of(activity)
+
+    assert found.is_ready
+    assert [one.reason for one in health.problems] == [found.reason]
 
 
 def test_blocked_recovery_shows_what_it_waits_for_instead_of_why_it_started():
@@ -81,9 +99,10 @@ def test_recovery_is_a_warning_only_while_it_is_blocked():
             {"losses": KnownLosses(lost_topics=(LostTopic("a", 1), LostTopic("b", 1)))},
         ),
         (Kind.PARKED, {"parked": 1}),
+        (Kind.RETENTION_STALLED, {"retention": alarm(Kind.RETENTION_STALLED)}),
     ],
 )
-def test_undelivered_events_are_both_a_problem_and_an_alarm(kind, evidence):
+def test_relays_own_findings_are_both_a_problem_and_an_alarm(kind, evidence):
     health = health_of(Activity(state=STREAMING), **evidence)
 
     (raised,) = health.own_alarms
