@@ -126,7 +126,11 @@ class PollMismatch(OperatorNeeded):
 
     kind = "position_mismatch"
     section = "a-polling-relay-has-stopped"
-    hint = "to continue from what this database has: cdc adopt"
+    hint = "to continue from what this database has: cdc recover"
+
+
+class RowsLeftBehind(PollMismatch):
+    """A replaced outbox table has unpublished rows, which no recovery reads."""
 
 
 class FirstStart(CdcError):
@@ -251,6 +255,16 @@ class StreamLost(CdcError):
 
 class TableAltered(StreamLost):
     """An outbox table was altered; reading its columns again."""
+
+
+class Paused(CdcError):
+    """Paused for an operator's command, which needs the leader lock."""
+
+    kind = "paused"
+    section = "another-process-uses-the-slot"
+    retryable = True
+    exit_code = ExitCode.SLOT_WAIT
+    hint = "none needed: the relay resumes when the command ends"
 
 
 class DecodingFailed(CdcError):

@@ -96,6 +96,7 @@ def relay_of(settings: Settings) -> RelayConfig:
         polling=settings.polling,
         destination=_destination(settings),
         handover_s=settings.handover_s,
+        keep_s=settings.retention.keep_s,
     )
 
 

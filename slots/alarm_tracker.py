@@ -314,7 +314,7 @@ def _replaced(before: Slot, now: Slot) -> Finding:
     if before.is_walferry:
         text = f"the new slot does not stream {changes}"
         remedy = (
-            "no action is needed if `cdc resnapshot` recreated it; otherwise"
+            "no action is needed if `cdc recover` recreated it; otherwise"
             " `cdc check` lists the recovery options"
         )
     return Finding(

@@ -91,6 +91,7 @@ SENTENCES: Final[Mapping[str, str]] = {
     "order_approximate": "{reason}",
     "time_zone_unknown": "{reason}",
     "outage_left": "Any rows inserted and deleted in this period are lost: {window}",
+    "outage_covered": "There was no slot between {window}; {reason}",
     # Alarms
     "alarm_raised": "{where}{detail}",
     "alarm_cleared": "{where}alarm {alarm} cleared",

@@ -116,7 +116,7 @@ def _auditable(position: Position | None) -> Position:
     if position.recovery.unfinished is not None:
         raise OperatorNeeded(
             "cannot audit during a resnapshot",
-            hint="wait for it to finish, or resume it with `cdc resnapshot`",
+            hint="wait for it to finish, or resume it with `cdc recover`",
         )
     return position
 

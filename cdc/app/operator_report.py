@@ -5,8 +5,8 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Final
 
+from cdc.position.diagnosis import MismatchCause
 from cdc.position.publication_changes import complete_until
-from cdc.position.verification import MismatchCause
 
 if TYPE_CHECKING:
     from cdc.position.record import Position

@@ -107,7 +107,7 @@ class Service:
         self._source = source_of(settings)
         self._config = self._source.config
         self._parking = Parking(self._config.parking, sink, metrics)
-        self._standby = Standby(self._config)
+        self._standby = Standby(self._config, gives_way=True)
         self._session: Attempt | None = None
         self._recovery: AutomaticRecovery | None = None
         """The latest automatic recovery since ``_session`` ended, if any."""

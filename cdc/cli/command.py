@@ -12,7 +12,7 @@ from typing import NoReturn
 
 import typer
 
-from cdc.cli import destroy, diagnose, parked, recover, run, runbook, switch
+from cdc.cli import destroy, diagnose, parked, recover, repair, run, runbook, switch
 from cdc.errors import CdcError, ExitCode, exit_code
 from slots.errors import SlotError
 from slots.program import (
@@ -35,6 +35,7 @@ app.add_typer(run.commands)
 app.add_typer(diagnose.commands)
 app.add_typer(runbook.commands)
 app.add_typer(recover.commands)
+app.add_typer(repair.commands)
 app.add_typer(parked.commands)
 app.add_typer(switch.commands)
 app.add_typer(destroy.commands)

@@ -1,351 +1,90 @@
-"""``cdc resnapshot``, ``adopt``, ``replay`` and ``prune``."""
+"""``cdc recover``."""
 
 from __future__ import annotations
 
-import codecs
-import re
-import sys
-from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final, TypeAlias
+from typing import Annotated
 
 import typer
 
 from cdc.cli.allocator import pin_mmap_threshold
 from cdc.cli.output import print_json, progress_bar
+from cdc.cli.repair import Park, Wait, bounds_of, settings_with, wait_seconds
 from cdc.cli.startup import (
     DryRun,
     Json,
     Yes,
-    ask,
     configure_logging,
-    load_settings_and_warn,
-    parse_time,
+    confirm,
     run_to_end,
     tune_garbage_collector,
 )
-from cdc.cli.unattended import ask_or_warn, warn
-from cdc.errors import ExitCode, SettingsError
-from slots.lsn import Lsn
+from cdc.errors import SettingsError
 from slots.program import echo
-from slots.text import counted, printable
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from cdc.recovery.progress import Progress
-    from cdc.recovery.replay import ReplayRequest
-    from cdc.settings import Settings
 
 commands = typer.Typer()
 
-Park: TypeAlias = Annotated[
-    bool,
-    typer.Option(
-        "--park", help="Do not stop at rejected rows: use CDC_ON_REFUSED=park."
-    ),
-]
-
-_BARE: Final = re.compile(r"\d+(\.\d+)?")
-
 
 @commands.command(
-    epilog="Example: cdc adopt --accept-gap 16/B374D848\n\nCopy the LSN from the"
-    " stopped relay's error message."
+    epilog="Example: cdc recover --dry-run\n\nRelays may keep running, and an"
+    " interrupted run can be repeated."
 )
-def adopt(
-    accept_gap: Annotated[
-        str | None,
-        typer.Option(
-            "--accept-gap",
-            metavar="LSN",
-            help="Stay on this server and continue at this position, skipping the"
-            " events before it.",
-        ),
-    ] = None,
-    accept_losses: Annotated[
-        bool,
-        typer.Option(
-            "--accept-losses",
-            help="Only clear the alarms for lost events, once they are dealt with.",
-        ),
-    ] = False,
-    yes: Yes = False,
-) -> None:
-    """Switch to a new server, or skip events (--accept-gap).
-
-    Skipped events are not published.
-    """
-    from cdc.sources.registry import source_of
-    from cdc.wiring import relay_name, sink_of
-
-    if accept_losses and accept_gap is not None:
-        raise SettingsError("--accept-gap and --accept-losses cannot be combined")
-    settings = load_settings_and_warn()
-    lsn = None if accept_gap is None else _lsn(accept_gap)
-    relay = f"Relay {relay_name(settings)}"
-    if accept_losses:
-        ask(f"{relay}: Clear the alarms for lost events?", yes=yes)
-    elif lsn is None:
-        ask(f"{relay}: Continue on this server?", yes=yes)
-    else:
-        # The relay's error suggests this command without --yes, so do not require it.
-        ask(f"{relay}: Skip the events before {lsn}?", yes=yes)
-    configure_logging(settings, only_errors=True)
-    source, positions = source_of(settings), sink_of(settings).positions
-    for line in run_to_end(
-        source.accept_losses(positions)
-        if accept_losses
-        else source.adopt(positions, lsn)
-    ):
-        echo(printable(line))
-
-
-@commands.command(
-    epilog="Example: cdc resnapshot --dry-run\n\nStop the relay and its standbys first."
-    " Published events keep their ids and get the header cdc.replay."
-)
-def resnapshot(
+def recover(
     since: Annotated[
-        str | None,
-        typer.Option(
-            metavar="TIME|ID|LSN",
-            help="Start at this time, id or LSN instead of the stored position.",
-        ),
-    ] = None,
-    every: Annotated[
-        bool, typer.Option("--all", help="Read every row of the table.")
-    ] = False,
-    dry_run: DryRun = False,
-    wait: Annotated[
-        str,
-        typer.Option(metavar="TIME", help="How long to wait for open transactions."),
-    ] = "60s",
-    park: Park = False,
-    yes: Yes = False,
-    as_json: Json = False,
-) -> None:
-    """Replace a lost slot, and publish the rows that may be missing."""
-    from cdc.sources.slot.recovery.automatic_resnapshot import report_lines
-    from cdc.sources.slot.recovery.resnapshot import Resnapshot, ResnapshotRequest
-    from cdc.wiring import relay_name, relay_of, sink_of
-
-    if since is not None and every:
-        raise SettingsError("--since and --all cannot be combined")
-    wait_s = parse_time(wait, "--wait")
-    if wait_s < 1:
-        raise SettingsError("--wait: must be at least 1s")
-    settings = _settings(park=park)
-    if settings.source != "slot":
-        raise SettingsError(
-            "`cdc resnapshot` replaces a lost slot, and"
-            f" a {settings.source} relay has none",
-            hint="to publish rows that may be missing: cdc replay --unproven --yes",
-        )
-    may_drop = yes
-    if not dry_run and not yes and sys.stdin.isatty():
-        name = settings.slot.name
-        question = (
-            f"Relay {relay_name(settings)}: drop slot {name} and create a new one?"
-        )
-        may_drop = typer.confirm(printable(question), abort=True)
-    configure_logging(settings)
-    bounds = {"all": ""} if every else {} if since is None else {"since": since}
-    request = ResnapshotRequest(
-        bounds=bounds, may_drop=may_drop, dry_run=dry_run, slot_timeout_s=wait_s
-    )
-    tune_garbage_collector()
-    pin_mmap_threshold()
-    with progress_bar("resnapshot") as on_progress:
-        made = Resnapshot(relay_of(settings), sink_of(settings), request, on_progress)
-        report = run_to_end(made.run())
-    if as_json:
-        print_json(report.facts())
-        return
-    for line in report_lines(report):
-        echo(line)
-
-
-@commands.command(epilog="Example: cdc replay --since 2026-01-31T12:00Z --key order-17")
-def replay(
-    since: Annotated[
-        str | None,
-        typer.Option(
-            metavar="TIME|ID|LSN", help="Only rows since this time, id or LSN."
-        ),
-    ] = None,
-    until: Annotated[
-        str | None,
-        typer.Option(
-            metavar="TIME|ID",
-            help="Only rows up to this time or id. A date means 00:00 UTC.",
-        ),
-    ] = None,
-    key: Annotated[
-        str | None,
-        typer.Option("--key", metavar="KEY", help="Only rows with this key."),
-    ] = None,
-    ids: Annotated[
-        list[str] | None,
-        typer.Option("--id", metavar="ID", help="Only this event. Can be repeated."),
-    ] = None,
-    ids_from: Annotated[
-        str | None,
-        typer.Option(
-            metavar="FILE", help="Read ids, one per line; - is standard input."
-        ),
-    ] = None,
-    table: Annotated[
-        str | None, typer.Option(metavar="NAME", help="Only rows of this outbox table.")
-    ] = None,
-    unproven: Annotated[
-        bool,
-        typer.Option(
-            "--unproven",
-            help="Only rows that were skipped or may never have been published, which"
-            " `cdc prune` keeps. Stop the relay and its standbys first.",
-        ),
-    ] = False,
-    park: Park = False,
-    dry_run: DryRun = False,
-    yes: Yes = False,
-    as_json: Json = False,
-) -> None:
-    """Publish rows of the outbox table again.
-
-    The records have the header cdc.replay.
-    """
-    from cdc.recovery.replay import ReplayRequest
-    from cdc.recovery.replay import replay as publish_again
-    from cdc.sources.registry import source_of
-    from cdc.wiring import relay_of, sink_of
-
-    if ids_from is not None:
-        ids = [*(ids or ()), *_read_ids(ids_from)]
-    request = ReplayRequest(
-        since=since,
-        until=until,
-        key=key,
-        ids=ids,
-        table=table,
-        unproven=unproven,
-        dry_run=dry_run,
-    )
-    request.check()
-    settings = _settings(park=park)
-    if not dry_run:
-        ask_or_warn("Publish these rows again?", yes=yes)
-    configure_logging(settings)
-    tune_garbage_collector()
-    pin_mmap_threshold()
-    with progress_bar("replay") as on_progress:
-        run_id, progress = run_to_end(
-            publish_again(
-                relay_of(settings),
-                sink_of(settings),
-                request,
-                on_progress,
-                unproven=source_of(settings).replay_unproven,
-            )
-        )
-    if as_json:
-        print_json({"run_id": run_id, "dry_run": dry_run} | progress.facts())
-    else:
-        echo(*_replay_lines(request, run_id, progress))
-    if ids and progress.withheld:
-        raise typer.Exit(int(ExitCode.UNACKNOWLEDGED))
-
-
-def _replay_lines(
-    request: ReplayRequest, run_id: str, progress: Progress
-) -> Iterator[str]:
-    from cdc.sources.slot.recovery.automatic_resnapshot import withheld_lines
-    from cdc.table.snapshot.bounds import is_date
-
-    verb = "would be published" if request.dry_run else "published"
-    yield f"{counted(progress.published, 'row')} {verb}, {progress.size_bytes} bytes"
-    if progress.present:
-        yield f"{counted(progress.present, 'row')} already in the sink"
-    yield from withheld_lines(progress)
-    if not progress.total and not request.unproven:
-        yield f"no row matches {request.described()}"
-    if is_date(request.until or ""):
-        yield f"--until {request.until} means 00:00 UTC: that day is not included"
-    if progress.published and not request.dry_run:
-        yield f"each has the header cdc.replay: {run_id}"
-
-
-def _read_ids(path: str) -> list[str]:
-    try:
-        data = sys.stdin.buffer.read() if path == "-" else Path(path).read_bytes()
-        is_wide = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-        lines = data.decode("utf-16" if is_wide else "utf-8-sig").split("\n")
-    except (OSError, UnicodeError) as exc:
-        raise SettingsError(f"--ids-from {path}: {exc}") from None
-    return [line.strip() for line in lines if line.strip()]
-
-
-def _settings(*, park: bool) -> Settings:
-    settings = load_settings_and_warn()
-    return settings.model_copy(update={"on_refused": "park"}) if park else settings
-
-
-@commands.command(
-    epilog="Example: cdc prune --keep 7d --dry-run\n\n"
-    "Keep rows for longer than the longest outage you want to survive: a resnapshot can"
-    " only publish what is in the table."
-)
-def prune(
-    keep: Annotated[
         str | None,
         typer.Option(
             metavar="TIME",
-            help="12h or 7d, for example. Default: CDC_RETENTION__KEEP_S.",
+            help="Publish the rows from this time on, if it asks for one.",
         ),
     ] = None,
+    every: Annotated[
+        bool, typer.Option("--all", help="Publish every row that the sink lacks.")
+    ] = False,
+    skip_missing: Annotated[
+        bool,
+        typer.Option("--skip-missing", help="Continue without the missing events."),
+    ] = False,
+    accept_losses: Annotated[
+        bool,
+        typer.Option("--accept-losses", help="Also clear the alarms for lost events."),
+    ] = False,
+    wait: Wait = "60s",
+    park: Park = False,
     dry_run: DryRun = False,
     yes: Yes = False,
     as_json: Json = False,
 ) -> None:
-    """Delete outbox rows that are published and older than --keep."""
-    from cdc.app.operations import prune_once
-    from slots.state.limits import show_seconds
+    """Get a relay going again after a lost slot, a failover, an upgrade or a restore.
 
-    settings = load_settings_and_warn()
-    keep_s = settings.retention.keep_s if keep is None else _age(keep)
-    if keep_s is None:
-        raise SettingsError(
-            "no retention period is set",
-            hint="cdc prune --keep 7d, or CDC_RETENTION__KEEP_S",
-        )
-    if not dry_run:
-        age = show_seconds(keep_s)
-        ask_or_warn(f"Delete published rows older than {age}?", yes=yes)
+    It shows what happened and what it will publish, and asks before it does so.
+    """
+    from cdc.app.recovery_plan import plan_facts, plan_lines
+    from cdc.sources.recover import Recover, RecoverRequest
+    from cdc.wiring import relay_name
+
+    bounds = bounds_of(since, every=every)
+    if skip_missing and bounds:
+        raise SettingsError("--skip-missing cannot be combined with --since or --all")
+    request = RecoverRequest(
+        bounds=bounds,
+        skips=skip_missing,
+        accepts_losses=accept_losses,
+        slot_timeout_s=wait_seconds(wait),
+    )
+    settings = settings_with(park=park)
     configure_logging(settings, only_errors=True)
-    done = run_to_end(prune_once(settings, keep_s, dry_run=dry_run))
+    tune_garbage_collector()
+    pin_mmap_threshold()
+    job, done, published = Recover(settings, request), list[str](), 0
+    plan = run_to_end(job.plan())
+    if not as_json or (plan.steps and not dry_run and not yes):
+        echo(*plan_lines(plan), err=as_json)
+    if plan.steps and not dry_run:
+        confirm(f"Recover relay {relay_name(settings)} in this way?", yes=yes)
+        configure_logging(settings)
+        with progress_bar("recover") as on_progress:
+            published = run_to_end(job.run(plan, on_progress, done.append))
     if as_json:
-        print_json([one.facts() for one in done])
-        return
-    for one in done:
-        for line in one.lines(dry_run=dry_run):
-            echo(line)
-
-
-def _age(text: str) -> float:
-    from cdc.setting_types import parse_age
-
-    try:
-        seconds = parse_age(text)
-    except ValueError as exc:
-        raise SettingsError(f"--keep: {exc}") from None
-    if seconds and _BARE.fullmatch(text.strip()):
-        warn(f"--keep {text} has no unit, and means seconds; write {text}s or {text}d")
-    return seconds
-
-
-def _lsn(text: str) -> Lsn:
-    try:
-        return Lsn.parse(text)
-    except ValueError as exc:
-        raise SettingsError(
-            f"--accept-gap: {exc}", hint="copy the LSN from the relay's error message"
-        ) from None
+        result = {"dry_run": dry_run, "published": published, "done": done}
+        print_json(plan_facts(plan) | result)
+    elif done:
+        echo(*done, "Recovered. Running relays resume by themselves; start any other.")

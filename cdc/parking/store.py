@@ -56,8 +56,7 @@ class ParkingLost(OperatorNeeded):
     section = "an-event-cannot-be-delivered"
     hint = (
         "restore the parking topic, table or file, or the setting that names it;"
-        " otherwise stop the relay and recover the events from the outbox table:"
-        " cdc replay --unproven --yes"
+        " otherwise recover the events from the outbox table: cdc recover"
     )
 
 

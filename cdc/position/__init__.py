@@ -23,6 +23,7 @@ from cdc.position.attachments import (
     PartitionTrees,
     with_attachments,
 )
+from cdc.position.diagnosis import MismatchCause
 from cdc.position.gaps import (
     LeftOut,
     covering,
@@ -65,7 +66,6 @@ from cdc.position.record import (
 )
 from cdc.position.resume import ResumeFilter, first_position, resumed
 from cdc.position.verification import (
-    MismatchCause,
     ServerState,
     SlotGone,
     SourceMismatch,

@@ -14,6 +14,7 @@ row is recognized by its time column instead.
 from __future__ import annotations
 
 from datetime import UTC, datetime
+from functools import reduce
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -158,7 +159,7 @@ def with_gaps_published(
 
     """
     proven = covering(position, tables, whole=tables, next_xid=next_xid)
-    return proven.with_coverage(
+    return proven.with_losses(skipped_rows=None).with_coverage(
         covered=tuple(
             Covered(
                 table,
@@ -195,8 +196,7 @@ def unproven_between(position: Position, first: int, last: int) -> Position:
     ended = next((one for one in position.coverage.samples if one.xmin > last), None)
     end, latest = NO_END, None
     if ended is not None:
-        at = datetime.fromtimestamp(ended.at_ms // 1000 + 1, UTC)
-        end, latest = ended.xmax, Latest("", f"{at:%Y-%m-%d %H:%M:%S}+00")
+        end, latest = ended.xmax, _at(ended.at_ms)
     # Do not merge a gap that has no end yet: the others would lose their upper xid and
     # the time of their newest row.
     new = Gap(first, end, latest)
@@ -216,7 +216,40 @@ def republished(
     ``left_out`` gives each table's rows that were not scanned.
     """
     covered = _covered(interrupted(position), left_out, next_xid)
+    if not any(table.gaps for table in covered):
+        position = position.with_losses(skipped_rows=None)
     return position.with_coverage(covered=covered)
+
+
+def carried_over(
+    position: Position, tables: Mapping[str, int], *, next_xid: int
+) -> tuple[Covered, ...]:
+    """Return the coverage of a copy of the tables, on a server with other xids.
+
+    ``tables`` gives their oids there, by name. Only the time of a gap's newest row
+    still applies, so a table's gaps become one that holds every row up to that time. A
+    table is omitted, and so unproven, if that time is unknown.
+    """
+    coverage, found = position.coverage, []
+    attached = [
+        _at(one.at_ms) if one.at_ms else None
+        for one in coverage.attachments or ()
+        if one.end
+    ]
+    for table in position.identity.tables:
+        if table.name not in tables or table.oid not in coverage.by_table:
+            continue
+        times = [*(gap.latest for gap in gaps_of(position, table.oid)), *attached]
+        if not times:
+            found.append(Covered(tables[table.name], next_xid, ()))
+        elif all(one and one.time for one in times) and (last := reduce(_later, times)):
+            found.append(Covered(tables[table.name], next_xid, (Gap(0, 1, last),)))
+    return tuple(found)
+
+
+def _at(time_ms: int) -> Latest:
+    at = datetime.fromtimestamp(time_ms // 1000 + 1, UTC)
+    return Latest("", f"{at:%Y-%m-%d %H:%M:%S}+00")
 
 
 def _covered(

@@ -12,6 +12,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from cdc.position.record import Running
+from cdc.wal import xids
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -128,9 +129,18 @@ def rewound(position: Position, lsn: Lsn) -> Position:
     """Return the position with its horizon and recorded snapshots reset to ``lsn``.
 
     A server whose WAL may have diverged after that LSN may assign the later xids again.
+    It cannot assign that of the last event, if it has that event. This keeps the
+    horizon recent after a quiet period, when the snapshots from that time have been
+    dropped.
     """
     samples = tuple(one for one in position.coverage.samples if one.lsn <= lsn)
-    return position.with_coverage(samples=samples, horizon=horizon_at(position, lsn))
+    horizon, stored = horizon_at(position, lsn), position.coverage.horizon
+    last = position.last_transaction
+    if stored and last and last.end_lsn <= lsn:
+        is_passed = xids.precedes(last.xid, stored)
+        assigned = xids.full_at_or_before(last.xid, stored) + 1 if is_passed else stored
+        horizon = max(horizon or 0, assigned)
+    return position.with_coverage(samples=samples, horizon=horizon)
 
 
 def read_back_from_ms(position: Position, horizon: int) -> int:

@@ -46,7 +46,7 @@ def inherit_losses(
     if outage is not None and not is_same_history:
         outage = outage._replace(since_lsn=None)
     if outage is not None and new.polling.poll is None:
-        # The remedy passes this LSN to `cdc adopt --accept-gap`. One from another
+        # `cdc adopt --accept-gap` accepts the outage by this LSN. One from another
         # cluster could lie ahead of the slot, where that command skips events.
         outage = outage._replace(until_lsn=min(outage.until_lsn, new.end_lsn))
     return replace(new, losses=replace(old.losses, outage=outage), parking=old.parking)

@@ -12,11 +12,12 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from cdc.position.diagnosis import MismatchCause
 from cdc.position.horizon import horizon_at
 from cdc.position.identity import identified
 from cdc.position.publication_changes import has_same_filters, remembered
 from cdc.position.record import Identity, Position
-from cdc.position.verification import MismatchCause, SourceMismatch, history_end
+from cdc.position.verification import SourceMismatch, history_end
 from slots.lsn import ZERO
 
 if TYPE_CHECKING:

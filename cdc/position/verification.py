@@ -6,11 +6,11 @@ until an operator decides how to continue.
 
 from __future__ import annotations
 
-import enum
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from cdc.errors import OperatorNeeded
+from cdc.position.diagnosis import Diagnosis, MismatchCause, steps_for
 from cdc.position.identity import Catalog, Comparison, Verdict, compare
 from cdc.position.publication_changes import (
     NAME,
@@ -38,6 +38,7 @@ Postgres 17 and later report it; before that, a primary has no other reason.
 _MB = 1 << 20
 _MAX_SLOT_NAME = 63
 _IF_SHARED = "if another relay or program needs this slot"
+_IF_OTHER = "if this is another relay (a copy for staging, another shard)"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -88,23 +89,6 @@ class ServerState:
         return None if slot is None or slot.is_lost else slot.confirmed_flush_lsn
 
 
-class MismatchCause(enum.StrEnum):
-    """Why the server does not match the stored position."""
-
-    DROPPED = "dropped"
-    INVALIDATED = "invalidated"
-    MOVED = "moved"
-    ANCHOR = "anchor"
-    BEHIND = "behind"
-    TIMELINE = "timeline"
-    CLUSTER = "cluster"
-    DATABASE = "database"
-    PUBLICATION = "publication"
-    REPLACED = "replaced"
-    DOUBT = "doubt"
-    UNFINISHED = "unfinished"
-
-
 SAME_HISTORY = frozenset(
     {
         MismatchCause.DROPPED,
@@ -139,13 +123,14 @@ class SourceMismatch(OperatorNeeded):
         resumes_at: where streaming would resume if the gap were accepted; None
             without a usable slot.
         wal_bytes: the WAL written since the stored position, if known.
+        server: the server's state, if the mismatch was found before streaming.
         choices: the recovery commands, each with its effect.
 
     """
 
     kind = "position_mismatch"
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - the facts of the report
         self,
         message: str,
         *,
@@ -154,7 +139,9 @@ class SourceMismatch(OperatorNeeded):
         reason: str = "",
         resumes_at: Lsn | None = None,
         wal_bytes: int = 0,
+        server: ServerState | None = None,
     ) -> None:
+        self.server = server
         self.cause = cause
         self.reason = reason
         self.position = position
@@ -176,6 +163,7 @@ class SourceMismatch(OperatorNeeded):
             reason=self.reason,
             resumes_at=self.resumes_at and max(self.resumes_at, position.end_lsn),
             wal_bytes=self.wal_bytes,
+            server=self.server,
         )
 
     @property
@@ -183,56 +171,72 @@ class SourceMismatch(OperatorNeeded):
         """Whether the WAL history is unchanged, so stored xids can find missed rows."""
         return self.cause in SAME_HISTORY and not self.position.recovery.doubt
 
+    @property
+    def loss(self) -> str:
+        """Identifies a slot loss that would recur; empty after a restart or failover.
+
+        A server whose standby has no copy of the slot loses it at every failover, and
+        no limit can be raised to prevent that.
+        """
+        known, server = self.position.identity, self.server
+        is_same_run = server is None or (server.timeline, server.started_us) == (
+            known.timeline,
+            known.server_started_us,
+        )
+        if self.cause is MismatchCause.INVALIDATED or (
+            self.cause is MismatchCause.DROPPED and is_same_run
+        ):
+            return f"{self.cause}:{self.reason}"
+        return ""
+
+    @property
+    def diagnosis(self) -> Diagnosis:
+        """What this mismatch says about the recovery."""
+        position, server = self.position, self.server
+        is_promoted = has_all = False
+        if server is not None and position.identity.timeline in server.switches:
+            is_promoted = server.system_id == position.identity.system_id
+            has_all = self.cause is MismatchCause.TIMELINE and (
+                server.slot_at is not None
+                and server.slot_at <= history_end(position, server)
+            )
+        # Older servers give no invalidation reason; an empty one matches any.
+        earlier = (one.startswith(self.loss) for one in position.recovery.recovered)
+        return Diagnosis(
+            cause=self.cause,
+            is_same_history=self.is_same_history,
+            has_slot=self.resumes_at is not None,
+            slot_has_all=has_all,
+            is_promoted=is_promoted,
+            is_repeated=bool(self.loss) and any(earlier),
+        )
+
     def _hint(self) -> str:
-        if not self.is_same_history or self.cause is not MismatchCause.MOVED:
-            return "; or ".join(self.choices)
-        # A resnapshot drops the slot, and with it the other consumer's pending events.
-        *others, on_new_slot = self.choices
-        return f"{_IF_SHARED}: {on_new_slot}; otherwise {'; or '.join(others)}"
+        if self.is_same_history and self.cause is MismatchCause.MOVED:
+            return f"{_IF_SHARED}: {on_own_slot(self.position)}; otherwise: cdc recover"
+        if self.cause in (MismatchCause.CLUSTER, MismatchCause.DATABASE):
+            return f"{_IF_OTHER}, set CDC_NAME; otherwise: cdc recover"
+        if self.diagnosis.is_repeated:
+            return (
+                "the relay has recovered from this once already, so fix the cause;"
+                " then: cdc recover"
+            )
+        return "cdc recover"
 
     def _choices(self) -> dict[str, str]:
-        if self.cause is MismatchCause.UNFINISHED:
-            return {"cdc resnapshot": "resume the interrupted resnapshot"}
-        if self.is_same_history and self.cause is MismatchCause.REPLACED:
-            # A resnapshot would drop the slot, which has the old table's events.
-            return {
-                f"cdc adopt --accept-gap {self.resumes_at}": "keep the slot, with the"
-                " old table's events; `cdc replay --unproven --yes` then publishes the"
-                " new table's rows"
-            }
-        if self.is_same_history:
+        steps = steps_for(self.diagnosis)
+        choices = {"cdc recover": ", then ".join(step.effect for step in steps)}
+        if not self.is_same_history:
+            choices["CDC_NAME=..."] = f"{_IF_OTHER}: give it its own name and slot"
+        elif self.cause is not MismatchCause.UNFINISHED:
             accepted = self.resumes_at or self.position.end_lsn
-            has_slot = self.resumes_at is not None
-            may_be_shared = self.cause is MismatchCause.MOVED
-            choices = {
-                "cdc resnapshot": may_be_shared
-                * "if nothing else needs this slot, replace it and "
-                + "publish the missing events from the table (--dry-run counts them)"
-                + has_slot * "; events whose rows were deleted are lost",
-                f"cdc adopt --accept-gap {accepted}": "keep the slot and skip the gap;"
-                " `cdc replay --unproven` can publish it later"
-                if has_slot
-                else "create a new slot and skip all undelivered events",
-            }
-            if may_be_shared:
+            choices[f"cdc adopt --accept-gap {accepted}"] = "skip the missing events"
+            if self.cause is MismatchCause.MOVED:
                 choices[on_own_slot(self.position)] = (
                     f"{_IF_SHARED}: leave it, and recover on a new slot; keep these"
                     " settings"
                 )
-            return choices
-        own_name = {
-            "CDC_NAME=...": "give this relay its own name, if it is a different one (a"
-            " copy for staging, another shard), and its own CDC_SLOT__NAME on the same"
-            " server"
-        }
-        recovery = {
-            "cdc resnapshot --since TIME (or --all)": "publish rows from that time on,"
-            " and resume in a new epoch",
-            "cdc adopt": "accept this server as it is, and resume in a new epoch",
-        }
-        if self.cause in (MismatchCause.CLUSTER, MismatchCause.DATABASE):
-            return own_name | recovery
-        return recovery | own_name
+        return choices
 
 
 class SlotGone(SourceMismatch):
@@ -351,7 +355,11 @@ def _mismatch(
     position: Position, server: ServerState, cause: MismatchCause, message: str
 ) -> SourceMismatch:
     return SourceMismatch(
-        message, cause=cause, position=position, resumes_at=server.slot_at
+        message,
+        cause=cause,
+        position=position,
+        resumes_at=server.slot_at,
+        server=server,
     )
 
 
@@ -410,6 +418,7 @@ def _verify_slot(position: Position, server: ServerState) -> None:
             cause=MismatchCause.DROPPED,
             position=position,
             wal_bytes=wal_bytes,
+            server=server,
         )
     if slot.is_lost:
         reason, advice = slot.invalidation_reason, ""
@@ -424,6 +433,7 @@ def _verify_slot(position: Position, server: ServerState) -> None:
             reason=reason or WAL_REMOVED,
             position=position,
             wal_bytes=wal_bytes,
+            server=server,
         )
     at, left_at = slot.confirmed_flush_lsn, history_end(position, server)
     if at is not None and at > left_at:

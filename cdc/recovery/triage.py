@@ -91,9 +91,8 @@ class Handover(NamedTuple):
         position = self.position
         # After a restore or failover, it is unknown how far the previous epoch's events
         # were acknowledged.
-        is_known = (
-            position.coverage.horizon or epoch_of(entry.position) == position.epoch
-        )
+        has_streamed = position.coverage.horizon and position.coverage.samples
+        is_known = has_streamed or epoch_of(entry.position) == position.epoch
         return bool(is_known) and entry.position < self.passed
 
 

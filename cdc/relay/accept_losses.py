@@ -24,7 +24,7 @@ async def accept_losses(
     if known.recovery.unfinished is not None:
         raise OperatorNeeded(
             "a resnapshot is unfinished, so the losses are not fully known",
-            hint="finish it first: cdc resnapshot --yes",
+            hint="finish it first: cdc recover",
         )
     accepted = replace(known, term=known.term + 1, losses=KnownLosses())
     await lease.confirm()

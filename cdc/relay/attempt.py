@@ -14,6 +14,7 @@ import structlog
 
 from cdc.errors import (
     CdcError,
+    Paused,
 )
 from cdc.parking.delivery import Parking
 from cdc.position.losses import with_lost_topics
@@ -73,6 +74,8 @@ class Attempt(ABC):
         self._is_stopping = False
         self.standby = Standby(config)
         self.stop_signal = ""
+        self._wanted = asyncio.Event()
+        """Set by the source once a command asks for the leader lock."""
         self.has_recorded_stop = False
         self._saved: Position | None = None
         self._recovery_term: int | None = None
@@ -170,6 +173,7 @@ class Attempt(ABC):
         watched = {
             "the source's monitor": watching,
             "the sink's connection": self._sink.until_lost(),
+            "the wait for a command": self._give_way(),
         }
         monitors = [
             asyncio.create_task(monitor(watcher, name), name=name)
@@ -181,6 +185,11 @@ class Attempt(ABC):
             for one in monitors:
                 one.cancel()
             await asyncio.gather(*monitors, return_exceptions=True)
+
+    async def _give_way(self) -> None:
+        if self.standby.gives_way:
+            await self._wanted.wait()
+            raise Paused
 
     def _with_sink(self, position: Position) -> Position:
         """Return the position with the sink's address hash and delivery guarantee.

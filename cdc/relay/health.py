@@ -242,6 +242,8 @@ def assess(evidence: Evidence) -> Health:
 def _undelivered(evidence: Evidence) -> Iterator[Finding]:
     if outage := evidence.losses.outage:
         yield Finding(Kind.OUTAGE, Level.WARNING, outage.text, outage.remedy)
+    if skipped := evidence.losses.skipped_rows:
+        yield Finding(Kind.OUTAGE, Level.CRITICAL, skipped.text, skipped.remedy)
     if rows := evidence.losses.deleted_rows:
         yield Finding(Kind.ROWS_DELETED, Level.CRITICAL, rows.text, rows.remedy)
     if topics := evidence.losses.lost_topics:

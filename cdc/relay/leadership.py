@@ -73,6 +73,7 @@ class RelayConfig:
         parks_key: later events with the key of a parked one are parked, too.
         destination: where events go, which the leader shows to its standbys.
         handover_s: how long to stand by for a leader with another destination.
+        keep_s: the age at which the relay deletes published rows; None if it does not.
 
     """
 
@@ -89,6 +90,7 @@ class RelayConfig:
     polling: PollingSettings = field(default_factory=PollingSettings)
     destination: Destination | None = None
     handover_s: float | None = None
+    keep_s: float | None = None
 
     @property
     def parking(self) -> ParkingSettings:

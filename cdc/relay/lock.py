@@ -77,6 +77,16 @@ SELECT COALESCE(array_agg(l.objid::int8) FILTER (WHERE l.objsubid = 2
  WHERE s.slot_name = %s GROUP BY a.query
 """
 
+# A command holds this lock in shared mode. Trying it is much cheaper than reading
+# pg_locks, which is needed only to tell a command from another relay that tries it too.
+_IS_WANTED: Final = """
+CASE WHEN pg_catalog.pg_try_advisory_lock({key})
+     THEN NOT pg_catalog.pg_advisory_unlock({key})
+     ELSE EXISTS (SELECT FROM pg_catalog.pg_locks
+                   WHERE locktype = 'advisory' AND mode = 'ShareLock' AND objsubid = 1
+                     AND (classid::int8 << 32 | objid::int8) = {key}) END
+"""
+
 _MAX_MARKED_TABLES: Final = 16
 """Each table's advisory lock takes an entry in the server's shared lock table."""
 
@@ -176,6 +186,26 @@ async def lock_holder(connection: Connection, name: str) -> LockHolder | None:
         LockHolder, _HOLDER, halves, limit_s=_ANSWER_LIMIT_S
     )
     return found[0] if found else None
+
+
+def command_lock(name: str) -> str:
+    """Return the name of the lock by which a command asks a relay's processes to pause.
+
+    While a command holds it, the leader drains and releases the leader lock, and no
+    standby takes that. They resume when the command ends, or dies.
+    """
+    return f"{name}\tcommand"
+
+
+def wanted_condition(name: str) -> bytes:
+    """Return SQL that is true while a command asks for a relay's lock."""
+    return _IS_WANTED.format(key=key_of(command_lock(name))).encode()
+
+
+async def is_wanted(connection: Connection, name: str) -> bool:
+    """Return whether a command asks for a relay's lock; see :func:`command_lock`."""
+    query = b"SELECT " + wanted_condition(name)
+    return await connection.row(query, limit_s=_ANSWER_LIMIT_S) == (True,)
 
 
 async def has_other_leader(connection: Connection, slot: str, name: str) -> bool:

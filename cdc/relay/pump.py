@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 from cdc.errors import (
     CdcError,
     DecodingFailed,
+    Paused,
     SinkUncertain,
     StreamLost,
     TableAltered,
@@ -383,7 +384,7 @@ class Relay:
         reason = await self._store_last(reason, last_write_s)
         await self._source.finish(limit_s=max(1.0, grace_s / 2))
         is_drained = not self.unacknowledged and self._checkpointer.is_up_to_date
-        if isinstance(reason, TableAltered) and not is_drained:
+        if isinstance(reason, TableAltered | Paused) and not is_drained:
             raise StreamLost(str(reason))
         if reason is not None:
             raise reason

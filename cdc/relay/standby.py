@@ -8,6 +8,7 @@ wait.
 
 from __future__ import annotations
 
+import asyncio
 import math
 import time
 from dataclasses import dataclass
@@ -16,10 +17,10 @@ from typing import TYPE_CHECKING, Final
 import structlog
 
 from cdc.check_result import Status
-from cdc.errors import SinkUnavailable
+from cdc.errors import Paused, SinkUnavailable
 from cdc.relay.destination import Destination, LeadersPosition, standby_limit_s
 from cdc.relay.leadership import parse_stored
-from cdc.relay.lock import lock_holder
+from cdc.relay.lock import is_wanted, lock_holder
 from cdc.relay.ownership import NameTaken, unused_names
 from cdc.relay_states import State
 from cdc.sinks.stores.position_table import TablePositions
@@ -137,9 +138,13 @@ async def _require_usable(sink: Sink) -> None:
 
 
 class Standby:
-    """Waits for the lock, and remembers across sessions where the leader publishes."""
+    """Waits for the lock, and remembers across sessions where the leader publishes.
 
-    def __init__(self, config: RelayConfig) -> None:
+    With ``gives_way``, it leaves the lock to a command that asks for it.
+    """
+
+    def __init__(self, config: RelayConfig, *, gives_way: bool = False) -> None:
+        self.gives_way = gives_way
         self._config = config
         self._leaders: Destination | None = None
         self._handover: Handover | None = None
@@ -169,7 +174,7 @@ class Standby:
         """
         name, state, positions = self._config.name, State.WAITING, sink.positions
         # Do not report a brief wait, such as for our own previous connection to close.
-        while not await take(_LEADER_POLL_S):
+        while not await self._take(take, connection, on_state):
             holder = await lock_holder(connection, name)
             if holder is None:
                 continue
@@ -196,6 +201,23 @@ class Standby:
         # Anything read before this point is stale: another relay was leading.
         for made in await positions.make():
             _log.warning("position_store_made", what=made)
+
+    async def _take(
+        self,
+        take: TakeLock,
+        connection: Connection,
+        on_state: Callable[[State, str], None],
+    ) -> bool:
+        """Try for the lock for a while; raise Paused if a command wants it back."""
+        if not self.gives_way:
+            return await take(_LEADER_POLL_S)
+        while await is_wanted(connection, self._config.name):
+            on_state(State.WAITING, str(Paused()))
+            await asyncio.sleep(_LEADER_POLL_S / 2)
+        is_taken = await take(_LEADER_POLL_S)
+        if is_taken and await is_wanted(connection, self._config.name):
+            raise Paused
+        return is_taken
 
     def _note(self, handover: Handover | None) -> None:
         """Track how long this relay may stand by for a leader that publishes elsewhere.

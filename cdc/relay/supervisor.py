@@ -25,6 +25,7 @@ from cdc.errors import (
     ExitCode,
     Interrupted,
     OperatorNeeded,
+    Paused,
     PollMismatch,
     SlotWaitExpired,
     TableAltered,
@@ -34,7 +35,14 @@ from cdc.errors import (
 from cdc.position import SlotGone, SourceMismatch
 from cdc.relay.retry import RepeatedFailure, RetryPolicy, delays
 from cdc.relay_states import OPERATOR, State, transition
-from slots.errors import SlotBusy, SlotError, SlotLost, SlotNotReady, runbook
+from slots.errors import (
+    ServerUnavailable,
+    SlotBusy,
+    SlotError,
+    SlotLost,
+    SlotNotReady,
+    runbook,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator
@@ -48,6 +56,9 @@ STUCK_AFTER: Final = 3
 
 RECHECK_INTERVAL_S: Final = 5.0
 """How often a relay that waits for an operator checks whether it can continue."""
+
+_RECONNECT_SHARE: Final = 0.25
+"""The longest delay before reconnecting to Postgres, as a share of the backoff's."""
 
 _LOGGED: Final = (
     State.STREAMING,
@@ -281,7 +292,7 @@ class Supervisor:
         return None
 
     def _stopped_by(self, exc: Exception) -> ExitCode:
-        if isinstance(exc, TableAltered):
+        if isinstance(exc, TableAltered | Paused):
             return ExitCode.CLEAN  # the session has drained, as a stop requires
         code = exit_code(exc, has_streamed=self._has_streamed)
         retryable = disposition(exc, has_streamed=True) is Disposition.RETRY
@@ -349,6 +360,9 @@ class Supervisor:
         if isinstance(exc, EventRefused):
             return  # the next session omits that event, so no delay is needed
         pause_s = min(next(self._pauses), max(0.0, self._startup_left_s()))
+        if isinstance(exc, ServerUnavailable):
+            # Connecting is cheap, and after a failover every second delays events.
+            pause_s = min(pause_s, self._policy.backoff_max_s * _RECONNECT_SHARE)
         facts = log_fields_of(exc, place)
         _log.warning(self.state.value, retry_in_s=round(pause_s, 2), **facts)
         await self._wait(pause_s)

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from cdc.parking.delivery import Parking
     from cdc.recovery.progress import Progress
     from cdc.recovery.publisher import RowPublisher
+    from cdc.recovery.situation import Situation
     from cdc.relay.attempt import Attempt
     from cdc.relay.monitoring import Monitoring, SourceWatch
     from cdc.relay.source_probe import SourceProbe
@@ -71,6 +72,15 @@ class SourceKind(ABC):
     @abstractmethod
     def probe(self) -> SourceProbe:
         """Return the read-only queries for status, audit, trace and prune."""
+
+    @abstractmethod
+    async def diagnose(
+        self, positions: PositionStore, bounds: Mapping[str, str], *, skips: bool
+    ) -> Situation:
+        """Find out whether the relay can continue; it may be running.
+
+        ``bounds`` and ``skips`` are the operator's options for the recovery.
+        """
 
     @abstractmethod
     async def adopt(

@@ -162,7 +162,7 @@ DISK_HINT: Final = (
 )
 
 RESNAPSHOT: Final = (
-    "`cdc resnapshot`, with the relay's settings, creates a new slot and publishes the"
+    "`cdc recover`, with the relay's settings, creates a new slot and publishes the"
     " missing rows that are still in the table"
 )
 """The remedy for a relay's lost slot, shared with `cdc run`."""
@@ -265,7 +265,7 @@ def loss(slot: Slot) -> tuple[str, str]:
             " consumer"
         )
         if slot.is_logical and slot.plugin in _RELAY_PLUGINS:
-            remedy += " (for a walferry relay, `cdc resnapshot` does all of that)"
+            remedy += " (for a walferry relay, `cdc recover` does all of that)"
     return text, f"{remedy}; raise max_slot_wal_keep_size if it was too small"
 
 

@@ -162,7 +162,7 @@ async def test_lost_slot_has_same_remedy_everywhere(
     monkeypatch.setenv("SLOTS_DSN", shop.source.dsn)
 
     assert await slots(None, "why", "--sample", "0") == 0
-    assert "for a walferry relay, `cdc resnapshot`" in slots.out
+    assert "for a walferry relay, `cdc recover`" in slots.out
     monkeypatch.setenv("CDC_SLOT__NAME", shop.source.slot)
     assert await slots(None, "why", "--sample", "0") == 0
     assert "slots drop" not in slots.out
@@ -299,7 +299,7 @@ async def test_slot_dropped_during_downtime_is_not_recreated_over_gap(
     found = {one["name"]: one for one in json.loads(out) if one["status"] == "failure"}
     assert len(found) > 1
     remedy = found["slot.exists"]["remedy"]
-    assert remedy.startswith("cdc resnapshot; or cdc adopt --accept-gap ")
+    assert remedy == "cdc recover"
     assert "create_logical_replication_slot" not in out
 
     await shop.source.execute("ALTER PUBLICATION walferry ADD TABLE outbox")

@@ -70,8 +70,9 @@ class Relay:
         return line["reason"], line["remedy"]
 
     async def follow(self, remedy: str, **changes: str) -> str:
-        """Run the command at the end of a remedy."""
+        """Run the command at the end of a remedy, and agree to a recovery's plan."""
         arguments = shlex.split(remedy.rpartition("cdc ")[2])
+        arguments += ["--yes"] * (arguments == ["recover"])
         return await self.succeeds(*arguments, **changes)
 
     async def slot_at(self) -> Lsn:

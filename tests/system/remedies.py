@@ -9,7 +9,7 @@ from tests.system.waiting import Violation, until
 _PARK = re.compile(r"cdc (parked park [\w-]+)")
 _PARK_ALL = re.compile(r"cdc ([\w -]+ --park)")
 _ACCEPT_GAP = re.compile(r"cdc (adopt --accept-gap [0-9A-F]+/[0-9A-F]+)")
-_ADOPT = re.compile(r"cdc adopt(?! --)")
+_RECOVER = "cdc recover"
 _STATEMENT = re.compile(r"(?:INSERT INTO|UPDATE) [^;]+;(?: SELECT [^;]+;)*")
 _UNPROVEN = "cdc replay --unproven --yes"
 _REQUIREMENT, _REJECTED = 3, 5
@@ -33,30 +33,52 @@ async def apply_remedy(system, failure):
         await _park(system, remedy)
     elif not system.may_stop:
         raise Violation("false alarm", failure)
-    elif not await _follow_migration_remedy(system, failure.get("reason", ""), remedy):
+    elif not await _follow_migration_remedy(system, failure, remedy):
         await _recover(system, failure, remedy)
 
 
-async def _follow_migration_remedy(system, reason, remedy):
+async def _follow_migration_remedy(system, failure, remedy):
     """Follow docs/lifecycle.md; return False if it does not cover this stop."""
+    reason = failure.get("reason", "")
     if system.is_moved:
         await _accept_new_cluster(system, remedy)
     elif statement := _STATEMENT.search(remedy):
         await system.database.sql(statement[0])
-    elif "column txid" in reason and _ADOPT.search(remedy):
+    elif "column txid" in reason and _RECOVER in remedy:
         await _adopt(system)
-    elif "was replaced" in reason and (accept := _ACCEPT_GAP.search(remedy)):
+    elif "was replaced" in reason and (accept := _offered_gap(failure)):
         await system.database.forget_slot_copy()
-        await system.cdc(*accept[1].split(), unblocks=True)
-        await run_to_end(system, "replay", "--unproven")
+        if not await _recovered(system):
+            await system.cdc(*accept, unblocks=True)
+            await run_to_end(system, "replay", "--unproven")
     else:
         return False
     return True
 
 
+def _offered_gap(failure):
+    """Return the command that skips the gap, which only the same history offers."""
+    found = _ACCEPT_GAP.search(" ".join(failure.get("choices", ())))
+    return found and found[1].split()
+
+
+async def _recovered(system):
+    """Run ``cdc recover`` every other time; otherwise the caller runs its steps."""
+    if system.rng.random() < 0.5:
+        return False
+    system.allowed_alarms.add("outage")
+    try:
+        await run_to_end(system, "recover", may_crash=True)
+    except Undecided:
+        return False
+    return True
+
+
 async def _recover(system, failure, remedy):
-    reason = failure.get("reason", "")
-    if _UNPROVEN in remedy:
+    reason, accept = failure.get("reason", ""), _offered_gap(failure)
+    if _RECOVER not in remedy and "cdc resnapshot" not in remedy:
+        raise Violation("no remedy", failure)
+    if "parking" in remedy:
         await run_to_end(system, "replay", "--unproven")
     elif "no row proves" in reason:
         if not await may_lack_proof(system):
@@ -65,17 +87,23 @@ async def _recover(system, failure, remedy):
     elif system.may_doubt(reason):
         _note_unverified_history(system)
         await resnapshot(system, "--all")
-    elif _ADOPT.search(remedy):
+    elif not accept and _RECOVER in remedy and "has not finished" not in reason:
         await _accept_other_history(system, failure)
-    elif (accept := _ACCEPT_GAP.search(remedy)) and system.rng.random() < 0.25:
+    elif accept and system.rng.random() < 0.25:
         await system.database.forget_slot_copy()
-        await system.cdc(*accept[1].split(), unblocks=True)
+        await system.cdc(*accept, unblocks=True)
         arrived = {record.number for record in await system.broker.records()}
         system.note_gap(system.history.committed.keys() - arrived)
-    elif "cdc resnapshot" in remedy:
-        await resnapshot(system)
     else:
-        raise Violation("no remedy", failure)
+        await _replace_slot(system, remedy)
+
+
+async def _replace_slot(system, remedy):
+    await system.database.forget_slot_copy()
+    # On a server that cannot be verified, recover would not ask for a range.
+    is_verified = _RECOVER in remedy and not system.database.unverified_until
+    if not (is_verified and await _recovered(system)):
+        await resnapshot(system)
 
 
 async def may_lack_proof(system):
@@ -125,6 +153,8 @@ async def _accept_other_history(system, failure):
     if not history.lost_in_failover | history.repolled:
         raise Violation("false alarm", failure)
     history.reported_lost |= history.lost_in_failover
+    if await _recovered(system):
+        return
     if system.source == "polling" or await system.database.slot("true"):
         await system.cdc("adopt")
     else:
@@ -132,12 +162,15 @@ async def _accept_other_history(system, failure):
 
 
 async def _accept_new_cluster(system, remedy):
-    if system.source == "polling" and _ADOPT.search(remedy):
-        await _adopt(system, starts_first=system.rng.random() < 0.5)
-    elif "cdc resnapshot --since TIME (or --all)" in remedy:
-        await resnapshot(system, "--all")
-    else:
+    if _RECOVER not in remedy:
         raise Violation("no remedy", remedy)
+    if await _recovered(system):
+        if system.source == "polling":
+            await _note_reset_txids(system)
+    elif system.source == "polling":
+        await _adopt(system, starts_first=system.rng.random() < 0.5)
+    else:
+        await resnapshot(system, "--all")
 
 
 async def _adopt(system, *, starts_first=False):

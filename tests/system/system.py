@@ -40,7 +40,7 @@ SELECT concat_ws(' ', 'event', payload ->> 'n', 'in', tableoid::regclass, 'xmin'
                  to_jsonb(one) - 'payload' - 'headers') FROM {} AS one
 """
 _OWNERS_COMMANDS = {"init", "switch", "destroy"}
-_SLOT_MOVING_COMMANDS = {"adopt", "resnapshot", "switch"}
+_SLOT_MOVING_COMMANDS = {"adopt", "recover", "resnapshot", "switch"}
 _OBSERVED = {
     "CDC_STATUS_INTERVAL_S": "1",
     "CDC_ALARMS__INTERVAL_S": "1",
@@ -180,7 +180,7 @@ class System(contextlib.AsyncExitStack):
         environment = self.environment | (changes or {})
         if words[0] in _OWNERS_COMMANDS:
             environment["CDC_POSTGRES__DSN"] = self.database.dsn
-        self.has_open_gap |= words[0] == "adopt"
+        self.has_open_gap |= words[0] in ("adopt", "recover")
         process = await warm.start(self._program, words, environment)
         output = asyncio.ensure_future(process.communicate())
         try:

@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 from slots.lsn import Lsn
 from slots.text import counted
 
-_ACCEPT: Final = "stop the relay and clear this alarm with `cdc adopt --accept-losses`"
+_ACCEPT: Final = "clear this alarm with `cdc adopt --accept-losses`"
 
 
 class DeletedRows(NamedTuple):
@@ -117,14 +117,34 @@ class Outage(NamedTuple):
         """Say what an operator can do."""
         return (
             "if only walferry deletes outbox rows, there were none; otherwise reconcile"
-            " your consumers; to clear this alarm, stop the relay briefly and run: cdc"
-            f" adopt --accept-gap {self.until_lsn}"
+            " your consumers; to clear this alarm, run: cdc adopt --accept-losses"
         )
 
     def __str__(self) -> str:
         since, until = _utc(self.since_ms), _utc(self.until_ms)
         begins = "an unknown position" if self.since_lsn is None else self.since_lsn
         return f"{begins}, {since}, and {self.until_lsn}, {until}"
+
+
+class SkippedRows(NamedTuple):
+    """Rows that predate the slot of an adopted server; ``rows`` is 0 if unknown."""
+
+    rows: int
+    at_ms: int
+
+    @property
+    def text(self) -> str:
+        """Say what may be missing."""
+        rows = counted(self.rows, "outbox row") if self.rows else "outbox rows"
+        return (
+            f"`cdc adopt` at {_utc(self.at_ms)} skipped {rows} from before the slot,"
+            " which may never have been published"
+        )
+
+    @property
+    def remedy(self) -> str:
+        """Say what an operator can do."""
+        return f"to leave them, {_ACCEPT}; to publish them, run: cdc recover"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -134,11 +154,12 @@ class KnownLosses:
     outage: Outage | None = None
     deleted_rows: DeletedRows | None = None
     lost_topics: tuple[LostTopic, ...] = ()
+    skipped_rows: SkippedRows | None = None
 
     @property
-    def listed(self) -> list[Outage | DeletedRows | LostTopic]:
+    def listed(self) -> list[Outage | SkippedRows | DeletedRows | LostTopic]:
         """Every loss, each with its ``text`` and ``remedy``."""
-        found = self.outage, self.deleted_rows, *self.lost_topics
+        found = self.outage, self.skipped_rows, self.deleted_rows, *self.lost_topics
         return [one for one in found if one is not None]
 
 

@@ -11,6 +11,7 @@ from cdc.sources.kind import SourceKind
 from cdc.sources.polling.destroy import plan_removal
 from cdc.sources.polling.probe import PollingProbe
 from cdc.sources.polling.recovery.adopt import adopt
+from cdc.sources.polling.recovery.diagnose import diagnose
 from cdc.sources.polling.recovery.replay import replay_unproven
 from cdc.sources.polling.setup.steps import PollingSetup
 from cdc.sources.polling.streaming.session import PollSession
@@ -18,12 +19,13 @@ from cdc.sources.polling.verification.lease import lead
 from cdc.sources.polling.watch import BacklogWatch
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Mapping
 
     from cdc.metrics import RelayMetrics
     from cdc.parking.delivery import Parking
     from cdc.recovery.progress import Progress
     from cdc.recovery.publisher import RowPublisher
+    from cdc.recovery.situation import Situation
     from cdc.relay.attempt import Attempt
     from cdc.relay.monitoring import Monitoring, SourceWatch
     from cdc.relay.source_probe import SourceProbe
@@ -61,6 +63,12 @@ class PollingSource(SourceKind):
     @override
     def probe(self) -> SourceProbe:
         return PollingProbe(self.config)
+
+    @override
+    async def diagnose(
+        self, positions: PositionStore, bounds: Mapping[str, str], *, skips: bool
+    ) -> Situation:
+        return await diagnose(self.config, positions, skips=skips)
 
     @override
     async def adopt(

@@ -14,6 +14,7 @@ from cdc.sources.slot.destroy import plan_removal
 from cdc.sources.slot.probe import SlotProbe
 from cdc.sources.slot.recovery.adopt import adopt
 from cdc.sources.slot.recovery.automatic_resnapshot import automatic_request
+from cdc.sources.slot.recovery.diagnose import diagnose
 from cdc.sources.slot.recovery.replay import replay_unproven
 from cdc.sources.slot.recovery.resnapshot import Resnapshot
 from cdc.sources.slot.setup.steps import ReplicationSetup
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
     from cdc.parking.delivery import Parking
     from cdc.recovery.progress import Progress
     from cdc.recovery.publisher import RowPublisher
+    from cdc.recovery.situation import Situation
     from cdc.relay.attempt import Attempt
     from cdc.relay.monitoring import Monitoring, SourceWatch
     from cdc.relay.source_probe import SourceProbe
@@ -72,6 +74,12 @@ class SlotSource(SourceKind):
     @override
     def probe(self) -> SourceProbe:
         return SlotProbe(self.config)
+
+    @override
+    async def diagnose(
+        self, positions: PositionStore, bounds: Mapping[str, str], *, skips: bool
+    ) -> Situation:
+        return await diagnose(self.config, positions, bounds)
 
     @override
     async def adopt(

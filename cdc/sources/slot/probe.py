@@ -58,7 +58,9 @@ class SlotProbe:
                 return None
             position, doubt = await check_history(state, known)
         if doubt:
-            raise OperatorNeeded(doubt, hint="`cdc status` shows how to recover")
+            raise OperatorNeeded(
+                doubt, hint="start the relay; if it stops: cdc recover"
+            )
         if stored_only or state.sample is None or state.sample.lsn > position.end_lsn:
             return position
         # No WAL follows the position, so the relay had no reason to store a horizon.

@@ -174,7 +174,7 @@ async def test_status_reports_a_slot_lost_while_no_relay_was_running(shop):
 
     status = await ask(shop, "status", code=UNHEALTHY)
 
-    assert "cdc resnapshot" in status["problems"][-1]["remedy"]
+    assert "cdc recover" in status["problems"][-1]["remedy"]
     assert "start it with" not in str(status["problems"])
 
 

@@ -102,7 +102,7 @@ def has_screen(text: str, shop: FileRelay) -> None:
     assert f"may be missing  events committed after {position.end_lsn}" in text
     assert "WAL since then" in text
     assert "Nothing is published until you choose" in text
-    assert "  cdc resnapshot\n" in text
+    assert "  cdc recover\n" in text
     assert f"  cdc adopt --accept-gap {position.end_lsn}\n" in text
 
 
@@ -144,7 +144,7 @@ async def test_c09_relay_with_an_endpoint_pauses_and_reports_it(
         assert status["reason"] == f"slot_lost: {line['reason']}"
         has_screen("\n".join(status["screen"]) + "\n", shop)
         page = json.loads((await relay.get("/page.json"))[1])
-        assert page["advice"][0]["remedies"][0].startswith("`cdc resnapshot`: ")
+        assert page["advice"][0]["remedies"][0].startswith("`cdc recover`: ")
         assert await relay.metric("walferry_state", state="slot_lost") == 1
         assert await relay.metric("walferry_state", state="streaming") == 0
         assert await relay.metric("walferry_events_published_total") == 0

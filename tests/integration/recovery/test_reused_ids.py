@@ -114,13 +114,10 @@ async def test_id_reused_after_a_restore_does_not_count_as_published(
         async with shop.process(CDC_ON_SLOT_LOSS="resnapshot") as relay:
             line = await relay.logged(event="giving_up")
             assert "history has diverged" in line["reason"]
-            assert "cdc resnapshot --since TIME" in line["remedy"]
             assert shop.events() == before
 
-            since = ["--since", "2020-01-01"]
-            code, out, err = await shop.cdc("resnapshot", *since, "--yes")
+            await shop.follow(line["remedy"])
 
-            assert code == 0, (out, err)
             await relay.streaming()
             await shop.has(await shop.source.insert_event(key="later"))
             assert len([one for one in relay.log if one["event"] == "recovering"]) == 1

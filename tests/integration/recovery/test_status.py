@@ -157,7 +157,7 @@ async def test_wait_for_a_missing_topic_is_shown_and_ends_with_its_creation(
         records = await topics.read(topic, 2)
 
     assert (status["state"], status["healthy"]) == ("resnapshot", False)
-    assert "cdc resnapshot" not in status["problems"][0]["remedy"]
+    assert "cdc recover" not in status["problems"][0]["remedy"]
     assert [dict(record.headers)["id"].decode() for record in records] == ids
 
 
@@ -243,7 +243,7 @@ async def test_status_shows_the_missing_topic_and_stops_asking_for_adopt_once_it
 
         status = await waits_for(relay, topic)
         assert status["state"] == "resnapshot"
-        assert "cdc adopt" not in str(status["problems"])
+        assert "cdc recover" not in str(status["problems"])
         await topics.create(topic, partitions=1)
         await process.streaming()
         assert len(await topics.read(topic, 1)) == 1

@@ -99,18 +99,15 @@ async def test_rows_from_before_the_relay_are_kept_until_replayed(
     told = await pruned_to(shop, {"pending": 10})
 
     assert told is not None
-    command = told["remedy"].partition("run: cdc ")[2].split()
+    command = told["remedy"].partition(": cdc ")[2].split()
     code, out, _err = await shop.cdc("prune", "--yes", "--keep", "1h", "--json")
     assert (code, json.loads(out)[0]["unproven"]) == (0, 10)
     assert json.loads(out)[0]["remedy"] == told["remedy"]
     async with shop.process() as relay:
         await relay.streaming()
-        code, _out, err = await shop.cdc(*command)
-        assert code != 0
-        assert "stop every relay of this name" in err
+        code, out, err = await shop.cdc(*command)
+        await relay.streaming()
         assert await relay.stop() == 0
-
-    code, out, err = await shop.cdc(*command)
 
     assert code == 0, err
     assert "10 rows published" in out

@@ -143,7 +143,7 @@ async def test_polling_recovers_rows_written_without_txid(relay_of):
     await relay.succeeds("init", "--upgrade", "--yes")
 
     _, remedy = await relay.stops()
-    await relay.follow(await relay.follow(remedy))
+    await relay.follow(remedy)
     ids += await relay.run_once(1)
 
     assert relay.ids() == ids

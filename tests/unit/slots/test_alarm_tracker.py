@@ -318,7 +318,7 @@ def test_relay_slot_gets_the_relay_remedy() -> None:
     named.observe(reading(), History())
 
     for alarms in (lost, gone, named):
-        assert "`cdc resnapshot`" in alarms.up[0].remedy
+        assert "`cdc recover`" in alarms.up[0].remedy
         assert "slots" not in alarms.up[0].remedy
     replaced = next(one for one in again.up if one.kind is Kind.REPLACED)
-    assert "`cdc resnapshot` recreated it; otherwise `cdc check`" in replaced.remedy
+    assert "`cdc recover` recreated it; otherwise `cdc check`" in replaced.remedy

@@ -61,13 +61,13 @@ def rows_changed(poll: Poll, found: int) -> PollMismatch:
         return PollMismatch(
             f"{counts}: rows with a txid of that poll were copied in, or came with a"
             " new partition",
-            hint="to continue, and publish those rows too: cdc adopt",
+            hint="to continue, and publish those rows too: cdc recover",
         )
     return PollMismatch(
         f"{counts}: rows were deleted before they were acknowledged, or a table was"
         " removed from CDC_OUTBOX__TABLES",
         hint="let the relay delete rows (CDC_RETENTION__KEEP_S); to continue without"
-        " the deleted rows: cdc adopt",
+        " the deleted rows: cdc recover",
     )
 
 

@@ -14,8 +14,9 @@ from psycopg import sql
 
 from cdc.errors import OperatorNeeded, PollMismatch, SettingsError
 from cdc.position import Position, interrupted
+from cdc.position.gaps import carried_over, without_horizon
 from cdc.position.identity import Verdict
-from cdc.position.record import TIMELINE_STEP
+from cdc.position.record import TIMELINE_STEP, Receipts
 from cdc.relay.leadership import (
     RelayConfig,
     UnreadablePosition,
@@ -38,12 +39,15 @@ from cdc.sources.polling.verification.state import (
     read_state,
     refuse_slot_relay,
 )
+from cdc.table.catalog.history import next_transaction
 from cdc.table.published.coverage import cover
+from cdc.table.published.receipts import is_unpolled
 from slots.errors import PermissionDenied
 from slots.postgres import SCAN_LIMIT_S, statement_limit
 from slots.text import counted
 
 if TYPE_CHECKING:
+    from cdc.position import Covered
     from cdc.sinks import PositionStore
     from slots.lsn import Lsn
     from slots.postgres.pooled import PooledConnection
@@ -65,6 +69,10 @@ seq <= {max_seq} AND pg_visible_in_snapshot(txid, {published})
 AND xmin::text IN (SELECT DISTINCT xmin::text FROM {table} WHERE xmin <> txid::xid)
 AND xmin::text NOT IN ({savepoints})
 """
+_HAS_UNPOLLED: Final = sql.SQL("""
+SELECT EXISTS (SELECT FROM {table} WHERE seq BETWEEN 1 AND {max_seq}
+                  AND pg_visible_in_snapshot(txid, {published}) AND {is_unpolled})
+""")
 # Finds the xmins of rows that were inserted in a savepoint after the restore. Like
 # restored rows, they have an xmin other than their txid, so normally only their higher
 # seq shows that they are new. That fails if the sequence was restarted and issues old
@@ -130,6 +138,11 @@ async def adopt(
             .with_coverage(horizon=None, samples=())
             .with_recovery(failed=None)
         )
+        if position.coverage.covered:
+            # Resetting txid has voided the receipts of the published rows.
+            since = await next_transaction(connection)
+            receipts = Receipts(state.polls.table.schema, since)
+            position = position.with_polling(receipts=receipts)
         column = config.source.time_column
         position = await cover(connection, position, state.outbox.oids, column)
         await PollLease(state, lock, positions).write(position)
@@ -273,10 +286,12 @@ async def _rebuild(state: PollState) -> tuple[Position, list[str]]:
         return position.with_coverage(covered=()), ["polling starts now", _UNPROVEN]
     oldest, newest = ends
     waiting = await state.unacknowledged(oldest)
+    covered: tuple[Covered, ...] = ()
     if newest.is_restored:
         published = newest.now
         if waiting:
             published = await state.acknowledged_in(waiting[0], oldest)
+        covered = await _still_covered(state, published, newest.max_seq, present.now)
         await _requeue(state, published, newest.max_seq, present.now)
         waiting, last = [replace(present, prev=BEFORE_ALL, now=REQUEUED)], present
     else:
@@ -286,7 +301,32 @@ async def _rebuild(state: PollState) -> tuple[Position, list[str]]:
     events = sum(poll.events for poll in waiting)
     queued = counted(events, "unacknowledged event is", "unacknowledged events are")
     lines = [f"{queued} queued again"]
-    return position.with_coverage(covered=()), [*lines, _UNPROVEN]
+    if len(covered) < len(state.outbox.tables) or any(one.gaps for one in covered):
+        lines.append(_UNPROVEN)
+    return position.with_coverage(covered=covered), lines
+
+
+async def _still_covered(
+    state: PollState, published: Visibility, max_seq: int, now: Visibility
+) -> tuple[Covered, ...]:
+    """Return the coverage of restored tables, in which published rows stay published.
+
+    Resetting ``txid`` erases the proof that a row was polled, so a table that has a row
+    without that proof is omitted.
+    """
+    if state.stored is None:
+        return ()
+    stored, tables = state.with_current_schema(state.stored), {}
+    for table in state.outbox.tables:
+        query = _HAS_UNPOLLED.format(
+            table=table.source,
+            max_seq=max_seq,
+            published=snapshot(published),
+            is_unpolled=is_unpolled(without_horizon(stored), table.id_column),
+        )
+        if await state.connection.row(query) == (False,):
+            tables[str(table.name)] = table.oid
+    return carried_over(stored, tables, next_xid=now.xmax)
 
 
 async def _with_all_rows(state: PollState, poll: Poll) -> Poll:

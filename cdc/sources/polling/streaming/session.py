@@ -121,6 +121,7 @@ class PollSession(Attempt):
             checkpointer = _Checkpointer(
                 lease.positions, position, source, self._metrics, stream
             )
+            self._wanted = lease.lock.wanted
             relay = self._start(source, checkpointer)
             if self._is_stopping:
                 return

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Final
 
 from cdc.errors import StreamLost
 from cdc.relay.liveness import HeldSlot
-from cdc.relay.lock import key_of
+from cdc.relay.lock import key_of, wanted_condition
 from slots.errors import ServerUnavailable, SlotError
 from slots.postgres.steps import SHORT_TRANSACTIONS
 
@@ -48,7 +48,12 @@ _ONLY_SHARE: Final = b"ROLLBACK TO exclusive"
 
 
 class TransactionLock:
-    """An advisory lock that Postgres releases if its holder is idle for ``lease_s``."""
+    """An advisory lock that Postgres releases if its holder is idle for ``lease_s``.
+
+    Attributes:
+        wanted: set once a command asks for the lock, after :meth:`announce`.
+
+    """
 
     _held: HeldSlot
 
@@ -58,6 +63,8 @@ class TransactionLock:
         self._holder, self._spare = one, other
         self._key = key_of(name)
         self._share = _SHARE % self._key
+        self._is_wanted = b", " + wanted_condition(name)
+        self.wanted = asyncio.Event()
         self._lease_s = lease_s
         self._wait_s = _ANSWER_LIMIT_S
         self._mutex = asyncio.Lock()
@@ -90,6 +97,7 @@ class TransactionLock:
         # also sees its destination.
         pairs = [destination, halves] if destination else [halves]
         self._share = _SHARE % self._key + b"".join(_ANNOUNCE % one for one in pairs)
+        self._share += self._is_wanted
         await self.confirm()
 
     async def keep(self) -> None:
@@ -158,3 +166,5 @@ class TransactionLock:
         await self._holder.run("COMMIT", limit_s=_ANSWER_LIMIT_S)
         if row is None or not row[0]:
             raise ServerUnavailable("another session holds it")
+        if len(row) > 1 and row[-1]:
+            self.wanted.set()

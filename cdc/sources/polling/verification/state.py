@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from psycopg import sql
 
-from cdc.errors import PollMismatch, RequirementMissing
+from cdc.errors import PollMismatch, RequirementMissing, RowsLeftBehind
 from cdc.position import Identity, Position
 from cdc.position.identity import (
     Catalog,
@@ -157,7 +157,7 @@ class PollState:
                 "the database was restored from a dump or copied, so the transaction"
                 " ids in the outbox are not this server's",
                 hint=f"{own_name}as a role that may UPDATE the outbox tables:"
-                " cdc adopt",
+                " cdc recover",
             )
         if stored is None:
             polled = [TableIdentity(*one, 0) for one in newest.tables.items()]
@@ -183,8 +183,7 @@ class PollState:
             raise PollMismatch(
                 f"{found.reason}: polling cannot select the rows that were unpublished"
                 " when it was added again",
-                hint="to continue, and to get the command that publishes them:"
-                " cdc adopt",
+                hint="to publish them, and continue: cdc recover",
             )
         if found.verdict is not Verdict.REPLACED:
             return
@@ -213,13 +212,14 @@ class PollState:
                     sql.SQL("SELECT count(*) {}").format(left)
                 )
         except (PermissionDenied, ServerRefused) as exc:
-            raise PollMismatch(
-                f"{found.reason}, and it may have unpublished rows: {exc}"
+            raise RowsLeftBehind(
+                f"{found.reason}, and it may have unpublished rows: {exc}",
+                hint="to continue without them: cdc adopt",
             ) from exc
         if rows:
             table = identifier(new.name)
             copy = sql.SQL(_COPY).format(table=table, left=left, name=table.as_string())
-            raise PollMismatch(
+            raise RowsLeftBehind(
                 f"{found.reason}, which has {counted(rows, 'unpublished row')}",
                 hint="copy them with their txid and seq:"
                 f" {copy.as_string()} or, to skip them: cdc adopt",

@@ -7,6 +7,7 @@ run the command each time; no setting automates it.
 
 from __future__ import annotations
 
+import time
 from collections import Counter
 from contextlib import aclosing, suppress
 from dataclasses import replace
@@ -14,15 +15,18 @@ from typing import TYPE_CHECKING, Final
 
 from psycopg import sql
 
-from cdc.errors import OperatorNeeded, RequirementMissing
-from cdc.position import MismatchCause, SourceMismatch, history_end, interrupted, verify
+from cdc.errors import CdcError, OperatorNeeded, RequirementMissing
+from cdc.position import MismatchCause, SourceMismatch, interrupted, verify
 from cdc.position.identity import Verdict
 from cdc.position.losses import inherit_losses
 from cdc.position.publication_changes import complete_until
+from cdc.position.record.losses import SkippedRows
 from cdc.position.resume import after_lossy_failover
+from cdc.recovery.disk_set import DiskSet
 from cdc.relay.leadership import PREPARED, UnreadablePosition, begun_position
 from cdc.relay.ownership import confirmed_move
-from cdc.sources.slot.queries.backlog import pending_inserts
+from cdc.sources.slot.queries.backlog import pending_inserts, read_backlog
+from cdc.sources.slot.recovery.resnapshot_plan import with_published_rows
 from cdc.sources.slot.verification.history_check import check_history, find_mismatch
 from cdc.sources.slot.verification.lease import lead, slot_in_use
 from cdc.sources.slot.verification.ownership import (
@@ -32,6 +36,8 @@ from cdc.sources.slot.verification.ownership import (
 )
 from cdc.sources.slot.verification.requirements import require, require_tables
 from cdc.table.catalog.identity import read_names
+from cdc.table.snapshot.bounds import Bounds
+from cdc.table.snapshot.reader import open_snapshot
 from slots.catalog import advance_slot, create_slot, drop_slot
 from slots.errors import PermissionDenied, ServerRefused
 from slots.lsn import Lsn
@@ -43,7 +49,7 @@ if TYPE_CHECKING:
     from cdc.position import FailedTransaction, Position
     from cdc.relay.leadership import RelayConfig
     from cdc.sinks import PositionStore
-    from cdc.sources.slot.verification.lease import Lease
+    from cdc.sources.slot.verification.lease import Lease, RelayState
     from cdc.wal.changes import Begin
 
 _SLOT_TIMEOUT_S: Final = 60.0
@@ -88,6 +94,7 @@ async def adopt(
             done = [
                 f"the stored position is discarded: {exc}",
                 *_new_epoch_lines(position),
+                "to publish the rows that were committed before that: cdc recover",
             ]
         else:
             if known is None:
@@ -100,9 +107,9 @@ async def adopt(
             # be lost as well.
             await require_tables(lease.connection, config.source)
             await refuse_successors_slot(lease.connection, config, positions, known)
-            found = await _mismatch(lease, known)
+            found = await mismatch_of(lease, known)
             if accept_gap is None:
-                position, done = _other_server(lease, known, found)
+                position, done = await _other_server(lease, known, found)
             else:
                 position, done = await _gap(lease, known, found, accept_gap)
         await lease.write(position.with_recovery(recovered=()))
@@ -132,16 +139,18 @@ async def _claim(lease: Lease) -> tuple[Position, list[str]]:
     return first, [f"slot {first.identity.slot} now belongs to relay {first.name}"]
 
 
-async def _mismatch(lease: Lease, known: Position) -> SourceMismatch | None:
+async def mismatch_of(state: RelayState, known: Position) -> SourceMismatch | None:
     """Return how the server disagrees with the stored position, if it does.
 
     A restored backup that has since been written to looks like a server whose slot was
     dropped, so a slot mismatch also triggers a check of the WAL history.
     """
     try:
-        verify(known, lease.server)
+        verify(known, state.server)
     except SourceMismatch as exc:
-        why = exc.is_same_history and await find_mismatch(lease.connection, known)
+        # A promoted standby reuses the xids that were assigned after the switch.
+        resumed = state.resumed(known)
+        why = exc.is_same_history and await find_mismatch(state.connection, resumed)
         if not why:
             return exc
         return SourceMismatch(
@@ -153,7 +162,7 @@ async def _mismatch(lease: Lease, known: Position) -> SourceMismatch | None:
     return None
 
 
-def _other_server(
+async def _other_server(
     lease: Lease, known: Position, found: SourceMismatch | None
 ) -> tuple[Position, list[str]]:
     """Start a new epoch on a server whose WAL history differs from the stored one."""
@@ -168,7 +177,7 @@ def _other_server(
         )
     if found.is_same_history:
         raise found
-    if _has_shared_history(lease, known, found):
+    if found.diagnosis.slot_has_all:
         position = after_lossy_failover(known, lease.server)
         switch = f"{position.epoch_starts[-1]} on timeline {position.identity.timeline}"
         return position, [
@@ -179,18 +188,41 @@ def _other_server(
     position = _new_epoch(lease, term=known.term, epoch=known.epoch)
     cluster = known.identity.system_id
     ended = f"epoch {known.epoch} ended at {known.end_lsn} on cluster {cluster}"
-    return inherit_losses(position, known), [ended, *_new_epoch_lines(position)]
-
-
-def _has_shared_history(lease: Lease, known: Position, found: SourceMismatch) -> bool:
-    """Return whether this is a promoted standby whose slot has all unsent events."""
-    server = lease.server
-    return (
-        found.cause is MismatchCause.TIMELINE
-        and known.identity.timeline in server.switches
-        and server.slot_at is not None
-        and server.slot_at <= history_end(known, server)
+    lines = [ended, *_new_epoch_lines(position)]
+    position, skipped = await _with_earlier_rows(
+        lease, known, inherit_losses(position, known)
     )
+    if skipped is None:
+        return position, lines
+    position = interrupted(position).with_losses(skipped_rows=skipped)
+    return position, [*lines, skipped.text, skipped.remedy]
+
+
+async def _with_earlier_rows(
+    lease: Lease, known: Position, fresh: Position
+) -> tuple[Position, SkippedRows | None]:
+    """Carry the published rows over; count those that the slot will not deliver."""
+    config, connection = lease.config, lease.connection
+    now_ms, rows = time.time_ns() // 1_000_000, 0
+    try:
+        with suppress(OperatorNeeded):  # then no row counts as published
+            fresh = await with_published_rows(lease, known, fresh)
+        info = await require(connection, config.source)
+        with DiskSet() as backlog:
+            async with open_snapshot(connection, None) as snapshot:
+                await read_backlog(connection, config, info, fresh, backlog)
+                bounds = Bounds(horizon=fresh.coverage.horizon)
+                async for piece in snapshot.events(
+                    config.source, config.mapping, bounds, run_id=""
+                ):
+                    rows += sum(
+                        not backlog.take((piece.table, event.event_id, event.key))
+                        for event in piece
+                    )
+    except (ServerRefused, CdcError):
+        # Streaming needs no privilege to read the tables.
+        return fresh, SkippedRows(0, now_ms)
+    return fresh, SkippedRows(rows, now_ms) if rows else None
 
 
 def _new_epoch(lease: Lease, *, term: int, epoch: int) -> Position:
@@ -199,8 +231,8 @@ def _new_epoch(lease: Lease, *, term: int, epoch: int) -> Position:
     if slot is None or slot.is_lost:
         raise RequirementMissing(
             f"slot {source.slot} is missing or invalidated",
-            hint=f"create it, then adopt: slots create {source.slot} --plugin"
-            f" {source.plugin} --yes",
+            hint="to create it, and publish the rows that were written without it:"
+            " cdc recover",
         )
     return replace(lease.first_position(), term=term + 1, epoch=epoch + 1)
 
@@ -209,10 +241,7 @@ def _new_epoch_lines(position: Position) -> list[str]:
     now = (
         f"cluster {position.identity.system_id}, timeline {position.identity.timeline}"
     )
-    return [
-        f"epoch {position.epoch} begins at {position.end_lsn} on {now}",
-        "rows committed before that are not in the stream: cdc replay --since TIME",
-    ]
+    return [f"epoch {position.epoch} begins at {position.end_lsn} on {now}"]
 
 
 async def _gap(

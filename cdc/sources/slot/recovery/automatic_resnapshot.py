@@ -5,8 +5,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from cdc.errors import FirstStart
-from cdc.position import MismatchCause, SlotGone, SourceMismatch
-from cdc.sources.slot.recovery.resnapshot import ResnapshotRequest
+from cdc.position import MismatchCause, SourceMismatch
+from cdc.position.diagnosis import needs_operator
+from cdc.sources.slot.recovery.resnapshot import NO_SIGN, ResnapshotRequest
 from cdc.sources.slot.recovery.resnapshot_plan import FIRST
 from slots.text import counted
 
@@ -29,10 +30,8 @@ _WITHHELD: Final = {
 def automatic_request(settings: Settings, exc: Exception) -> ResnapshotRequest | None:
     """Return the resnapshot that recovers from a failure, if the settings allow one.
 
-    A lost slot is recovered once per cause: if it is lost again for the same reason, an
-    operator has to raise a limit. A manual resnapshot resets that count. A slot that
-    was advanced or has another consumer does not count as lost, and nothing is
-    automatic on a different WAL history.
+    A slot that is lost again for the same reason needs an operator, who has to raise a
+    limit. A manual resnapshot resets that count.
     """
     if isinstance(exc, FirstStart):
         return ResnapshotRequest(bounds={FIRST: ""}, is_automatic=True)
@@ -40,16 +39,14 @@ def automatic_request(settings: Settings, exc: Exception) -> ResnapshotRequest |
         return None
     if exc.cause is MismatchCause.UNFINISHED:
         return _resuming_request(settings, exc.position)
-    if not isinstance(exc, SlotGone) or not exc.is_same_history:
+    if settings.on_slot_loss != "resnapshot" or needs_operator(exc.diagnosis):
         return None
-    answers = f"{exc.cause}:{exc.reason}"
-    # Older servers give no invalidation reason; an empty one matches any.
-    is_repeated_cause = any(
-        one.startswith(answers) for one in exc.position.recovery.recovered
+    return ResnapshotRequest(
+        bounds={},
+        may_drop=exc.cause is MismatchCause.MOVED,
+        is_automatic=True,
+        answers=exc.loss,
     )
-    if settings.on_slot_loss != "resnapshot" or is_repeated_cause:
-        return None
-    return ResnapshotRequest(bounds={}, is_automatic=True, answers=answers)
 
 
 def _resuming_request(
@@ -82,8 +79,10 @@ def report_lines(report: Report) -> list[str]:
     if report.begins_at is None:
         return lines
     lines.append(f"slot {plan.position.identity.slot} starts at {report.begins_at}")
-    if report.outage is not None:
+    if report.outage is not None and report.is_alarm:
         lines += [f"not proven complete: {report.outage.text}", report.outage.remedy]
+    elif report.outage is not None:
+        lines.append(f"there was no slot between {report.outage}; {NO_SIGN}")
     return lines
 
 

@@ -1,21 +1,27 @@
-"""Determines whether a resnapshot saw every row inserted while there was no slot.
+"""Looks for signs that rows were deleted while there was no slot.
 
-A row that was deleted in the meantime leaves a hole in ``seq`` and shows in the
-server's statistics. Either of the two can rule out a deletion; if neither does, the
-operator is warned.
+Such a row is lost. There is none if ``seq`` has no holes, but rollbacks leave holes
+too. So an alarm takes evidence that something other than walferry deletes outbox rows:
+a recently published row is gone, or Postgres has counted deletions although the relay
+does not prune.
 """
 
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Final, NamedTuple
+import time
+from typing import TYPE_CHECKING, Final
 
 from psycopg import sql
 
+from cdc.recovery.other_server import has_last_row
 from cdc.table.snapshot.query import rows_of
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from cdc.position import Position
+    from cdc.relay.leadership import RelayConfig
     from cdc.table.snapshot.survey import Census, TableSummary
     from slots.postgres import Connection
 
@@ -29,15 +35,11 @@ SELECT (SELECT last_value FROM pg_catalog.pg_sequences
        = pg_catalog.count(DISTINCT seq) FILTER (WHERE seq > {before})
   FROM {rows} WHERE seq >= {before}
 """)
-# TRUNCATE changes the relfilenode; a crash resets all statistics.
-_NEVER_DELETED: Final = """
-SELECT pg_catalog.current_setting('track_counts')::bool AND c.relfilenode = c.oid
-       AND pg_catalog.pg_stat_get_tuples_deleted(c.oid) = 0
-       AND GREATEST(pg_catalog.pg_stat_get_bgwriter_stat_reset_time(), d.stats_reset)
-           < pg_catalog.to_timestamp(%s / 1000.0),
-       pg_catalog.pg_stat_get_tuples_inserted(c.oid)
-  FROM pg_catalog.pg_class c, pg_catalog.pg_stat_database d
- WHERE c.oid = %s::oid AND d.datname = pg_catalog.current_database()
+_HAD_DELETES: Final = """
+SELECT COALESCE(pg_catalog.bool_or(
+           pg_catalog.pg_stat_get_tuples_deleted(c.oid) > 0), false)
+  FROM pg_catalog.unnest(%s::oid[]) AS t (oid), LATERAL (
+       SELECT t.oid UNION SELECT relid FROM pg_catalog.pg_partition_tree(t.oid)) AS c
 """
 # An idle session reports its statistics after ten seconds (PGSTAT_IDLE_INTERVAL).
 _UNREPORTED_S: Final = """
@@ -50,11 +52,16 @@ SELECT GREATEST(0, extract(epoch FROM
 """
 
 
-class Doubt(NamedTuple):
-    """A table whose ``seq`` does not rule out deleted rows, with its row count."""
-
-    oid: int
-    rows: int
+async def deletes_rows(
+    connection: Connection, config: RelayConfig, known: Position | None
+) -> bool:
+    """Return whether the last published row is gone, although it was not due."""
+    if known is None or known.last_transaction is None:
+        return False
+    age_s = time.time() - known.last_transaction.committed_at_us / 1_000_000
+    if config.keep_s is not None and age_s >= config.keep_s:
+        return False
+    return await has_last_row(connection, config, known) is False
 
 
 def first_concurrent_xid(position: Position) -> int:
@@ -68,40 +75,32 @@ def first_concurrent_xid(position: Position) -> int:
     return max(ended, default=0)
 
 
-async def tables_in_doubt(connection: Connection, census: Census) -> list[Doubt]:
-    """Return the tables whose ``seq`` values do not rule out deleted rows.
+async def tables_in_doubt(connection: Connection, census: Census) -> list[int]:
+    """Return the oids of the tables whose ``seq`` values do not rule out deleted rows.
 
     Call this in the resnapshot's snapshot. ``census`` must have been taken with
     :func:`first_concurrent_xid` as its ``recent_xid``.
     """
     return [
-        Doubt(oid, sum(group.rows for group in summary.groups))
+        oid
         for oid, summary in census.tables.items()
         if not await _is_contiguous(connection, summary)
     ]
 
 
-async def had_no_deletes(
-    connection: Connection, doubts: list[Doubt], *, since_ms: int, until_ms: int
+async def had_deletes(
+    connection: Connection, tables: Sequence[int], *, until_ms: int | None
 ) -> bool:
-    """Return whether the server's statistics rule out deletions in a period.
+    """Return whether the server's statistics have counted deletions in these tables.
 
-    This may wait for idle backends to report their statistics.
+    With ``until_ms``, this waits for backends to report what they did until then.
     """
-
-    async def is_clean(*, counts_inserts: bool) -> bool:
-        for oid, rows in doubts:
-            found = await connection.row(_NEVER_DELETED, [since_ms, oid])
-            if not found or not found[0] or (counts_inserts and found[1] < rows):
-                return False
-        return True
-
-    if not doubts or not await is_clean(counts_inserts=False):
-        return not doubts
-    ((wait_s,),) = await connection.rows(_UNREPORTED_S, [until_ms])
-    await asyncio.sleep(wait_s)
-    # A promoted standby has rows that its statistics never counted.
-    return await is_clean(counts_inserts=True)
+    if until_ms is not None and not await had_deletes(
+        connection, tables, until_ms=None
+    ):
+        ((wait_s,),) = await connection.rows(_UNREPORTED_S, [until_ms])
+        await asyncio.sleep(wait_s)
+    return await connection.row(_HAD_DELETES, [list(tables)]) == (True,)
 
 
 async def _is_contiguous(connection: Connection, summary: TableSummary) -> bool:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 
@@ -33,8 +33,9 @@ from cdc.recovery.publisher import RowPublisher, suggesting_park
 from cdc.recovery.triage import Handover
 from cdc.relay.leadership import LOCK_WAIT_S
 from cdc.sources.slot.recovery.completeness import (
+    deletes_rows,
     first_concurrent_xid,
-    had_no_deletes,
+    had_deletes,
     tables_in_doubt,
 )
 from cdc.sources.slot.recovery.new_slot import (
@@ -59,7 +60,6 @@ from slots.postgres import connect
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from cdc.position import LeftOut
     from cdc.recovery.progress import Progress
     from cdc.relay.leadership import RelayConfig
     from cdc.sinks import Sink
@@ -71,9 +71,15 @@ if TYPE_CHECKING:
 _ANSWER_LIMIT_S: Final = 60.0
 _LONGEST_WAIT_S: Final = 3600.0
 _PAUSE_S: Final = 0.2
+_AUTOMATIC_WAIT_S: Final = 2.0
 _NS_PER_MS: Final = 1_000_000
 _MAX_PAST_RESNAPSHOTS: Final = 16
 """Past resnapshots are part of the position, which is written often."""
+
+NO_SIGN: Final = (
+    "every row that is in the table was read, and nothing suggests that the application"
+    " deletes outbox rows"
+)
 
 _log = structlog.get_logger("cdc.recovery")
 
@@ -88,7 +94,8 @@ class ResnapshotRequest:
         may_drop: the old slot may be dropped.
         dry_run: only count the rows.
         slot_timeout_s: how long slot creation may wait for open transactions.
-        is_automatic: no operator is involved, so only a lost slot may be dropped.
+        is_automatic: no operator is involved, so a slot with events that the table may
+            lack is not dropped.
         answers: the cause of the slot loss that an automatic run recovers from.
 
     """
@@ -111,6 +118,7 @@ class Report:
         begins_at: where the new slot begins; None for a dry run.
         seconds: how long publishing took.
         outage: the period without a slot; None if no deleted row can be missing.
+        is_alarm: there is a sign that rows were deleted in that period.
 
     """
 
@@ -119,6 +127,7 @@ class Report:
     begins_at: Lsn | None
     seconds: float
     outage: Outage | None = None
+    is_alarm: bool = False
 
     def facts(self) -> dict[str, object]:
         """Return the report's fields for JSON output."""
@@ -129,6 +138,7 @@ class Report:
             "begins_at": self.begins_at and str(self.begins_at),
             "lost_from": self.plan.lost_from and str(self.plan.lost_from),
             "window": self.outage and str(self.outage),
+            "alarm": self.is_alarm,
         }
 
 
@@ -187,9 +197,9 @@ class Resnapshot:
 
     async def _lead(self, stack: AsyncExitStack) -> Lease:
         is_automatic = self._request.is_automatic
-        # Do not wait: the lock's holder may be recovering from the same loss, which
-        # would leave nothing to do.
-        wait_s = 0.0 if is_automatic else LOCK_WAIT_S
+        # The holder may be a standby that has just found the same loss. If it goes on
+        # to recover, there is nothing left to wait for.
+        wait_s = _AUTOMATIC_WAIT_S if is_automatic else LOCK_WAIT_S
         try:
             return await stack.enter_async_context(
                 lead(self._config, self._sink.positions, wait_s=wait_s)
@@ -200,6 +210,12 @@ class Resnapshot:
             raise
 
     async def _plan(self, lease: Lease) -> Plan:
+        if self._request.is_automatic and (known := lease.position()):
+            with suppress(SourceMismatch):
+                verify(known, lease.server)
+                raise SlotBusy(
+                    "another relay has recovered the slot", hint="none needed"
+                )
         try:
             return await plan_resnapshot(
                 lease, self._request.bounds, is_automatic=self._request.is_automatic
@@ -213,14 +229,18 @@ class Resnapshot:
                 )
             raise
 
-    async def _check_first(self, plan: Plan, lease: Lease) -> Slot | None:
+    async def _check_first(
+        self, plan: Plan, lease: Lease, *, is_deleting: bool
+    ) -> Slot | None:
         """Run the checks that precede any change; return the slot to be dropped.
 
         These checks must pass before the resnapshot is marked as unfinished, because an
         unfinished one may drop a slot without confirmation. They include the bounds, so
         that a typo in a bound does not cost the slot.
         """
-        slot = await self._wait_until_unused(plan, lease)
+        request = self._request
+        may_drop = request.may_drop and not (request.is_automatic and is_deleting)
+        slot = await self._wait_until_unused(plan, lease, may_drop=may_drop)
         config = self._config
         async with open_snapshot(lease.connection, None) as trial:
             await trial.check_bounds(config.source, config.mapping, plan.bounds)
@@ -232,7 +252,11 @@ class Resnapshot:
     async def _replace_slot(
         self, run: RowPublisher, plan: Plan, lease: Lease
     ) -> Report:
-        slot = await self._check_first(plan, lease)
+        # This comes first: publishing takes time, in which the row may become due.
+        is_deleting = await deletes_rows(
+            lease.connection, self._config, lease.position()
+        )
+        slot = await self._check_first(plan, lease, is_deleting=is_deleting)
         position, begun = self._marked_unfinished(plan, run.run_id)
         run.run_id = begun.run_id
         position = await lease.write(position)
@@ -260,25 +284,31 @@ class Resnapshot:
                 )
                 trees = await read_partition_trees(lease.connection, plan.tables)
                 past = await _with_this_run(run, plan, lease, snapshot, census)
-                left_out, doubts = census.left_out, None
-                if _covers_outage(lease, plan, position, left_out):
+                left_out, doubts = census.left_out, list(census.tables)
+                if _has_all_numbers(lease, plan, position):
                     doubts = await tables_in_doubt(lease.connection, census)
         shown_until = begins_at if overlap is None else overlap.until
         taken = TransactionSample(
             snapshot.xmin, snapshot.xmax, shown_until, snapshot.at_ms
         )
-        outage = position.losses.outage and position.losses.outage._replace(
-            until_lsn=begins_at, until_ms=taken.at_ms
+        outage = position.losses.outage
+        horizon = position.coverage.horizon or 0
+        # Only a complete resnapshot can clear an outage, and only its own.
+        is_alarm = outage is not None and (
+            outage.until_ms != begun.began_at_ms
+            or any(one.end > horizon for one in left_out.values())
+            or (bool(doubts) and is_deleting)
+            or await self._had_deletes(lease, doubts, taken.at_ms)
         )
-        if outage is not None and doubts is not None:
-            period = {"since_ms": outage.since_ms, "until_ms": outage.until_ms}
-            if await had_no_deletes(lease.connection, doubts, **period):
-                outage = None
+        if outage is not None and (is_alarm or doubts):
+            outage = outage._replace(until_lsn=begins_at, until_ms=taken.at_ms)
+        else:
+            outage = None
         position = republished(position, left_out, next_xid=taken.xmax)
         position = (
             replace(with_attachments(position, trees), end_lsn=begins_at)
             .with_recovery(overlap=overlap, unfinished=None, doubt="")
-            .with_losses(outage=outage)
+            .with_losses(outage=outage if is_alarm else None)
             .with_coverage(
                 horizon=taken.xmin,
                 samples=(*position.coverage.samples, taken),
@@ -296,9 +326,18 @@ class Resnapshot:
                     lease.connection, lease.replication, self._config.source
                 ),
             )
-        if outage is not None:
-            _log.warning("outage_left", window=str(outage), remedy=outage.remedy)
-        return replace(report, begins_at=begins_at, outage=outage)
+        _log_outage(outage, is_alarm=is_alarm)
+        return replace(report, begins_at=begins_at, outage=outage, is_alarm=is_alarm)
+
+    async def _had_deletes(
+        self, lease: Lease, tables: list[int], until_ms: int
+    ) -> bool:
+        """Return whether the statistics show deletions that are not the relay's."""
+        if not tables or self._config.keep_s is not None:
+            return False
+        # After a failover, delivery matters more than the last seconds of statistics.
+        waits_ms = None if lease.is_server_new else until_ms
+        return await had_deletes(lease.connection, tables, until_ms=waits_ms)
 
     def _slot_timeout_s(self, position: Position) -> float:
         """Return how long slot creation may wait for open transactions.
@@ -337,7 +376,9 @@ class Resnapshot:
         )
         return position, begun
 
-    async def _wait_until_unused(self, plan: Plan, lease: Lease) -> Slot | None:
+    async def _wait_until_unused(
+        self, plan: Plan, lease: Lease, *, may_drop: bool
+    ) -> Slot | None:
         """Return the slot to be dropped, once it is inactive.
 
         A slot that a killed attempt was creating stays active until the server notices
@@ -351,7 +392,7 @@ class Resnapshot:
         deadline = time.monotonic() + wait_s
         while (slot := await get_slot(lease.connection, name)) is not None:
             is_dead = request.is_automatic and slot.is_lost
-            plan.refuse_drop(slot, may_drop=request.may_drop or is_dead)
+            plan.refuse_drop(slot, may_drop=may_drop or is_dead)
             if not slot.active:
                 return slot
             if time.monotonic() >= deadline:
@@ -361,6 +402,13 @@ class Resnapshot:
                 )
             await asyncio.sleep(_PAUSE_S)
         return None
+
+
+def _log_outage(outage: Outage | None, *, is_alarm: bool) -> None:
+    if outage is not None and is_alarm:
+        _log.warning("outage_left", window=str(outage), remedy=outage.remedy)
+    elif outage is not None:
+        _log.info("outage_covered", window=str(outage), reason=NO_SIGN)
 
 
 async def _publish(
@@ -406,14 +454,8 @@ async def _with_this_run(
     return (*position.coverage.resnapshots, this)[-_MAX_PAST_RESNAPSHOTS:]
 
 
-def _covers_outage(
-    lease: Lease, plan: Plan, position: Position, left_out: Mapping[int, LeftOut]
-) -> bool:
-    """Return whether the resnapshot read all rows written while there was no slot.
-
-    This concerns only the rows that are still in the table. It also requires the server
-    to be on the same timeline as before.
-    """
+def _has_all_numbers(lease: Lease, plan: Plan, position: Position) -> bool:
+    """Return whether ``seq`` has counted every row of the outage, on one timeline."""
     known, outage = lease.position(), position.losses.outage
     return (
         known is not None
@@ -421,7 +463,4 @@ def _covers_outage(
         and outage is not None
         and plan.lost_from is not None
         and outage.since_lsn == plan.lost_from
-        and all(
-            one.end <= (position.coverage.horizon or 0) for one in left_out.values()
-        )
     )

@@ -11,6 +11,8 @@ from cdc.errors import OperatorNeeded, RequirementMissing
 from cdc.position import MismatchCause, Position, SourceMismatch, read_back_from_ms
 from cdc.position.identity import Verdict
 from cdc.position.losses import inherit_losses
+from cdc.position.publication_changes import has_same_filters
+from cdc.recovery.other_server import can_carry_over, carry_over
 from cdc.recovery.replay import horizon_since
 from cdc.sources.slot.verification.history_check import check_history, missing_proof
 from cdc.sources.slot.verification.ownership import refuse_successors_slot
@@ -28,6 +30,11 @@ if TYPE_CHECKING:
 FIRST: Final = "first"
 """The key in ``bounds`` that marks a relay's first snapshot, which reads every row."""
 
+STORED: Final = "stored"
+"""The key in ``bounds`` for starting from the stored position on any server."""
+
+_CHOOSE: Final = "choose the rows to publish: cdc recover --since TIME, or --all"
+
 _log = structlog.get_logger("cdc.recovery")
 
 
@@ -39,7 +46,8 @@ class Plan:
         position: the position to resume from, with its term incremented.
         bounds: the rows to scan.
         bounds_given: the bounds as they were requested.
-        read_back_from_ms: older records in the sink need not be read back.
+        read_back_from_ms: older records in the sink need not be read back; None if that
+            is known only from the rows.
         lost_from: the last LSN reached on the old slot. None on another WAL history or
             if a table was replaced; lost events cannot be ruled out then.
         left_at_ms: the Unix time at which that LSN was stored; 0 for a first start and
@@ -51,7 +59,7 @@ class Plan:
     position: Position
     bounds: Bounds
     bounds_given: Mapping[str, str]
-    read_back_from_ms: int
+    read_back_from_ms: int | None
     lost_from: Lsn | None
     left_at_ms: int
     tables: tuple[int, ...] = ()
@@ -59,6 +67,8 @@ class Plan:
     @property
     def command(self) -> str:
         """The equivalent command line, with the requested bounds."""
+        if STORED in self.bounds_given:
+            return "cdc recover --yes"
         words = ["cdc", "resnapshot"]
         for name, value in self.bounds_given.items():
             # A first snapshot is marked in the stored position, and resumes without a
@@ -116,21 +126,21 @@ async def plan_resnapshot(
     tables = await require_tables(state.connection, state.config.source)
     known = state.position()
     if known is None:
-        if not bounds_given:
+        if not bounds_given or STORED in bounds_given:
             raise RequirementMissing(
                 f"no position is stored for relay {state.config.name}: the missing"
                 " range is unknown",
-                hint="choose the range: cdc resnapshot --since TIME, or --all",
+                hint=_CHOOSE,
             )
         return _plan(state.first_position(), bounds_given)
     await refuse_successors_slot(state.connection, state.config, state.positions, known)
-    if known.recovery.unfinished is not None:
-        bounds_given = bounds_given or known.recovery.unfinished.bounds
+    if known.recovery.unfinished is not None and bounds_given.keys() <= {STORED}:
+        bounds_given = known.recovery.unfinished.bounds or bounds_given
     position, doubt = await check_history(state, known)
     if is_automatic and not doubt and not bounds_given:
         doubt = await missing_proof(state, known)
-    if doubt and not bounds_given:
-        raise _unbounded(known, doubt, state)
+    if doubt:
+        position = await _on_another_history(state, known, bounds_given, doubt)
     found = state.server.compared_with(known)
     is_replaced = found.verdict is Verdict.REPLACED
     if is_replaced:
@@ -140,34 +150,54 @@ async def plan_resnapshot(
             remedy="insert the old table's unpublished rows into the new one",
         )
     return replace(
-        _plan(_on_another_history(known, state) if doubt else position, bounds_given),
+        _plan(position, bounds_given),
         lost_from=None if doubt or is_replaced else known.end_lsn,
         left_at_ms=0 if known.recovery.unfinished else known.stored_at_ms,
         tables=tuple(table.oid or 0 for table in tables),
     )
 
 
-def _unbounded(known: Position, doubt: str, state: RelayState) -> SourceMismatch:
-    found = SourceMismatch(doubt, cause=MismatchCause.DOUBT, position=known)
-    found.hint = (
-        "choose the rows to read: cdc resnapshot --since TIME, or --all; use a time"
-        " shortly before the backup or failover"
+async def with_published_rows(
+    state: RelayState, known: Position, fresh: Position
+) -> Position:
+    """Add what the relay published elsewhere to its first position on this server.
+
+    Raises OperatorNeeded if the stored position does not tell.
+    """
+    server = state.server
+    if not can_carry_over(known) or not has_same_filters(
+        known.identity.fingerprint, server.publication
+    ):
+        raise OperatorNeeded(
+            "the stored position does not tell which rows were published", hint=_CHOOSE
+        )
+    diverged_at = server.switches.get(known.identity.timeline)
+    return await carry_over(
+        state.connection, state.config, known, fresh, diverged_at=diverged_at
     )
-    if state.server.compared_with(known).is_elsewhere:
-        found.hint = f"if this is another relay, set CDC_NAME; otherwise {found.hint}"
-    return found
 
 
-def _on_another_history(known: Position, state: RelayState) -> Position:
-    return replace(
+async def _on_another_history(
+    state: RelayState, known: Position, bounds_given: Mapping[str, str], doubt: str
+) -> Position:
+    """Return the first position of a new epoch, if the operator has asked for one."""
+    if not bounds_given:
+        is_elsewhere = state.server.compared_with(known).is_elsewhere
+        cause = MismatchCause.DATABASE if is_elsewhere else MismatchCause.DOUBT
+        raise SourceMismatch(doubt, cause=cause, position=known)
+    fresh = replace(
         inherit_losses(state.first_position(), known),
         term=known.term + 1,
         epoch=known.epoch + (known.recovery.unfinished is None),
     ).with_recovery(unfinished=known.recovery.unfinished)
+    if STORED in bounds_given:
+        return await with_published_rows(state, known, fresh)
+    return fresh
 
 
 def _plan(position: Position, bounds_given: Mapping[str, str]) -> Plan:
-    horizon, since, since_ms = position.coverage.horizon, None, 0
+    horizon, since = position.coverage.horizon, None
+    since_ms: int | None = 0
     if "all" in bounds_given or FIRST in bounds_given:
         horizon = None
     elif "since" in bounds_given:
@@ -176,7 +206,9 @@ def _plan(position: Position, bounds_given: Mapping[str, str]) -> Plan:
             horizon = horizon_since(position, since.value, "cdc resnapshot")
             since = None
     if horizon is not None:
-        since_ms = read_back_from_ms(position, horizon)
+        # On another server, nothing dates the horizon; the rows' own times decide.
+        is_dated = position.coverage.samples or STORED not in bounds_given
+        since_ms = read_back_from_ms(position, horizon) if is_dated else None
     elif since is not None:
         since_ms = since.at_ms or 0
     return Plan(

@@ -214,7 +214,7 @@ async def _missing_slot_failure(
     return failure(
         missing.name,
         missing.detail,
-        "`cdc init` for a relay that has never run; otherwise `cdc resnapshot`",
+        "`cdc init` for a relay that has never run; otherwise `cdc recover`",
     )
 
 

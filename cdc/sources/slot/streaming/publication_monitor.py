@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final
 import structlog
 
 from cdc.position import SourceMismatch, verify_publication
+from cdc.relay.lock import is_wanted
 from cdc.sources.slot.queries.former_tables import require_same_tables
 from cdc.sources.slot.verification.requirements import still_covered
 from cdc.table.catalog.history import read_publication, sample
@@ -49,7 +50,8 @@ class PublicationMonitor:
     """Detects changes to the publication since the relay last recorded its state.
 
     ``info`` describes the source at the start of the session. Tables and columns are
-    checked about every ``interval_s``.
+    checked about every ``interval_s``. ``wanted`` is set once a command asks for the
+    leader lock.
     """
 
     def __init__(
@@ -68,6 +70,7 @@ class PublicationMonitor:
         self._interval_s = interval_s
         self._connection: Connection | None = None
         self._polled_at = time.monotonic()
+        self.wanted = asyncio.Event()
         self._missing = 0
         self._previous: TransactionSample | None = None
         self._may_have_partitions = True
@@ -137,6 +140,8 @@ class PublicationMonitor:
             return
         async with connection.within(_ANSWER_LIMIT_S):
             await self._sample(connection)
+            if await is_wanted(connection, self._checkpointer.position.name):
+                self.wanted.set()
         if time.monotonic() - self._polled_at >= self._interval_s:
             async with connection.within(_ANSWER_LIMIT_S):
                 await still_covered(connection, self._source, self._info)

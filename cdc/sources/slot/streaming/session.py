@@ -251,6 +251,7 @@ class Session(Attempt):
                 checkpointer,
                 interval_s=config.status_interval_s,
             )
+            self._wanted = monitor.wanted
             relay = self._start(batches, checkpointer)
             if not self._is_stopping:
                 async with self._recording_stop(checkpointer):

@@ -58,10 +58,12 @@ async def check_history(state: RelayState, known: Position) -> tuple[Position, s
     mismatch = await find_mismatch(state.connection, position)
     if mismatch:
         return known, mismatch
-    started_us = state.server.started_us
-    position, doubt = await check_horizon(
-        state.connection, position, state.config, started_us=started_us
-    )
+    started_us, doubt = state.server.started_us, ""
+    # A promotion records where the histories part, and resumed() has rewound to there.
+    if known.identity.timeline not in state.server.switches:
+        position, doubt = await check_horizon(
+            state.connection, position, state.config, started_us=started_us
+        )
     return position.with_identity(server_started_us=started_us), doubt
 
 

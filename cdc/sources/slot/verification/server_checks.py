@@ -226,7 +226,7 @@ def _slot_wal(slot: Slot, server: ServerInfo) -> CheckResult:
             SLOT_WAL,
             f"slot {slot.name} is lost{reason}: changes after"
             f" {slot.confirmed_flush_lsn} are gone from the WAL",
-            "later events may be missing from the broker: `cdc resnapshot` recreates"
+            "later events may be missing from the broker: `cdc recover` recreates"
             " the slot and publishes those that are still in the table",
         )
     if slot.wal_status is WalStatus.UNRESERVED:

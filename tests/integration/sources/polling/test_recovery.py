@@ -456,9 +456,8 @@ async def test_emptied_poll_table_is_noticed_and_its_rows_can_be_replayed(relay)
     await relay.succeeds("init")
 
     _, remedy = await relay.stops()
-    replay = await relay.follow(remedy)
+    await relay.follow(remedy)
     ids.append(await relay.source.insert_event())
-    await relay.follow(replay)
     ids += await relay.run_once(1)
 
     assert relay.ids() == ids

@@ -242,8 +242,8 @@ async def test_source_switch_is_refused_after_a_restore_and_loses_no_unpublished
     await target.execute(f"UPDATE walferry_poll SET txid = {txid}")
     moved = replace(relay, source=target)
 
-    assert "cdc adopt" in await moved.output("run", code=4)
-    assert "cdc adopt" in await moved.output("switch", "slot", "--yes", code=4)
+    assert "cdc recover" in await moved.output("run", code=4)
+    assert "cdc recover" in await moved.output("switch", "slot", "--yes", code=4)
     for _ in range(300):  # the application takes the new cluster past that txid
         await target.execute("SELECT pg_current_xact_id()")
     await moved.succeeds("adopt")

@@ -10,7 +10,6 @@ import pytest
 
 from slots.lsn import Lsn
 from tests.relays.harness import OPERATOR
-from tests.relays.process import program
 from tests.relays.to_file import FileRelay, accepted_gap
 
 if TYPE_CHECKING:
@@ -202,8 +201,8 @@ async def test_adopting_another_cluster_starts_a_new_epoch(
     assert "CDC_NAME=..." in stderr
     # LSNs of different clusters are unrelated, so there is no gap to accept.
     err = await refused(elsewhere, "--accept-gap", str(stored.end_lsn))
-    assert "  cdc adopt\n" in stderr
-    assert "cdc adopt" in err
+    assert "  cdc recover\n" in stderr
+    assert "cdc recover" in err
 
     out = await adopted(elsewhere)
 
@@ -213,7 +212,7 @@ async def test_adopting_another_cluster_starts_a_new_epoch(
     )
     now = elsewhere.position()
     assert f"epoch 1 begins at {now.end_lsn} on cluster {now.identity.system_id}" in out
-    assert (now.epoch, now.last_transaction, now.coverage.horizon) == (1, None, None)
+    assert (now.epoch, now.last_transaction) == (1, None)
     assert now.identity.system_id != stored.identity.system_id
     await carries(elsewhere, before)
     positions = [dict(event["headers"])["cdc.position"] for event in shop.events()]
@@ -245,14 +244,13 @@ async def test_outage_alarm_outlasts_another_cluster_until_it_is_accepted(
 async def test_another_cluster_without_the_slot_is_not_adopted(
     elsewhere: FileRelay,
 ) -> None:
-    """The operator decides where the epoch begins, by creating the slot."""
     await elsewhere.source.drop_slot()
     err = await refused(elsewhere, code=3)
-    _, named, command = err.partition(": slots ")
-    assert named, err
-    code, _, err = await program("slots.cli", command.split(), elsewhere.settings())
-    assert code == 0, err
-    assert "epoch 1 begins at" in await adopted(elsewhere)
+    missed = await elsewhere.source.insert_event()
+
+    await elsewhere.follow(err)
+
+    assert (elsewhere.position().epoch, elsewhere.ids()[-1]) == (1, missed)
 
 
 async def test_unreadable_position_can_be_discarded(

@@ -64,7 +64,7 @@ async def test_check_does_not_suggest_recreating_a_lost_slot(newest: FileRelay) 
     (line,) = [line for line in out.splitlines() if line.startswith("failure")]
     assert (code, err) == (3, "")
     assert "slot.exists" in line
-    assert "cdc resnapshot" in line
+    assert "cdc recover" in line
     assert "create_logical_replication_slot" not in out
 
 
@@ -84,7 +84,7 @@ async def test_recreated_slot_is_detected(
     assert f"is at {made_at}, ahead of the relay's position {stored}" in stderr
     assert f"events committed between {stored} and {made_at}" in stderr
     assert accepted_gap(stderr) == str(made_at)
-    assert "cdc resnapshot" in stderr
+    assert "cdc recover" in stderr
 
 
 async def test_advanced_slot_is_detected(shop: FileRelay) -> None:

@@ -106,7 +106,7 @@ async def doubts(there: FileRelay) -> str:
     assert there.events() == events
     assert there.position().end_lsn == end_lsn
     assert await there.slot_at() == slot_at
-    assert "cdc resnapshot --since TIME (or --all)" in relay.stderr
+    assert "cdc recover" in relay.stderr
     assert (
         "unknown: the server's WAL history differs, so LSNs cannot be compared"
         in relay.stderr

@@ -157,7 +157,6 @@ async def test_accepting_a_gap_keeps_the_events_in_the_slot(on_18: FileRelay) ->
     deleted = await shop.source.insert_event(key="inserted and deleted again")
     await shop.source.execute("DELETE FROM outbox WHERE id::text = %s", deleted)
     screen = await shop.refuses()
-    assert "events whose rows were deleted are lost" in screen
 
     code, _out, err = await shop.cdc(
         "adopt", "--yes", "--accept-gap", accepted_gap(screen)
@@ -168,7 +167,6 @@ async def test_accepting_a_gap_keeps_the_events_in_the_slot(on_18: FileRelay) ->
         await relay.streaming()
         await shop.has(deleted)
         assert await relay.stop() == 0
-    assert "`cdc replay --unproven` can publish it later" in screen
     code, out, err = await shop.cdc("replay", "--yes", "--unproven")
     assert code == 0, err
     assert out.startswith("1 row published")

@@ -12,7 +12,7 @@ from cdc.sources.slot.recovery.resnapshot import Resnapshot, ResnapshotRequest
 from cdc.testing import FaultScript, MemoryPositions, MemorySink
 from slots.errors import ServerUnavailable
 from tests.relays.in_process import relay_source, running
-from tests.relays.to_file import FileRelay, accepted_gap
+from tests.relays.to_file import FileRelay
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -60,16 +60,9 @@ async def test_outage_is_reported_until_it_is_accepted(
     async with process() as relay:
         await relay.streaming()
         remedy = await shows_outage(relay, begins)
-        assert await relay.stop() == 0
-    await source.slot_at_rest()
 
-    code, out, err = await shop.cdc(
-        "adopt", "--yes", "--accept-gap", accepted_gap(remedy)
-    )
+        assert (await shop.follow(remedy)).startswith("accepted: ")
 
-    assert code == 0, err
-    assert out.startswith("accepted: ")
-    async with process() as relay:
         await relay.streaming()
         assert (await relay.status())["outage"] == ""
         assert await relay.metric("walferry_outage_seconds") == 0

@@ -97,7 +97,7 @@ async def test_slot_created_behind_the_position_stops_the_relay(shop, evidence):
 
         if evidence == "row's time":
             await assert_stops_after_a_lock(there)
-        assert "cdc resnapshot --since TIME (or --all)" in await there.refuses()
+        assert "cdc recover" in await there.refuses()
         await there.cdc("prune", "--keep", "1s", "--yes")
         await there.succeeds("resnapshot", "--all", "--yes")
         later = await there.run_once(1)

@@ -282,7 +282,7 @@ def test_outage_message_gives_its_lsns_and_times() -> None:
     outage = Outage(Lsn(16), Lsn(32), 0, 60_000)
     assert "unknown whether there were any" in outage.text
     assert "between 0/10, 1970-01-01 00:00:00 UTC, and 0/20, 1970-01-01" in outage.text
-    assert outage.remedy.endswith(": cdc adopt --accept-gap 0/20")
+    assert outage.remedy.endswith(": cdc adopt --accept-losses")
     assert "between an unknown position" in outage._replace(since_lsn=None).text
 
 

@@ -200,7 +200,7 @@ def test_unfinished_resnapshot_or_suspected_restore_prevents_startup() -> None:
     begun = Unfinished(run_id="r1", bounds={}, began_at_ms=1)
     found = disagreement(position(unfinished=begun), seen(slot=None))
     assert found.cause is MismatchCause.UNFINISHED
-    assert found.hint == "cdc resnapshot"
+    assert found.hint == "cdc recover"
     doubted = disagreement(position(doubt="a volume was put back"), seen())
     assert doubted.cause is MismatchCause.DOUBT
     assert not doubted.is_same_history
@@ -285,7 +285,7 @@ def test_mismatch_remedy_uses_the_last_acknowledged_position() -> None:
     found = changed(position(), CHANGED)
     shown = found.at(replace(position(), end_lsn=Lsn(0x2000)))
     assert (str(shown), shown.cause) == (str(found), found.cause)
-    assert "cdc adopt --accept-gap 0/2000" in shown.hint
+    assert "cdc adopt --accept-gap 0/2000" in shown.choices
     without = SourceMismatch(
         "another history", cause=MismatchCause.ANCHOR, position=position()
     )
@@ -332,3 +332,18 @@ def test_a_relay_without_a_position_begins_where_its_slot_is() -> None:
     verify(first, seen())
     without = first_position("shop", seen(slot=None), slot="s", plugin="pgoutput")
     assert without.end_lsn == Lsn(0)
+
+
+@pytest.mark.parametrize(
+    ("server", "is_repeated"),
+    [
+        ({}, True),
+        ({"started_us": 9}, False),
+        ({"timeline": 2, "switches": {1: Lsn(2000)}}, False),
+    ],
+)
+def test_slot_lost_with_its_server_is_no_repeated_loss(server, is_repeated) -> None:
+    found = disagreement(position(recovered=("dropped:",)), seen(slot=None, **server))
+
+    assert found.diagnosis.is_repeated == is_repeated
+    assert (found.hint != "cdc recover") == is_repeated

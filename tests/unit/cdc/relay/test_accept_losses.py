@@ -30,7 +30,7 @@ async def test_losses_are_not_accepted_until_the_resnapshot_has_finished():
     with pytest.raises(OperatorNeeded) as refusal:
         await accept_losses(HeldLease(), positions, unfinished)
 
-    assert refusal.value.hint.endswith("cdc resnapshot --yes")
+    assert refusal.value.hint.endswith("cdc recover")
     assert positions.written == []
 
     await accept_losses(HeldLease(), positions, finished)

@@ -100,10 +100,10 @@ def test_mismatch_is_logged_with_its_position_and_choices() -> None:
         "kind": "position_mismatch",
         "reason": "slot walferry stands at 0/9",
         "remedy": f"if another relay or program needs this slot: {on_own_slot};"
-        " otherwise cdc resnapshot; or cdc adopt --accept-gap 0/9",
+        " otherwise: cdc recover",
         "runbook": runbook("the-slot-or-the-server-is-not-as-the-relay-left-it"),
         "stored_lsn": "0/5",
-        "choices": ["cdc resnapshot", "cdc adopt --accept-gap 0/9", on_own_slot],
+        "choices": ["cdc recover", "cdc adopt --accept-gap 0/9", on_own_slot],
     }
 
 

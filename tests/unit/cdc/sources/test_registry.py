@@ -17,8 +17,10 @@ MAY_IMPORT = {
     "sources/cutoff.py": {"polling"},
     # Polling's connection and lock work for every role, and through a pooler.
     "sources/destroy.py": {"polling"},
+    "sources/pause.py": {"polling"},
     # `cdc resnapshot`, and remedies for states that only a slot can be in.
-    "cli/recover.py": {"slot"},
+    "cli/repair.py": {"slot"},
+    "sources/recover.py": {"slot"},
     "app/operations.py": {"slot"},
     "app/service.py": {"slot"},
 }

@@ -36,7 +36,7 @@ async def test_a_promoted_standby_without_the_slot_stops_the_relay(
     assert f"slot {pair.source.slot} no longer exists" in stderr
     assert "(a standby without it was promoted, to timeline 2)" in stderr
     assert accepted_gap(stderr) == str(left_at)
-    assert "cdc resnapshot" in stderr
+    assert "cdc recover" in stderr
     code, _out, err = await shop.cdc("adopt", "--yes", "--accept-gap", str(left_at))
     assert code == 0, err
     after = await shop.run_once()
@@ -105,7 +105,7 @@ async def test_events_that_the_promoted_standby_never_had_stop_the_relay(
 
     assert f"timeline 1 was left at {await pair.switch()}, before" in stderr
     assert f"ends at {last_transaction.end_lsn}" in stderr
-    assert "cdc adopt" in stderr
+    assert "cdc recover" in stderr
     code, out, err = await shop.cdc("adopt")
     assert code == 0, err
     assert "epoch 1 begins" in out

@@ -1,0 +1,121 @@
+"""Words the plan of ``cdc recover``: what happened, and what the steps will do."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from cdc.position.diagnosis import MismatchCause, Step
+from slots.text import counted
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from cdc.sources.recover import RecoveryPlan
+
+_OTHER_SERVER: Final = (
+    "This is another server, as after a major upgrade, a blue/green switch or a restore"
+)
+_HAPPENED: Final = {
+    MismatchCause.DROPPED: "The replication slot is gone",
+    MismatchCause.INVALIDATED: "The replication slot cannot be read any further",
+    MismatchCause.MOVED: "The stream has a gap",
+    MismatchCause.CLUSTER: _OTHER_SERVER,
+    MismatchCause.DATABASE: "This is another database, such as a restored dump",
+    MismatchCause.TIMELINE: "A standby that was behind has been promoted",
+    MismatchCause.PUBLICATION: "The publication may have omitted rows",
+    MismatchCause.REPLACED: "An outbox table was replaced",
+    MismatchCause.UNFINISHED: "An earlier recovery was interrupted",
+}
+_NOT_AS_LEFT: Final = "The database is not as the relay left it"
+
+
+def plan_facts(plan: RecoveryPlan) -> dict[str, object]:
+    """Return a plan as JSON members."""
+    found, counts = plan.situation, plan.counts
+    return {
+        "cause": found.diagnosis.cause,
+        "reason": _happened(plan),
+        "steps": list(plan.steps),
+        "events": 0 if plan.skips else counts.published,
+        "skipped": counts.published if plan.skips else 0,
+        "present": counts.present,
+        "may_repeat": list(_may_repeat(plan)),
+        "unknown": list(_unknown(plan)),
+        "notes": list(_notes(plan)),
+    }
+
+
+def plan_lines(plan: RecoveryPlan) -> list[str]:
+    """Return a plan as text."""
+    notes = [f"Note: {one}" for one in _notes(plan)]
+    if not plan.steps:
+        return ["Nothing to recover.", *notes]
+    counts = plan.counts
+    verb = "skipped" if plan.skips else "published"
+    events = f"Up to {counted(counts.published, 'event')} will be {verb}"
+    if counts.present:
+        events += f"; the sink already has {counts.present:,} others"
+    has_rows = plan.steps != (Step.ACCEPT_LOSSES,) and plan.situation.position
+    return [
+        *filter(None, [_happened(plan)]),
+        "Plan (running relays pause for it, and resume by themselves):",
+        *(f"  {n}. {step.effect}" for n, step in enumerate(plan.steps, 1)),
+        *([f"{events}."] if has_rows else []),
+        *(f"May repeat: {one}." for one in _may_repeat(plan)),
+        *(f"Cannot know: {one}." for one in _unknown(plan)),
+        *notes,
+    ]
+
+
+def _happened(plan: RecoveryPlan) -> str:
+    found = plan.situation
+    if found.diagnosis.cause is not None:
+        return f"{_HAPPENED.get(found.diagnosis.cause, _NOT_AS_LEFT)}: {found.reason}."
+    if not found.diagnosis.has_unproven:
+        return ""
+    return found.reason or (
+        f"The outbox has {counted(plan.unproven.rows, 'row')} that the relay never"
+        " read: rows from before `cdc init`, or ones that were skipped or attached."
+    )
+
+
+def _may_repeat(plan: RecoveryPlan) -> Iterator[str]:
+    if plan.skips or not plan.counts.published:
+        return
+    if plan.reads_back:
+        yield "events that the sink has deleted by now, or whose ids are not unique"
+    else:
+        yield "those that were already delivered, as the sink cannot be read back"
+    if Step.REPLAY in plan.steps and plan.unproven.published:
+        yield "earlier rows that another publisher has delivered"
+
+
+def _unknown(plan: RecoveryPlan) -> Iterator[str]:
+    found = plan.situation
+    if found.diagnosis.cause is None:
+        return
+    if found.lacks_published:
+        yield "whether consumers have seen events that this database has lost"
+    if not found.diagnosis.slot_has_all:
+        yield "whether unpublished rows were deleted from the outbox in the meantime"
+    if found.diagnosis.cause in (MismatchCause.CLUSTER, MismatchCause.DATABASE):
+        yield "whether this is a copy for another relay, which needs its own CDC_NAME"
+    if found.diagnosis.cause is MismatchCause.MOVED and not plan.skips:
+        yield "whether another program still needs this slot"
+
+
+def _notes(plan: RecoveryPlan) -> Iterator[str]:
+    found = plan.situation
+    if plan.unproven.rows and Step.REPLAY not in plan.steps:
+        rows = counted(plan.unproven.rows, "earlier row")
+        yield f"{rows} may never have been published; for those, run this again later"
+    stored = found.stored
+    if stored is None:
+        yield from ["this relay has not run yet"] * (not plan.steps)
+        return
+    stop = stored.last_stop
+    if not plan.steps and stop and stop.term == stored.term and stop.remedy:
+        yield f"the relay last stopped because {stop.reason}; {stop.remedy}"
+    for loss in stored.losses.listed if Step.ACCEPT_LOSSES not in plan.steps else ():
+        if loss is not stored.losses.skipped_rows or Step.REPLAY not in plan.steps:
+            yield f"{loss.text}; {loss.remedy}"

@@ -1,0 +1,116 @@
+"""Chooses the steps that get a relay going again.
+
+``cdc recover`` runs these steps, the automatic recovery runs them if they need no
+operator, and a stopped relay describes them in its report.
+"""
+
+from __future__ import annotations
+
+import enum
+from dataclasses import dataclass
+from typing import Final
+
+
+class MismatchCause(enum.StrEnum):
+    """Why the server does not match the stored position."""
+
+    DROPPED = "dropped"
+    INVALIDATED = "invalidated"
+    MOVED = "moved"
+    ANCHOR = "anchor"
+    BEHIND = "behind"
+    TIMELINE = "timeline"
+    CLUSTER = "cluster"
+    DATABASE = "database"
+    PUBLICATION = "publication"
+    REPLACED = "replaced"
+    DOUBT = "doubt"
+    UNFINISHED = "unfinished"
+
+
+class Step(enum.StrEnum):
+    """One step of a recovery. Each is also a command of its own."""
+
+    RESNAPSHOT = "resnapshot"
+    ADOPT = "adopt"
+    ACCEPT_GAP = "accept_gap"
+    REPLAY = "replay_unproven"
+    ACCEPT_LOSSES = "accept_losses"
+
+    @property
+    def effect(self) -> str:
+        """What the step does, for an operator."""
+        return _EFFECTS[self]
+
+
+_EFFECTS: Final = {
+    Step.RESNAPSHOT: "create a new slot, and publish the missing events from the table",
+    Step.ADOPT: "continue on this server",
+    Step.ACCEPT_GAP: "continue with the slot, after the gap",
+    Step.REPLAY: "publish the rows that may have been missed",
+    Step.ACCEPT_LOSSES: "clear the alarms for lost events",
+}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Diagnosis:
+    """What is known about a relay that may need recovery.
+
+    Attributes:
+        cause: why it cannot continue; None if it can.
+        is_same_history: the server has the WAL that the relay has read.
+        polls: it reads the outbox by polling.
+        has_slot: its slot exists and can be read.
+        slot_has_all: that slot has every event that is not published yet.
+        deletes_rows: the application seems to delete outbox rows, so the slot may have
+            events that the table lacks.
+        is_promoted: a standby was promoted since the relay last streamed.
+        is_repeated: the relay has already recovered from this by itself, and it would
+            happen again.
+        has_unproven: the outbox has rows that the relay has passed without proof that
+            they were published.
+
+    """
+
+    cause: MismatchCause | None = None
+    is_same_history: bool = True
+    polls: bool = False
+    has_slot: bool = False
+    slot_has_all: bool = False
+    deletes_rows: bool = False
+    is_promoted: bool = False
+    is_repeated: bool = False
+    has_unproven: bool = False
+
+
+def steps_for(found: Diagnosis, *, skips: bool = False) -> tuple[Step, ...]:
+    """Return the steps that deliver every missing event, or skip them all."""
+    replay = () if skips else (Step.REPLAY,)
+    if found.cause is None:
+        return replay if found.has_unproven else ()
+    if found.polls:
+        return (Step.ADOPT, *replay)
+    if found.slot_has_all:
+        return (Step.ADOPT,)
+    resume = Step.ACCEPT_GAP if found.is_same_history else Step.ADOPT
+    if found.has_slot:
+        # A resnapshot drops the slot, and with it the events that have no row to read.
+        needs_slot = found.deletes_rows or found.cause is MismatchCause.REPLACED
+        if skips or (needs_slot and found.cause is not MismatchCause.UNFINISHED):
+            return (resume, *replay)
+    return (resume,) if skips and found.is_same_history else (Step.RESNAPSHOT,)
+
+
+def needs_operator(found: Diagnosis) -> bool:
+    """Return whether even ``CDC_ON_SLOT_LOSS=resnapshot`` does not allow the steps.
+
+    A slot that is ahead of the relay may be another consumer's. After a promotion, it
+    is one that a failover manager has created in place of the lost slot.
+    """
+    is_lost = found.cause in (
+        MismatchCause.DROPPED,
+        MismatchCause.INVALIDATED,
+        MismatchCause.UNFINISHED,
+    ) or (found.cause is MismatchCause.MOVED and found.is_promoted)
+    is_safe = is_lost and found.is_same_history and not found.is_repeated
+    return not is_safe or steps_for(found) != (Step.RESNAPSHOT,)

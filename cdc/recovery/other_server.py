@@ -1,0 +1,70 @@
+"""Carries what a relay has published over to another server, or a restored one."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from cdc.position import horizon_at
+from cdc.position.gaps import NO_END, carried_over
+from cdc.table.snapshot.bounds import Bounds
+from cdc.table.snapshot.other_server import horizon_here
+from cdc.table.snapshot.reader import open_snapshot
+
+if TYPE_CHECKING:
+    from cdc.position import Position
+    from cdc.relay.leadership import RelayConfig
+    from slots.lsn import Lsn
+    from slots.postgres import Connection
+
+
+def can_carry_over(known: Position) -> bool:
+    """Return whether a position tells up to which time its rows were published."""
+    return known.coverage.horizon is not None and known.recovery.unfinished is None
+
+
+async def carry_over(
+    connection: Connection,
+    config: RelayConfig,
+    known: Position,
+    fresh: Position,
+    *,
+    diverged_at: Lsn | None = None,
+) -> Position:
+    """Return the ``fresh`` position of this server, with the coverage of ``known``.
+
+    ``diverged_at`` is where this server's timeline left the relay's, if it has.
+    """
+    before, now = known.identity, fresh.identity
+    is_same_database = (before.system_id, before.database_oid) == (
+        now.system_id,
+        now.database_oid,
+    )
+    own_from = None
+    if is_same_database:
+        own_from = (diverged_at and horizon_at(known, diverged_at)) or NO_END
+    is_copy = is_same_database or await has_last_row(connection, config, known)
+    async with open_snapshot(connection, None) as snapshot:
+        selection = await snapshot.select(config.source, config.mapping, Bounds())
+        horizon = await horizon_here(
+            connection,
+            selection,
+            known,
+            oldest_open=snapshot.xmin,
+            own_from=own_from,
+            is_copy=bool(is_copy),
+        )
+    tables = {table.name: table.oid for table in now.tables}
+    covered = carried_over(known, tables, next_xid=snapshot.xmax)
+    return fresh.with_coverage(horizon=horizon, covered=covered)
+
+
+async def has_last_row(
+    connection: Connection, config: RelayConfig, known: Position
+) -> bool | None:
+    """Return whether the last published event's row exists; None if none is known."""
+    last = known.last_transaction
+    if last is None or not last.event_id or not config.mapping.columns.id:
+        return None
+    async with open_snapshot(connection, None) as snapshot:
+        bounds = Bounds(ids=[last.event_id])
+        return await snapshot.count(config.source, config.mapping, bounds) > 0

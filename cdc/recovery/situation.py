@@ -1,0 +1,80 @@
+"""What a source finds when ``cdc recover`` asks it, and how many events that means."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from cdc.parking.store import ParkingLost
+from cdc.position.diagnosis import Diagnosis
+from cdc.recovery.progress import Progress
+from cdc.recovery.publisher import RowPublisher
+from cdc.recovery.triage import Handover
+from cdc.table.published.rows import unpublished_in
+from cdc.table.snapshot.bounds import Bounds
+from cdc.table.snapshot.reader import open_snapshot
+from slots.postgres import connect
+
+if TYPE_CHECKING:
+    from cdc.position import Position
+    from cdc.relay.leadership import RelayConfig
+    from cdc.sinks import Sink
+    from slots.lsn import Lsn
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Situation:
+    """A relay's state, read without its lock.
+
+    Attributes:
+        reason: why the relay cannot continue; empty if it can.
+        stored: the stored position, if there is one.
+        position: the position as it applies to this server; None if that is unknown.
+        missing: the rows that may be unpublished because of ``reason``.
+        accept_at: the LSN at which ``cdc adopt --accept-gap`` would resume.
+        lacks_published: this server may lack events that consumers have seen.
+
+    """
+
+    diagnosis: Diagnosis = field(default_factory=Diagnosis)
+    reason: str = ""
+    stored: Position | None = None
+    position: Position | None = None
+    missing: Bounds | None = None
+    accept_at: Lsn | None = None
+    lacks_published: bool = False
+
+
+async def count_missing(
+    config: RelayConfig, sink: Sink, position: Position, bounds: Bounds
+) -> Progress:
+    """Count the rows within the bounds, and those of them that the sink lacks."""
+    async with (
+        await connect(config.target) as connection,
+        RowPublisher(config=config, sink=sink, dry_run=True) as run,
+        open_snapshot(connection, None) as snapshot,
+    ):
+        return await run.publish(snapshot, bounds, Handover(position, position.end_lsn))
+
+
+async def count_unproven(
+    config: RelayConfig, sink: Sink, position: Position
+) -> tuple[Progress, str]:
+    """Count the rows that the relay has passed without proof that they were published.
+
+    Also returns the reason if the parking store was lost, which adds its rows to them.
+    """
+    tables, lost = [table.oid for table in position.identity.tables], ""
+    async with (
+        await connect(config.target) as connection,
+        RowPublisher(config=config, sink=sink, dry_run=True) as run,
+    ):
+        try:
+            run.store.verify(position)
+        except ParkingLost as exc:
+            position, lost = run.accounted(position), str(exc)
+        gaps = await unpublished_in(connection, position, tables)
+    if not gaps and position.polling.receipts is None:
+        return Progress(), lost
+    bounds = Bounds(gaps=gaps, position=position)
+    return await count_missing(config, sink, position, bounds), lost

@@ -1,0 +1,53 @@
+"""Pauses the running processes of a relay while a command needs its lock."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from contextlib import asynccontextmanager
+from typing import TYPE_CHECKING, Final
+
+from cdc.relay.leadership import LOCK_WAIT_S
+from cdc.relay.lock import alongside, command_lock, lock_holder
+from cdc.sources.polling.verification.lock import TransactionLock
+from cdc.sources.polling.verification.state import open_connection
+from slots.errors import SlotBusy
+from slots.postgres import connect
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+
+    from cdc.relay.leadership import RelayConfig
+
+_CHECK_S: Final = 0.2
+
+
+@asynccontextmanager
+async def relays_paused(config: RelayConfig) -> AsyncIterator[None]:
+    """Make the leader drain, and keep every relay from leading during the block.
+
+    A relay that does not give way in time, such as one of an earlier release, is left
+    to the command, which then cannot get the lock.
+    """
+    # Polling's lock works for every role, and through a pooler.
+    async with open_connection(config) as one, open_connection(config) as other:
+        name, lease_s = command_lock(config.name), config.polling.lease_s
+        lock = TransactionLock(one, other, name, lease_s)
+        if not await lock.take(LOCK_WAIT_S):
+            raise SlotBusy(
+                f"another command is working on relay {config.name}",
+                hint="wait until it has ended",
+            )
+        async with alongside(lock.keep()):
+            await _until_drained(config)
+            yield
+
+
+async def _until_drained(config: RelayConfig) -> None:
+    deadline = time.monotonic() + config.grace_s + LOCK_WAIT_S
+    async with await connect(config.target) as connection:
+        while time.monotonic() < deadline:
+            holder = await lock_holder(connection, config.name)
+            if holder is None:
+                return
+            await asyncio.sleep(_CHECK_S)

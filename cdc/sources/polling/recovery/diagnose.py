@@ -1,0 +1,80 @@
+"""Finds out why a polling relay cannot continue, for ``cdc recover``."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from cdc.errors import PollMismatch, RowsLeftBehind
+from cdc.outbox.event_position import EventPosition
+from cdc.position import MismatchCause
+from cdc.position.diagnosis import Diagnosis
+from cdc.recovery.other_server import can_carry_over, carry_over, has_last_row
+from cdc.recovery.situation import Situation
+from cdc.sources.polling.verification.state import LOST_HISTORY, inspect
+from cdc.table.snapshot.bounds import Bounds
+from slots.postgres import connect
+
+if TYPE_CHECKING:
+    from cdc.position import Position
+    from cdc.relay.leadership import RelayConfig
+    from cdc.sinks import PositionStore
+    from cdc.sources.polling.verification.state import PollState
+
+
+async def diagnose(
+    config: RelayConfig, positions: PositionStore, *, skips: bool
+) -> Situation:
+    """Compare the poll table with the stored position.
+
+    Raises RowsLeftBehind unless ``skips``, because no step publishes those rows.
+    """
+    async with inspect(config, positions) as state:
+        stored = state.stored
+        try:
+            await _verify(state, positions)
+        except PollMismatch as exc:
+            if isinstance(exc, RowsLeftBehind) and not skips:
+                raise
+            found = Situation(
+                diagnosis=Diagnosis(cause=MismatchCause.DOUBT, polls=True),
+                reason=str(exc),
+                stored=stored,
+            )
+            return await _with_missing(state, found, stored) if stored else found
+        return Situation(
+            stored=stored, position=stored and state.with_current_schema(stored)
+        )
+
+
+async def _verify(state: PollState, positions: PositionStore) -> None:
+    stored = state.stored
+    is_new = stored and stored.identity.server_started_us != state.server.started_us
+    # Read the sink first: a relay that has just started may poll and publish meanwhile.
+    published = await positions.newest_published() if is_new else ""
+    oldest, newest = await state.verify(is_leader=False)
+    if stored and published >= str(EventPosition(stored.epoch, newest.end, 0)):
+        raise PollMismatch(LOST_HISTORY)
+    await state.verify_counts(oldest)
+
+
+async def _with_missing(
+    state: PollState, found: Situation, stored: Position
+) -> Situation:
+    """Add the rows that may be unpublished: all, unless the database is a copy."""
+    config, ends = state.config, await state.ends()
+    position = replace(stored, epoch=stored.epoch + 1).with_coverage(
+        horizon=None, covered=(), samples=()
+    )
+    async with await connect(config.target) as connection:
+        if ends and ends[1].is_restored and can_carry_over(stored):
+            here = state.position_at(stored.end_lsn, ends[1]).identity
+            fresh = replace(position, identity=here)
+            position = await carry_over(connection, config, stored, fresh)
+        has_last = await has_last_row(connection, config, stored)
+    return replace(
+        found,
+        position=position.with_polling(receipts=None),
+        missing=Bounds(horizon=position.coverage.horizon),
+        lacks_published=has_last is False,
+    )

@@ -1,0 +1,208 @@
+"""``cdc recover``: diagnoses a relay, and runs the steps that get it going again."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING
+
+from cdc.errors import OperatorNeeded
+from cdc.position.diagnosis import MismatchCause, Step, steps_for
+from cdc.recovery.progress import Progress
+from cdc.recovery.publisher import RowPublisher, suggesting_park
+from cdc.recovery.situation import count_missing, count_unproven
+from cdc.sources.pause import relays_paused
+from cdc.sources.registry import source_of
+from cdc.sources.slot.recovery.automatic_resnapshot import report_lines, withheld_lines
+from cdc.sources.slot.recovery.resnapshot import Resnapshot, ResnapshotRequest
+from cdc.sources.slot.recovery.resnapshot_plan import STORED
+from cdc.wiring import sink_of
+from slots.lsn import Lsn
+from slots.text import counted
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from cdc.recovery.situation import Situation
+    from cdc.settings import Settings
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RecoverRequest:
+    """The operator's options.
+
+    Attributes:
+        bounds: ``since`` or ``all``; empty to start from the stored position.
+        skips: continue without publishing the missing events.
+        accepts_losses: also clear the alarms for lost events.
+        slot_timeout_s: how long a new slot may wait for open transactions.
+
+    """
+
+    bounds: Mapping[str, str]
+    skips: bool = False
+    accepts_losses: bool = False
+    slot_timeout_s: float = 60.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RecoveryPlan:
+    """What a recovery would do.
+
+    Attributes:
+        missing: the rows that the situation may have left unpublished.
+        unproven: the other rows that nothing proves published.
+        reads_back: the sink shows which events it has.
+
+    """
+
+    situation: Situation
+    steps: tuple[Step, ...]
+    missing: Progress
+    unproven: Progress
+    reads_back: bool
+    skips: bool
+
+    @property
+    def counts(self) -> Progress:
+        """The rows that the steps read or, with ``skips``, leave."""
+        if Step.REPLAY in self.steps:
+            return self.missing.plus(self.unproven)
+        return self.missing
+
+
+class Recover:
+    """One run of ``cdc recover``. Relays may be running: they pause for its steps."""
+
+    def __init__(self, settings: Settings, request: RecoverRequest) -> None:
+        self._settings = settings
+        self._source = source_of(settings)
+        self._config = self._source.config
+        self._request = request
+        self._bounds = request.bounds or {STORED: ""}
+        if request.skips:
+            self._bounds = {"since": datetime.now(UTC).isoformat()}
+
+    async def plan(self) -> RecoveryPlan:
+        """Diagnose the relay, and count the rows; this changes nothing.
+
+        Raises the relay's own error if no recovery helps, as for a wrong setting.
+        """
+        request, config, sink = self._request, self._config, sink_of(self._settings)
+        found = await self._diagnose(request.bounds or {STORED: ""})
+        missing, unproven, position = Progress(), Progress(), found.position
+        if position is not None and found.missing is not None:
+            missing = await count_missing(config, sink, position, found.missing)
+        # Without coverage, every row is unproven, and was just counted.
+        if position is not None and (position.coverage.covered or not found.reason):
+            unproven, lost = await count_unproven(config, sink, position)
+            diagnosis = replace(
+                found.diagnosis, has_unproven=bool(unproven.rows or lost)
+            )
+            found = replace(found, diagnosis=diagnosis, reason=found.reason or lost)
+        return RecoveryPlan(
+            situation=found,
+            steps=self._steps(found),
+            missing=missing,
+            unproven=unproven,
+            reads_back=(sink.record_reader or sink.published_ids) is not None,
+            skips=request.skips,
+        )
+
+    async def _diagnose(self, bounds: Mapping[str, str]) -> Situation:
+        positions, skips = sink_of(self._settings).positions, self._request.skips
+        try:
+            found = await self._source.diagnose(positions, bounds, skips=skips)
+        except OperatorNeeded:
+            if not skips or bounds is self._bounds:
+                raise
+            return await self._diagnose(
+                self._bounds
+            )  # skipping needs no starting point
+        return self._with_rejected_event(found)
+
+    def _with_rejected_event(self, found: Situation) -> Situation:
+        """Refuse, or skip, if the relay has stopped at an event that it cannot send."""
+        stored = found.stored
+        if found.reason or stored is None or (failed := stored.recovery.failed) is None:
+            return found
+        stop = stored.last_stop
+        if (
+            stop is None
+            or stop.term != stored.term
+            or stored.end_lsn > failed.commit_lsn
+        ):
+            return found
+        if not self._request.skips or stored.polling.poll is not None:
+            raise OperatorNeeded(
+                f"the relay has stopped: {stop.reason}", hint=stop.remedy
+            )
+        return replace(
+            found,
+            diagnosis=replace(
+                found.diagnosis, cause=MismatchCause.MOVED, has_slot=True
+            ),
+            reason=stop.reason,
+            accept_at=Lsn(failed.commit_lsn + 1),
+        )
+
+    def _steps(self, found: Situation) -> tuple[Step, ...]:
+        steps = steps_for(found.diagnosis, skips=self._request.skips)
+        has_losses = found.stored is not None and found.stored.losses.listed
+        if self._request.accepts_losses and (steps or has_losses):
+            return (*steps, Step.ACCEPT_LOSSES)
+        return steps
+
+    async def run(
+        self,
+        plan: RecoveryPlan,
+        on_progress: Callable[[Progress], None],
+        on_line: Callable[[str], None],
+    ) -> int:
+        """Run a plan's steps, and return how many events they published."""
+        published, planned = 0, plan.situation.diagnosis
+        async with relays_paused(self._config):
+            found = await self._diagnose(self._bounds)
+            diagnosis = replace(found.diagnosis, has_unproven=planned.has_unproven)
+            if planned.cause is not None and diagnosis.cause is None:
+                on_line("the relay has recovered in the meantime")
+                return 0
+            if self._steps(replace(found, diagnosis=diagnosis)) != plan.steps:
+                raise OperatorNeeded(
+                    "the situation has changed since this plan was made",
+                    hint="for a new plan: cdc recover",
+                )
+            for step in plan.steps:
+                count, lines = await self._take(step, found, on_progress)
+                published += count
+                for line in lines:
+                    on_line(line)
+        return published
+
+    async def _take(
+        self, step: Step, found: Situation, on_progress: Callable[[Progress], None]
+    ) -> tuple[int, list[str]]:
+        source, config, sink = self._source, self._config, sink_of(self._settings)
+        match step:
+            case Step.RESNAPSHOT:
+                request = ResnapshotRequest(
+                    bounds=self._bounds,
+                    may_drop=True,
+                    slot_timeout_s=self._request.slot_timeout_s,
+                )
+                report = await Resnapshot(config, sink, request, on_progress).run()
+                return report.progress.published, report_lines(report)
+            case Step.REPLAY:
+                run = RowPublisher(config=config, sink=sink, on_progress=on_progress)
+                with suggesting_park("cdc recover --yes"):
+                    done = await source.replay_unproven(run)
+                rows = f"{counted(done.published, 'row')} published"
+                return done.published, [rows, *withheld_lines(done)]
+            case Step.ACCEPT_LOSSES:
+                return 0, await source.accept_losses(sink.positions)
+            case Step.ADOPT | Step.ACCEPT_GAP:
+                lsn = found.accept_at if step is Step.ACCEPT_GAP else None
+                lines = await source.adopt(sink.positions, lsn)
+                # What that command says of skipped rows holds only if no replay
+                # follows.
+                return 0, lines if self._request.skips else [f"done: {step.effect}"]

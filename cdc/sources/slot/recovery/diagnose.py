@@ -1,0 +1,93 @@
+"""Finds out why a relay with a slot cannot continue, for ``cdc recover``."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from cdc.position import MismatchCause
+from cdc.position.diagnosis import Diagnosis
+from cdc.recovery.other_server import has_last_row
+from cdc.recovery.situation import Situation
+from cdc.sources.slot.recovery.adopt import mismatch_of
+from cdc.sources.slot.recovery.completeness import deletes_rows, had_deletes
+from cdc.sources.slot.recovery.resnapshot_plan import plan_resnapshot
+from cdc.sources.slot.verification.history_check import check_history
+from cdc.sources.slot.verification.lease import inspect
+from cdc.sources.slot.verification.requirements import require
+from slots.lsn import Lsn
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from cdc.position import Position
+    from cdc.relay.leadership import RelayConfig
+    from cdc.sinks import PositionStore
+    from cdc.sources.slot.verification.lease import RelayState
+
+
+async def diagnose(
+    config: RelayConfig, positions: PositionStore, bounds: Mapping[str, str]
+) -> Situation:
+    """Compare the server with the stored position; ``bounds`` are a resnapshot's."""
+    async with inspect(config, positions) as state:
+        known, server = state.position(), state.server
+        if known is None and server.slot_at is None:
+            reason = f"there is no usable slot {config.source.slot}, and no position"
+            found = Situation(
+                diagnosis=Diagnosis(cause=MismatchCause.DROPPED, is_same_history=False),
+                reason=reason,
+            )
+        elif known is None:
+            return Situation()
+        else:
+            found = await _compared(state, known)
+        if found.diagnosis.cause is None:
+            await require(state.connection, config.source)
+            return found
+        if found.diagnosis.slot_has_all:
+            return found
+        plan = await plan_resnapshot(state, bounds)
+    diagnosis = found.diagnosis
+    if known is not None and plan.position.epoch != known.epoch:
+        diagnosis = replace(diagnosis, is_same_history=False)
+    return replace(
+        found, diagnosis=diagnosis, position=plan.position, missing=plan.bounds
+    )
+
+
+async def _compared(state: RelayState, known: Position) -> Situation:
+    connection, config = state.connection, state.config
+    mismatch = await mismatch_of(state, known)
+    if mismatch is None:
+        return await _with_matching_slot(state, known)
+    diagnosis = mismatch.diagnosis
+    is_intact = diagnosis.is_same_history or mismatch.cause is MismatchCause.CLUSTER
+    # After a restore, a missing row was lost and not deleted.
+    deletes = is_intact and await deletes_rows(connection, config, known)
+    if diagnosis.is_same_history and config.keep_s is None:
+        tables = [table.oid for table in state.server.catalog.tables]
+        deletes |= await had_deletes(connection, tables, until_ms=None)
+    return Situation(
+        diagnosis=replace(diagnosis, deletes_rows=deletes),
+        reason=str(mismatch),
+        stored=known,
+        accept_at=mismatch.resumes_at or known.end_lsn,
+        lacks_published=not diagnosis.is_same_history
+        and await has_last_row(connection, config, known) is not True,
+    )
+
+
+async def _with_matching_slot(state: RelayState, known: Position) -> Situation:
+    failed = known.recovery.failed
+    if failed and not failed.is_decodable and known.end_lsn <= failed.commit_lsn:
+        return Situation(
+            diagnosis=Diagnosis(cause=MismatchCause.INVALIDATED),
+            reason=f"the transaction that commits at {failed.commit_lsn} cannot be"
+            " decoded",
+            stored=known,
+            accept_at=Lsn(failed.commit_lsn + 1),
+        )
+    # Only the stream can settle a doubt, and a starting relay lets it.
+    position, doubt = await check_history(state, known)
+    return Situation(stored=known, position=None if doubt else position)

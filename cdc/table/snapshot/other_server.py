@@ -1,0 +1,103 @@
+"""Finds where the unpublished rows begin in a copy of the outbox on another server.
+
+After an upgrade, a blue/green switch or a restore, the stored horizon no longer
+compares with a row's ``xmin``. What a row contains does survive: it was published if
+its ``txid`` is below the horizon, and it is older than the time by which those
+transactions had ended. The lowest ``xmin`` among all other rows is the horizon on the
+new server. One doubtful row lowers it, which may repeat events but loses none.
+
+This relies on the time column: a row that is dated before its insert can be missed.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from psycopg import sql
+
+from cdc.position import ended_by_ms, read_back_from_ms
+from cdc.table.catalog.row_transactions import ROW_XID, TXID
+from cdc.table.catalog.time_zones import earliest_local
+from cdc.table.snapshot.query import is_published, rows_of
+
+if TYPE_CHECKING:
+    from cdc.position import Position
+    from cdc.table.snapshot.query import OutboxTable, Selection
+    from slots.postgres import Connection
+
+_OPEN_TRANSACTION_MS: Final = 300_000
+"""How much older a row's time may be than its commit, if no ``txid`` decides."""
+
+_LOWEST: Final = sql.SQL(
+    "SELECT pg_catalog.min({xid}) FROM {rows}"
+    " WHERE {is_streamed} AND ({was_published}) IS NOT TRUE"
+)
+
+
+async def horizon_here(
+    connection: Connection,
+    selection: Selection,
+    position: Position,
+    *,
+    oldest_open: int,
+    own_from: int | None,
+    is_copy: bool,
+) -> int:
+    """Return the xid of this server below which every row was published elsewhere.
+
+    Args:
+        connection: has the snapshot of ``selection`` open.
+        selection: the outbox tables.
+        position: from the other server; it must have a horizon.
+        oldest_open: the snapshot's xmin.
+        own_from: this server assigned the xids from here on; None if it has done so
+            since the tables were created, as in another cluster or database.
+        is_copy: the tables are known to descend from the ones that the relay read.
+
+    """
+    horizon = oldest_open
+    for table in selection.tables:
+        query = _LOWEST.format(
+            xid=ROW_XID,
+            rows=rows_of(table),
+            is_streamed=is_published(table),
+            was_published=_was_published(table, position, own_from, is_copy=is_copy),
+        )
+        ((lowest,),) = await connection.rows(query)
+        horizon = min(horizon, lowest or horizon)
+    return horizon
+
+
+def _was_published(
+    table: OutboxTable, position: Position, own_from: int | None, *, is_copy: bool
+) -> sql.Composable:
+    horizon, created_by = position.coverage.horizon or 0, table.traits.created_by
+    # pg_upgrade keeps the rows with their xids, and creates the catalog after them.
+    upgraded = min(horizon, created_by) if own_from is None else 0
+    was_upgraded = sql.SQL("{} < {}").format(ROW_XID, upgraded)
+    if table.time_column not in table.traits.readable:
+        return was_upgraded
+    is_old = _is_dated_by(table, ended_by_ms(position, horizon))
+    if table.traits.is_sequenced:
+        # A row that was inserted here has this server's txid, whatever its time.
+        is_own = sql.SQL("xmin = txid::xid AND {} >= {}").format(
+            TXID, created_by if own_from is None else own_from
+        )
+        return sql.SQL("{} AND {} < {} AND NOT ({})").format(
+            is_old, TXID, horizon, is_own
+        )
+    older_ms = read_back_from_ms(position, horizon) - _OPEN_TRANSACTION_MS
+    return sql.SQL("{} AND {} OR {} AND {}").format(
+        is_old, was_upgraded, is_copy, _is_dated_by(table, older_ms)
+    )
+
+
+def _is_dated_by(table: OutboxTable, at_ms: int) -> sql.Composed:
+    moment = sql.SQL("pg_catalog.to_timestamp({})").format((at_ms + 1) / 1000)
+    column = table.time_column or ""
+    # The cast rounds down for a column of dates, and so must the comparison.
+    return sql.SQL("{} < {}::{}").format(
+        sql.Identifier(column),
+        earliest_local(moment, table.zones.possible),
+        sql.SQL(table.types[column]),
+    )
