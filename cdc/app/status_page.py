@@ -151,7 +151,7 @@ def _relay_advice(
     elif status["runbook"]:
         remedies = [instruction(status["remedy"])] if status["remedy"] else []
         yield Advice(level=level.word, remedies=remedies, runbook=status["runbook"])
-    elif status["state"] == State.STREAMING and not status["ready"]:
+    elif status["state"] == State.STREAMING and reason:
         remedy = instruction(status["remedy"]) if status["remedy"] else _EVENTS_RETAINED
         yield Advice(level=level.word, remedies=[remedy], runbook=_EVENTS_WAIT)
     for trouble in status["troubles"]:
