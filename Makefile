@@ -6,10 +6,11 @@ INPUTS := pyproject.toml constraints.txt hatch_build.py $(wildcard cdc/outbox/_*
 # Tests mostly wait for servers, so they run in parallel, each worker with its own
 # servers. ARGS="-n 0" runs them serially, for --pdb and -s.
 WORKERS := -p xdist -n 3 --dist worksteal
+QUICK = $(shell sed '/^\#/d; s/.*/"&"/' tests/quick.txt)
 # Without the bytecode cache, every pytest worker recompiles all tests.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup check test test-matrix faults soak fuzz bench bench-peers demo shop docs manifests site clean
+.PHONY: help setup check test test-rest test-all test-matrix faults soak fuzz bench bench-peers demo shop docs manifests site clean
 
 help: ## List the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):[^#]*## /\1\t/' | expand -t 14
@@ -21,7 +22,13 @@ check: $(BIN)/.for-dev site ## Check formatting, lint, types, import layers and 
 	$(BIN)/python -m pytest -q -p xdist -n auto --cov --cov-report= tests/unit
 	$(BIN)/coverage report --fail-under=100 --skip-covered --show-missing
 
-test: $(BIN)/.for-dev ## Run unit, integration and quick fault tests on real servers; ARGS go to pytest
+test: $(BIN)/.for-dev ## Run the quick tests on real servers, as listed in tests/quick.txt
+	sh tests/servers/install.sh && $(BIN)/python -m pytest $(WORKERS) -m "not slow" $(QUICK) $(ARGS)
+
+test-rest: $(BIN)/.for-dev ## Run what test-all adds to the quick tests
+	sh tests/servers/install.sh && $(BIN)/python -m pytest $(WORKERS) -m "not slow" --without-quick $(ARGS)
+
+test-all: $(BIN)/.for-dev ## Run all tests but the slow ones; ARGS go to pytest
 	sh tests/servers/install.sh && $(BIN)/python -m pytest $(WORKERS) -m "not slow" $(ARGS)
 
 test-matrix: $(BIN)/.for-dev ## Run the tests on Postgres 14, 16, 17, 19 and Kafka 3.9 too

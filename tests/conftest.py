@@ -19,6 +19,7 @@ import os
 import signal
 import uuid
 from importlib.metadata import version
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import psycopg
@@ -84,6 +85,12 @@ COMBINATIONS = [("15", "wal2json"), ("15", "pgoutput"), ("18", "pgoutput")]
 FURTHER_COMBINATIONS = [(major, "pgoutput") for major in ("14", "16", "17", "19")]
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption(
+        "--without-quick", action="store_true", help="omit what tests/quick.txt lists"
+    )
+
+
 def pytest_report_header() -> list[str]:
     libpq = psycopg.pq.version_pretty(psycopg.pq.version())
     kafka_used = os.environ.get("WALFERRY_TEST_KAFKA", KAFKA_VERSION)
@@ -96,12 +103,23 @@ def pytest_collection_modifyitems(
     config: pytest.Config, items: list[pytest.Item]
 ) -> None:
     items.sort(key=lambda item: item.path.name not in LONG)
-    if HAS_MATRIX:
-        return
-    left_out = [item for item in items if item.get_closest_marker("matrix")]
+    quick = _quick() if config.getoption("without_quick") else ()
+    left_out = {
+        item
+        for item in items
+        if f"{item.nodeid}/".startswith(quick)
+        or (item.get_closest_marker("matrix") and not HAS_MATRIX)
+    }
     if left_out:
-        config.hook.pytest_deselected(items=left_out)
-        items[:] = [item for item in items if item not in set(left_out)]
+        config.hook.pytest_deselected(items=list(left_out))
+        items[:] = [item for item in items if item not in left_out]
+
+
+def _quick() -> tuple[str, ...]:
+    """Return the prefixes of the node ids that tests/quick.txt selects."""
+    lines = Path(__file__).with_name("quick.txt").read_text().splitlines()
+    listed = [line for line in lines if not line.startswith("#")]
+    return tuple(one + end for one in listed for end in ("/", "::", "["))
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)

@@ -29,4 +29,4 @@ jobs:
         with:
           persist-credentials: false
       - run: make check
-      - run: make test
+      - run: make test-all

@@ -14,18 +14,30 @@ from tests.system.steps import STEPS
 
 LINES = Path(__file__).with_name("fixed_scenarios.txt").read_text().splitlines()
 SCENARIOS = [Scenario.parse(line) for line in LINES if not line.startswith("#")]
+# For `make test`: one scenario with a kill for each sink and source that has any.
+WITH_KILL = {
+    (one.settings["sink"], one.settings["source"]): one
+    for one in SCENARIOS
+    if any(step.name == "kill" for step in one.steps)
+}
+GROUPS = {
+    "kills": list(WITH_KILL.values()),
+    "others": [one for one in SCENARIOS if one not in WITH_KILL.values()],
+}
 
 
+@pytest.mark.parametrize("group", GROUPS)
 @pytest.mark.faults
 @pytest.mark.postgres
 @pytest.mark.kafka
 @pytest.mark.rabbitmq
 @pytest.mark.redis
 @pytest.mark.timeout(1200)
-def test_guarantees_hold(tmp_path):
+def test_guarantees_hold(tmp_path, group):
     """In its own process: sockets that a fault orphans must not fail other tests."""
+    scenarios = GROUPS[group]
     options = ["--jobs=3", f"--logs={tmp_path}"]
-    options += [f"--replay={scenario}" for scenario in SCENARIOS]
+    options += [f"--replay={scenario}" for scenario in scenarios]
 
     done = subprocess.run(
         [sys.executable, "-m", "tests.system", *options],
@@ -39,7 +51,7 @@ def test_guarantees_hold(tmp_path):
     logs = [(tmp_path / f"{name}.log").read_text() for name in failed]
     if done.returncode:
         pytest.fail("\n".join([*logs, done.stdout]), pytrace=False)
-    assert done.stdout.endswith(f"{len(SCENARIOS)} of {len(SCENARIOS)} passed\n")
+    assert done.stdout.endswith(f"{len(scenarios)} of {len(scenarios)} passed\n")
 
 
 def test_seeds_include_every_step_and_setting():

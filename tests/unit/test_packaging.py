@@ -153,7 +153,7 @@ def test_documented_make_targets_exist(file: str) -> None:
     assert named <= verbs
 
 
-def test_ci_ends_with_readme_test_command() -> None:
+def test_ci_runs_the_readme_test_command_and_then_the_rest() -> None:
     commands = [
         line
         for line in (ROOT / ".ci" / "run").read_text().splitlines()
@@ -161,5 +161,5 @@ def test_ci_ends_with_readme_test_command() -> None:
     ]
     tests = (ROOT / "README.md").read_text().partition("\n## Tests\n")[2]
 
-    assert commands == ["make check", "make test"]
-    assert f"```\n{commands[-1]}\n```" in tests
+    assert commands == ["make check", "make test", "make test-rest"]
+    assert f"```\n{commands[1]}\n```" in tests
