@@ -151,6 +151,11 @@ class Sender(Sink):
         """One line for each topic with a key that has failed repeatedly."""
         return () if self._session is None else self._session.troubles
 
+    @property
+    def is_stalled(self) -> bool:
+        """Whether several new events have failed, and none was delivered since."""
+        return bool(self._session and self.troubles and self._session.new_failures > 1)
+
 
 class _Session:
     """The queues and tasks of a sender, from entering it to leaving it."""
@@ -169,6 +174,7 @@ class _Session:
         self._published = self._started = 0
         self._last_batch = math.inf  # batches with a higher number are withdrawn
         self._progress_due = 0.0
+        self.new_failures = 0  # first attempts that failed since the last delivery
         self._paused_until: dict[Topic[_Batch] | None, float] = {}  # None: all topics
         self._delayed: dict[Topic[_Batch], dict[_Queue, CdcError]] = {}
 
@@ -309,6 +315,7 @@ class _Session:
         else:
             now = self._loop.time()
             self._queues.succeed(queue, is_slow=now - started_at > sink.timeout_s / 2)
+            self.new_failures = 0
             self._count(event.topic)
             self._advance(queue)
             self._settle(event, batch)
@@ -351,6 +358,7 @@ class _Session:
         number, _, batch = queue.events[0]
         # Neither parked events nor one key's oversized ones suggest an outage.
         witness = None if batch.is_parked else queue.key if is_final(error) else number
+        self.new_failures += not queue.failures
         self._queues.fail(queue, timed_out=isinstance(error, TimedOut), witness=witness)
         if isinstance(error, RecordRefused) and is_final(error):
             self._require_handler(queue, error)
