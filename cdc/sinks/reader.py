@@ -164,6 +164,11 @@ class RecordReader(ABC):
         del topic, partition_key
         return [0]
 
+    def partition_of(self, partition_key: bytes | int, partitions: int) -> int:
+        """Return the partition to which the sink writes a key, of this many."""
+        del partition_key, partitions
+        return 0
+
     async def topics(self) -> list[str]:
         """Return the topics that may hold events; empty if they cannot be listed."""
         return []

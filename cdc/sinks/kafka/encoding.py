@@ -7,8 +7,9 @@ documentation.
 from __future__ import annotations
 
 import struct
-from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+import zlib
+from functools import lru_cache, partial
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
 from aiokafka import codec
 from aiokafka.record.default_records import DefaultRecordBatchBuilder
@@ -17,9 +18,12 @@ from aiokafka.record.util import calc_crc32c
 from cdc.outbox.event import ColumnTime
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterator, Mapping
 
     from cdc.outbox import Event
+
+Partitioner: TypeAlias = "Callable[[bytes | int, int], int]"
+"""Maps a partition key and a partition count to a partition."""
 
 _MAGIC: Final = 2
 """The format with headers and idempotence; every broker since Kafka 0.11 has it."""
@@ -106,6 +110,20 @@ def partition_of(partition_key: bytes | int, partitions: int) -> int:
     return (murmur2(partition_key) & 0x7FFFFFFF) % partitions
 
 
+def crc32_partition_of(partition_key: bytes | int, partitions: int) -> int:
+    """Partition a key as librdkafka's ``consistent`` partitioners do."""
+    if isinstance(partition_key, int):
+        return partition_key
+    return zlib.crc32(partition_key) % partitions
+
+
+PARTITIONERS: Final[Mapping[str, Partitioner]] = {
+    "murmur2": partition_of,
+    "crc32": crc32_partition_of,
+}
+"""The functions by their name in ``CDC_KAFKA__PARTITIONER``."""
+
+
 def python_murmur2(key: bytes, /) -> int:
     """Return ``murmur2`` of Kafka's ``Utils``, as an unsigned 32-bit number."""
     return _cached_hash(key) if len(key) <= _LONGEST_CACHED_KEY else _hash(key)
@@ -136,6 +154,7 @@ def python_fill(
     unkeyed: int,
     clock: Clock,
     /,
+    partitioner: Partitioner = partition_of,
 ) -> Event | None:
     """Append events to the open batches of their partitions.
 
@@ -147,13 +166,20 @@ def python_fill(
         if not oldest_ms < time_ms < newest_ms or type(time_ms) is not int:
             time_ms = clock.record_time(time_ms)
         batch = batches.get(
-            unkeyed if chosen is None else partition_of(chosen, partitions)
+            unkeyed if chosen is None else partitioner(chosen, partitions)
         )
         if not batch or batch.encode(batch.count, time_ms, key, value, headers) is None:
             return event
         batch.count += 1
         batch.last_ms = time_ms
     return None
+
+
+def fill_with(partitioner: Partitioner) -> Callable[..., Event | None]:
+    """Return the fastest ``fill`` for a partitioner; the C one knows only murmur2."""
+    if partitioner is partition_of:
+        return fill
+    return partial(python_fill, partitioner=partitioner)
 
 
 murmur2, fill = python_murmur2, python_fill

@@ -16,7 +16,7 @@ from cdc.sinks.kafka.client.batches import now_ms
 from cdc.sinks.kafka.client.cluster import BEGINNING, KafkaClient
 from cdc.sinks.kafka.client.errors import named
 from cdc.sinks.kafka.client.topics import CLEANUP, RETENTION, TopicDirectory
-from cdc.sinks.kafka.encoding import partition_of
+from cdc.sinks.kafka.encoding import PARTITIONERS
 from cdc.sinks.reader import (
     TOMBSTONE_RETENTION_MS,
     Cleanup,
@@ -108,7 +108,7 @@ class KafkaReader(RecordReader):
         tombstone_ms = int(configs.get(_TOMBSTONE_RETENTION, TOMBSTONE_RETENTION_MS))
         return Cleanup(
             starts,
-            partition_of,
+            self.partition_of,
             expiry_limit_ms=_expiry_limit_ms(configs),
             may_compact="compact" in configs.get(CLEANUP, "compact"),
             tombstone_limit_ms=now_ms() - tombstone_ms,
@@ -151,9 +151,14 @@ class KafkaReader(RecordReader):
         """Return all of a topic's partitions, starting with the one for this key."""
         partitions = await self._client.partitions(topic)
         if partitions and partition_key is not None:
-            own = partition_of(partition_key, len(partitions))
+            own = self.partition_of(partition_key, len(partitions))
             partitions.sort(key=lambda partition: partition != own)
         return partitions
+
+    def partition_of(self, partition_key: bytes | int, partitions: int) -> int:
+        """Return a key's partition, by the configured partitioner."""
+        partitioner = PARTITIONERS[self._client.settings.partitioner]
+        return partitioner(partition_key, partitions)
 
     async def topics(self) -> list[str]:
         """Return the topics that we may describe, except the relay's state topics."""

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from cdc.errors import RecordTooLarge, SinkUncertain
 from cdc.sinks.kafka.client.batches import ANY_TIME, PartitionMissing, now_ms, pack
+from cdc.sinks.kafka.encoding import PARTITIONERS
 from cdc.sinks.kafka.in_flight import InFlight
 from cdc.sinks.kafka.refusals import larger_records
 
@@ -92,6 +93,7 @@ class Sender:
             max_record_bytes=settings.max_request_bytes,
             now_ms=now_ms(),
             clock_limit_ms=learned.clock_limits.get(topic.name, ANY_TIME),
+            partitioner=PARTITIONERS[settings.partitioner],
         )
         try:
             for batch in batches:

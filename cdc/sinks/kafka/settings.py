@@ -147,6 +147,12 @@ class KafkaSettings(Group):
         " means 3, or the number of brokers if that is lower; those that are down"
         " count too",
     )
+    partitioner: Literal["murmur2", "crc32"] = Field(
+        "murmur2",
+        description="the hash that assigns keys to partitions: `murmur2` as in Kafka's"
+        " Java client, or `crc32` as in librdkafka. Changing it moves keys to other"
+        " partitions",
+    )
     compression: Literal["none", "gzip", "lz4", "snappy", "zstd"] = Field(
         "none",
         description="compression codec of record batches",

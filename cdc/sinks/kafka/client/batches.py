@@ -14,13 +14,14 @@ from aiokafka.structs import TopicPartition
 
 from cdc.errors import RecordRefused, RecordTooLarge
 from cdc.outbox.event import reference_of, without_detected_headers
-from cdc.sinks.kafka.encoding import Clock, Records, fill, partition_of, size_alone
+from cdc.sinks.kafka.encoding import Clock, Records, fill_with, partition_of, size_alone
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Generator, Iterator, Sequence
 
     from cdc.outbox import Event
     from cdc.sinks.kafka.client.topics import Topic
+    from cdc.sinks.kafka.encoding import Partitioner
 
 ANY_TIME: Final = 1 << 62
 """A value for ``clock_limit_ms`` in :func:`pack` that accepts every timestamp."""
@@ -167,7 +168,7 @@ class KafkaDelivery:
             future.result()
 
 
-def pack(
+def pack(  # noqa: PLR0913 - the limits are keywords
     events: Sequence[Event],
     topic: Topic,
     new_batch: Callable[[int], RecordBatch],
@@ -175,6 +176,7 @@ def pack(
     max_record_bytes: int,
     now_ms: int,
     clock_limit_ms: int = ANY_TIME,
+    partitioner: Partitioner = partition_of,
 ) -> Iterator[RecordBatch]:
     """Pack events into record batches in order, yielding each batch when it is full.
 
@@ -188,6 +190,7 @@ def pack(
         now_ms: the time of publishing.
         clock_limit_ms: an event whose timestamp differs from ``now_ms`` by more than
             this is also timestamped with ``now_ms``.
+        partitioner: chooses the partition of an event with a key.
 
     Raises RecordRefused at an event that is too large or names a missing partition,
     after yielding everything before it and nothing after it.
@@ -197,12 +200,13 @@ def pack(
     oldest_ms = now_ms - min(clock_limit_ms, topic.age_limit_ms)
     clock = Clock(now_ms, oldest_ms, now_ms - clock_limit_ms, now_ms + clock_limit_ms)
     partitions, unkeyed, rest = topic.partitions, next(topic.unkeyed), iter(events)
+    fill = fill_with(partitioner)
     while (event := fill(rest, batches, partitions, unkeyed, clock)) is not None:
         key = event.partition_key
         if key is None and unkeyed in batches:
             yield batches.pop(unkeyed)
             unkeyed = next(topic.unkeyed)
-        partition = unkeyed if key is None else partition_of(key, partitions)
+        partition = unkeyed if key is None else partitioner(key, partitions)
         if partition in batches:
             yield batches.pop(partition)
         batch = new_batch(partition)

@@ -12,7 +12,7 @@ from array import array
 from typing import TYPE_CHECKING, Final, Protocol
 
 from cdc.outbox.event import position_of
-from cdc.sinks.kafka.encoding import partition_of
+from cdc.sinks.kafka.encoding import Partitioner, partition_of
 from cdc.sinks.kafka.stores.published_offsets import TRANSACTION, transaction_of
 
 if TYPE_CHECKING:
@@ -95,7 +95,9 @@ class PublishedEvents:
         if self and self.incomplete:
             self._late.update(position_of(event.headers) for event in events)
 
-    def must_send(self, event: Event, partitions: int = 1) -> bool:
+    def must_send(
+        self, event: Event, partitions: int = 1, partitioner: Partitioner = partition_of
+    ) -> bool:
         """Return whether to send an event. Call it once per event, in order.
 
         Normally an event is sent unless it was found in Kafka. A topic that has lost
@@ -111,7 +113,7 @@ class PublishedEvents:
             or position_of(event.headers) in self._late
         ):
             return not self.has(event)
-        partition = partition_of(event.partition_key, partitions)
+        partition = partitioner(event.partition_key, partitions)
         stream = _stream_of(event.topic, partition, event.key)
         if stream in self._resent:
             return True

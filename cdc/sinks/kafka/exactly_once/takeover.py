@@ -27,6 +27,7 @@ from cdc.errors import RequirementMissing, SinkDenied, SinkUnavailable
 from cdc.sinks.kafka.client.errors import COMPRESSION_REMEDY, FenceUnsupported, named
 from cdc.sinks.kafka.client.options import lacks_codec
 from cdc.sinks.kafka.client.topics import grant, missing_acls, without_transactional_id
+from cdc.sinks.kafka.encoding import PARTITIONERS
 from cdc.sinks.kafka.exactly_once.fence import Fence
 from cdc.sinks.kafka.exactly_once.published_events import (
     MAX_TRANSACTIONS,
@@ -358,7 +359,8 @@ class ExactlyOnce:
             published.clear()
         if not published:
             return events
-        return [one for one in events if published.must_send(one, topic.partitions)]
+        count, own = topic.partitions, PARTITIONERS[self._producer.settings.partitioner]
+        return [one for one in events if published.must_send(one, count, own)]
 
     def has(self, event: Event) -> bool:
         """Return whether an event was found among an earlier run's records."""

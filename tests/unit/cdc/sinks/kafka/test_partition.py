@@ -7,7 +7,7 @@ from aiokafka.partitioner import murmur2 as reference
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cdc.sinks.kafka.encoding import murmur2, partition_of, python_murmur2
+from cdc.sinks.kafka.encoding import PARTITIONERS, murmur2, partition_of, python_murmur2
 
 # Key, hash as int32, and partition out of 3, 10, 12 and 50.
 TABLE = [
@@ -48,3 +48,8 @@ def test_hash_cache_releases_old_keys_and_never_keeps_long_ones(
         python_murmur2(b"%d" % number)
 
     assert sys.getrefcount(key) == before
+
+
+@pytest.mark.parametrize("name", PARTITIONERS)
+def test_every_partitioner_keeps_an_explicit_partition(name: str) -> None:
+    assert PARTITIONERS[name](7, 3) == 7
