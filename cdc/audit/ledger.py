@@ -281,12 +281,19 @@ class Ledger:
 
 @contextmanager
 def open_ledger() -> Iterator[Ledger]:
-    """Open an empty ledger in an unlinked file, which even SIGKILL cannot leak."""
+    """Open an empty ledger."""
+    with temporary_database() as database:
+        yield Ledger(database)
+
+
+@contextmanager
+def temporary_database() -> Iterator[sqlite3.Connection]:
+    """Open a database in an unlinked file, which even SIGKILL cannot leak."""
     try:
         with closing(sqlite3.connect("")) as database:
             database.execute("PRAGMA journal_mode = OFF")
             database.execute("PRAGMA cache_size = -4096")
-            yield Ledger(database)
+            yield database
     except sqlite3.OperationalError as exc:
         raise RequirementMissing(
             f"the audit's temporary database failed: {exc}",

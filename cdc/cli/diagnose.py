@@ -59,7 +59,7 @@ def status(timeout: Timeout = "15s", as_json: Json = False) -> None:
 
 @commands.command(
     epilog="Example: cdc audit --incremental --metrics audit.prom\n\n"
-    f"Exits with {ExitCode.FINDINGS} on findings."
+    f"Exits with {ExitCode.FINDINGS} on findings, and if --shadow could compare no row."
 )
 def audit(
     *,
@@ -101,6 +101,22 @@ def audit(
             metavar="N", min=0, help="Findings to list per kind; all are counted."
         ),
     ] = 1000,
+    shadow: Annotated[
+        bool,
+        typer.Option(
+            "--shadow",
+            help="Before a switch: compare another publisher's records with those that"
+            " walferry would write. Needs no slot or position.",
+        ),
+    ] = False,
+    ignored_headers: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--ignore-header",
+            metavar="NAME",
+            help="With --shadow: do not compare this header. Can be repeated.",
+        ),
+    ] = None,
     as_json: Json = False,
 ) -> None:
     """Find missing, duplicated, different and reordered events.
@@ -111,6 +127,15 @@ def audit(
     from cdc.audit.files import require_writable
     from cdc.wiring import relay_name
 
+    has_other_options = bool(incremental or state or metrics or strict)
+    _check_mode(
+        shadow=shadow,
+        has_other_options=has_other_options,
+        ignores=bool(ignored_headers),
+    )
+    if shadow:
+        _shadow(_since(since), ignored_headers or [], limit, as_json=as_json)
+        return
     prints_metrics = metrics == _STDOUT
     if prints_metrics and as_json:
         raise SettingsError(
@@ -214,6 +239,45 @@ def trace(
         raise typer.Exit(
             int(ExitCode.REQUIREMENT if found.problems else ExitCode.NOT_FOUND)
         )
+
+
+def _check_mode(*, shadow: bool, has_other_options: bool, ignores: bool) -> None:
+    if shadow and has_other_options:
+        raise SettingsError(
+            "--shadow cannot be combined with --incremental, --state, --metrics or"
+            " --strict",
+            hint="use --since to compare fewer rows",
+        )
+    if ignores and not shadow:
+        raise SettingsError("--ignore-header needs --shadow")
+
+
+def _shadow(
+    since: Since | None, ignored_headers: list[str], limit: int, *, as_json: bool
+) -> None:
+    from cdc.audit.shadow import shadow_audit
+    from cdc.wiring import relay_of, sink_of
+
+    settings = load_settings_and_warn()
+    configure_logging(settings, only_errors=True)
+    config, sink = relay_of(settings), sink_of(settings)
+    with step_progress() as on_progress:
+        report = run_to_end(
+            shadow_audit(
+                config,
+                sink,
+                since=since,
+                ignored_headers=ignored_headers,
+                limit=limit,
+                on_progress=on_progress,
+            )
+        )
+    if as_json:
+        print_json(report.document())
+    else:
+        echo(*report.lines())
+    if report.result != "equal":
+        raise typer.Exit(int(ExitCode.FINDINGS))
 
 
 def _print_report(report: Report, metrics: Path | None, *, as_json: bool) -> None:
