@@ -85,6 +85,7 @@ def relay_of(settings: Settings) -> RelayConfig:
             column_settings=_column_settings(settings, mapping),
             time_column=settings.retention.age_column,
             time_zone=settings.retention.time_zone,
+            is_takeover=settings.slot.takeover,
         ),
         mapping=mapping,
         first_snapshot=settings.snapshot == "outbox",

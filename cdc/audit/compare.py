@@ -27,6 +27,7 @@ class Verdict(enum.StrEnum):
     DISCARDED = "discarded"
     PENDING = "pending"
     UNPROVEN = "unproven"
+    INHERITED = "inherited"
     CHANGED = "changed"
     HEADERLESS = "headerless"
     UNMAPPABLE = "unmappable"

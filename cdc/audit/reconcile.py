@@ -323,6 +323,7 @@ _CHECK_STATUS: Final = (
 _REMEDIES: Final = {
     Verdict.PENDING: _CHECK_STATUS,
     Verdict.UNPROVEN: "see `cdc replay --unproven --dry-run`",
+    Verdict.INHERITED: "audit again once the relay has published events of its own",
     Verdict.EXPIRED: "audit more often, or keep records in the sink for longer",
     Verdict.COMPACTED: "audit before the topic is compacted",
 }

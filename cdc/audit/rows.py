@@ -122,6 +122,7 @@ class RowReader:
         self._has_updates = True
         self._has_time_column = self._has_comparable_times = self._is_polled = False
         self._alterations: Collection[int] = ()
+        self._inherited_below = _inherited_below(outcomes.position)
 
     async def read(
         self, table: OutboxTable, suffix: sql.Composable = _ALL
@@ -187,6 +188,8 @@ class RowReader:
         if_absent = _IF_ABSENT[outcome]
         if event is None and outcome is Outcome.PUBLISHED:
             if_absent = Verdict.UNMAPPABLE.value
+        if outcome is Outcome.PUBLISHED and (txid or xid) < self._inherited_below:
+            if_absent = Verdict.INHERITED.value
         written_ms = int(time_ms) if time_ms else None
         insert_xid: int | None = None
         if _FIRST_XID <= txid <= xid:  # a higher one is from another cluster
@@ -234,6 +237,14 @@ class RowReader:
             " THEN pg_catalog.floor(pg_catalog.date_part('epoch', {}) * 1000)::int8 END"
         ).format(is_past.format(earliest), earliest)
         return time_ms, is_past.format(inserted)
+
+
+def _inherited_below(position: Position | None) -> int:
+    """Return the xid below which the slot's previous consumer published the rows."""
+    if position is None or (takeover := position.coverage.slot_takeover) is None:
+        return 0
+    # A database that was restored from a dump assigns those ids again.
+    return takeover.end if takeover.system_id == position.identity.system_id else 0
 
 
 def _gap_conditions(

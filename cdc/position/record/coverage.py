@@ -153,6 +153,17 @@ class PastResnapshot(NamedTuple):
     follows: int
 
 
+class SlotTakeover(NamedTuple):
+    """The first start on a slot that another publisher, such as Debezium, had used.
+
+    That publisher may have delivered the rows with an xid below ``end``, on the server
+    with this system identifier.
+    """
+
+    system_id: str
+    end: int
+
+
 @dataclass(frozen=True, kw_only=True)
 class Coverage:
     """Which outbox rows are known to be published, so that they may be deleted.
@@ -192,6 +203,7 @@ class Coverage:
         restored_seq: rows up to this ``seq`` were restored with the ``txid`` of another
             cluster, which this one may assign again; 0 if a recovery has found no such
             row.
+        slot_takeover: the rows that count as published without a record of this relay.
 
     """
 
@@ -206,6 +218,7 @@ class Coverage:
     history_at_switch: HistoryStart | None = None
     resnapshots: tuple[PastResnapshot, ...] = ()
     restored_seq: int = 0
+    slot_takeover: SlotTakeover | None = None
 
     @cached_property
     def by_table(self) -> Mapping[int, Covered]:

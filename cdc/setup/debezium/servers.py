@@ -71,7 +71,8 @@ def translate_slot(report: Report) -> None:
         report.omit("slot.name", "walferry gets its own slot; drop this one afterwards")
         return
     report.translate("plugin.name", CDC_SLOT__PLUGIN=plugin)
-    report.translate("slot.name", CDC_SLOT__NAME=report.get("slot.name", "debezium"))
+    slot = report.get("slot.name", "debezium")
+    report.translate("slot.name", CDC_SLOT__NAME=slot, CDC_SLOT__TAKEOVER=True)
     if plugin == "pgoutput":
         publication = report.get("publication.name", "dbz_publication")
         report.translate("publication.name", CDC_SLOT__PUBLICATION=publication)

@@ -34,6 +34,8 @@ class SourceConfig:
             never be updated.
         time_zone: the time zone of ``time_column`` if its type has no time zone; empty
             if unknown.
+        is_takeover: an existing slot's previous consumer has delivered every row before
+            the slot's LSN.
 
     """
 
@@ -45,6 +47,7 @@ class SourceConfig:
     column_settings: Mapping[str, str] = field(default_factory=dict, compare=False)
     time_column: str = "created_at"
     time_zone: str = ""
+    is_takeover: bool = False
 
     @property
     def uses_publication(self) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from cdc.position import Position, covering, uncovered_tables, with_attachments
+from cdc.position.record.coverage import SlotTakeover
 from cdc.table.catalog.history import (
     is_empty,
     is_written_to,
@@ -14,7 +15,7 @@ from cdc.table.catalog.history import (
 from cdc.table.catalog.partition_trees import read_partition_trees
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Collection, Mapping
 
     from cdc.outbox import TableName
     from slots.postgres import Connection
@@ -64,3 +65,17 @@ async def cover(
         latest=latest,
     )
     return with_attachments(covered, trees)
+
+
+async def take_over(
+    connection: Connection, first: Position, tables: Collection[int]
+) -> Position:
+    """Return a first position in which no row of these tables is in doubt.
+
+    The slot's previous consumer has delivered the rows before the slot's LSN, and the
+    stream has all the others.
+    """
+    end = await next_transaction(connection)
+    return covering(first, tables, whole=tables, next_xid=end).with_coverage(
+        slot_takeover=SlotTakeover(first.identity.system_id, end)
+    )

@@ -75,6 +75,8 @@ async def test_takeover_and_rollback_lose_nothing_and_keep_keys_in_order(
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(write(source, done))
         await follow("Import the configuration", environment)
+        await confirms(source)
+        await follow("Compare the records", environment)
         for name in ({}, {"CDC_NAME": "again"}):
             async with RelayProcess(environment | name) as relay:
                 await eventually(lambda: "waiting" in relay.stderr, 60)
@@ -83,6 +85,7 @@ async def test_takeover_and_rollback_lose_nothing_and_keep_keys_in_order(
                 await relay.streaming(60)
                 await confirms(source)
                 assert await relay.stop() == 0
+            assert "rows_not_in_stream" not in relay.stderr
             await follow("Roll back", environment)
             await confirms(source)
         done.set()

@@ -71,6 +71,8 @@ def test_properties_and_rest_json_give_the_same_result():
     ("changes", "setting", "value"),
     [
         ({}, "SLOT__NAME", "debezium"),
+        ({}, "SLOT__TAKEOVER", True),
+        ({"plugin.name": None}, "SLOT__TAKEOVER", None),
         ({}, "SLOT__PUBLICATION", "dbz_publication"),
         ({}, "OUTBOX__TOPIC", "outbox.event.{aggregatetype}"),
         ({"plugin.name": None}, "SLOT__NAME", None),
