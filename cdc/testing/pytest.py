@@ -7,6 +7,7 @@ sees only committed rows; for tests that roll back, use the ``outbox`` fixture.
 from __future__ import annotations
 
 import asyncio
+import sys
 import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
@@ -137,20 +138,41 @@ def _run(coroutine: Coroutine[Any, Any, T]) -> T:
         return pool.submit(asyncio.run, coroutine).result()
 
 
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(
+    config: pytest.Config, items: list[pytest.Item]
+) -> None:
+    """Mark the tests that use the relay as transactional, under pytest-django.
+
+    It creates the test database only for tests that it recognizes during collection,
+    so a fixture cannot ask for one later.
+    """
+    plugin, django = map(sys.modules.get, ("pytest_django.plugin", "django.conf"))
+    if not (plugin and config.pluginmanager.is_registered(plugin)):
+        return
+    if not (django and django.settings.configured):
+        return
+    for item in items:
+        if "relay_settings" in getattr(item, "fixturenames", ()):
+            own = item.get_closest_marker("django_db")
+            options = {**(own.kwargs if own else {}), "transaction": True}
+            item.add_marker(pytest.mark.django_db(**options), append=False)
+
+
 @pytest.fixture
 def relay_settings(request: pytest.FixtureRequest) -> dict[str, Any]:
     """Return the relay's settings, by default those for Django's test database.
 
     A project without Django overrides this fixture.
     """
-    try:
-        request.getfixturevalue("transactional_db")  # from pytest-django
-    except pytest.FixtureLookupError:
+    # Without the mark, Django's settings may still name the development database.
+    if request.node.get_closest_marker("django_db") is None:
         pytest.fail(
             "the relay fixture needs a fixture named relay_settings that returns"
             f' {{"{_DSN}": ...}} for the test database: define it in conftest.py',
             pytrace=False,
         )
+    request.getfixturevalue("transactional_db")
     from walferry.django.management.project import database_settings  # noqa: PLC0415
 
     return database_settings()

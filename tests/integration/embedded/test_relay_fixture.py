@@ -46,6 +46,52 @@ def test_missing_event_fails(relay):
     with pytest.raises(AssertionError):
         relay.wait_for(1, limit_s=0.1)
 """
+DJANGO_SETTINGS = """
+import os
+from psycopg.conninfo import conninfo_to_dict
+
+options = conninfo_to_dict(os.environ["TEST_DSN"])
+database = {"ENGINE": "django.db.backends.postgresql", "NAME": options.pop("dbname")}
+DATABASES = {"default": database | {"OPTIONS": options}}
+INSTALLED_APPS = ["walferry.django"]
+USE_TZ = True
+"""
+DJANGO_TESTS = """
+import pytest
+from django.db import connection, transaction
+from walferry import emit
+
+@pytest.mark.parametrize("key", ["1", pytest.param("2", marks=pytest.mark.django_db)])
+def test_event_is_published(relay, key):
+    with transaction.atomic():
+        emit(connection, "order", key, "OrderPlaced", {})
+    assert [one.key.decode() for one in relay.published()] == [key]
+"""
+
+
+def run_pytest(folder, source, *options):
+    variables = {"TEST_DSN": source.dsn, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    return asyncio.to_thread(
+        subprocess.run,
+        [sys.executable, "-m", "pytest", "-q", "-W", "error", *options],
+        cwd=folder,
+        env=os.environ | variables,
+        capture_output=True,
+        text=True,
+        timeout=120,
+    )
+
+
+async def test_django_project_needs_no_settings(source_of, tmp_path):
+    source = await source_of()
+    (tmp_path / "conftest.py").write_text('pytest_plugins = ["cdc.testing.pytest"]')
+    (tmp_path / "shop.py").write_text(DJANGO_SETTINGS)
+    (tmp_path / "test_shop.py").write_text(DJANGO_TESTS)
+
+    done = await run_pytest(tmp_path, source, "-p", "pytest_django.plugin", "--ds=shop")
+
+    assert "2 passed in" in done.stdout, done.stdout + done.stderr
+    assert await source.value("SELECT to_regclass('walferry_poll')") is None
 
 
 async def test_each_test_sees_what_it_commits(source_of, tmp_path):
@@ -57,16 +103,7 @@ async def test_each_test_sees_what_it_commits(source_of, tmp_path):
         "CDC_OUTBOX__TOPIC=shop.{aggregatetype}\nCDC_SOURCE=slot\nCDC_SINK=redis\n"
     )
 
-    done = await asyncio.to_thread(
-        subprocess.run,
-        [sys.executable, "-m", "pytest", "-q", "-W", "error"],
-        cwd=tmp_path,
-        env=os.environ
-        | {"TEST_DSN": source.dsn, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
-        capture_output=True,
-        text=True,
-        timeout=120,
-    )
+    done = await run_pytest(tmp_path, source)
 
     assert "3 passed" in done.stdout, done.stdout + done.stderr
     assert await source.value("SELECT count(*) FROM walferry_poll") == 0
