@@ -144,6 +144,14 @@ def test_later_record_in_another_partition_is_no_evidence_of_compaction() -> Non
     assert published.must_send(event(2, 0)._replace(partition_key=1), partitions=2)
 
 
+def test_compaction_is_judged_in_the_partition_of_the_configured_partitioner() -> None:
+    published = after_removal(event(3, 0), is_compacted=True)
+    older = event(2, 0)._replace(partition_key=b"key")
+
+    assert not published.must_send(older, 2, lambda _key, _count: 0)
+    assert published.must_send(older, 2, lambda _key, _count: 1)
+
+
 def test_parked_event_is_sent_although_its_successor_is_in_the_log() -> None:
     published = after_removal(event(3, 0), is_compacted=True)
     published.add_late([event(2, 0)])
