@@ -57,7 +57,7 @@ from cdc.table.catalog.history import (
     sample,
 )
 from cdc.table.catalog.identity import read_catalog
-from cdc.table.published.coverage import cover
+from cdc.table.published.coverage import cover, take_over
 from slots.catalog import get_slot
 from slots.errors import ServerUnavailable, SlotBusy
 from slots.lsn import ZERO, Lsn
@@ -351,9 +351,15 @@ class Lease(RelayState, LeaderLease):
                 " another program reads from it, too",
                 hint="the relay will check again",
             )
+        is_first = self.position() is None
+        left_out = await self.left_out(tables) if is_first else ""
+        # `cdc init` lists the tables only if it has created the slot itself.
+        is_inherited = is_first and not (left_out or position.coverage.covered)
+        if is_inherited and self.config.source.is_takeover:
+            position = await take_over(self.connection, position, tables.values())
         position = await self.cover(position, tables)
         warn_of_earlier_rows(position, new_tables(self.position(), tables))
-        if self.position() is None and (left_out := await self.left_out(tables)):
+        if left_out:
             _log.warning("rows_not_in_stream", reason=left_out, remedy=REMEDY)
         stored = await self.write(self.unverified(position))
         return stored.with_identity(
