@@ -1,6 +1,6 @@
 """Records the public surface of a release, and what it stores, in a folder here.
 
-    python -m tests.released.capture CHECKOUT NAME
+    python -m tests.released.capture CHECKOUT NAME [PART...]
 
 The release itself writes everything, on real servers. Never edit a recording.
 """
@@ -16,10 +16,11 @@ from contextlib import ExitStack, chdir
 from pathlib import Path
 
 import psycopg
-from psycopg.conninfo import make_conninfo
+import redis
 
-from cdc.local import LocalKafka, LocalPostgres, LocalRabbitmq
+from cdc.local import LocalKafka, LocalPostgres, LocalRabbitmq, LocalRedis
 from tests.servers.kafka import Topics
+from tests.servers.receiver import Receiver
 from tests.waiting import eventually
 
 HERE = Path(__file__).parent
@@ -46,6 +47,22 @@ CHUNKING = {
     "CDC_KAFKA__PARKED_TOPIC": "chunked.parked",
 }
 LARGE = json.dumps(list(range(4000)))
+SIGNING_SECRET = "whsec_cmVjb3JkZWQgZm9yIHRoZSB0ZXN0cw=="  # noqa: S105
+# An ordinary event, and one with a null payload, a null header and text to escape.
+TWO_EVENTS = """
+INSERT INTO outbox (id, aggregatetype, aggregateid, type, payload, headers) VALUES
+('00000000-0000-4000-8000-000000000001', 'order', '1', 'Placed', '["café"]',
+ '{"tenant": "acme", "traceparent": "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"}'),
+('00000000-0000-4000-8000-000000000002', 'order', 'é 2', 'Deleted', NULL,
+ '{"note": "50 % off", "empty": null}')
+"""  # noqa: E501
+SEND_TASK = """
+import os, celery, psycopg
+from walferry.celery import tasks_in
+app = celery.Celery(broker=os.environ["CDC_REDIS__URL"], amqp="walferry.celery:OutboxAMQP")
+with psycopg.connect(os.environ["CDC_POSTGRES__DSN"]) as database, tasks_in(database):
+    app.send_task("shop.send_mail", ["café"], origin="shop")
+"""  # noqa: E501
 CUSTOM_SINK = """
 import asyncio
 class Sink:
@@ -153,6 +170,105 @@ def chunking_relay(env):
     }
 
 
+def named(sink, env, name=None):
+    name = name or sink
+    env = env | {"CDC_SINK": sink, "CDC_NAME": name, "CDC_SLOT__NAME": name}
+    python("-m", "cdc.cli", "init", "--yes", env=env)
+    return env
+
+
+def position(database, name):
+    query = "SELECT position FROM walferry_position WHERE name = %s"
+    return (database.execute(query, [name]).fetchone() or [{}])[0]
+
+
+def redis_keys(client):
+    """Return the type and contents of each key that does not expire."""
+    read = {
+        "hash": client.hgetall,
+        "list": lambda key: client.lrange(key, 0, -1),
+        "set": lambda key: sorted(client.smembers(key)),
+        "stream": client.xrange,
+    }
+    return {
+        key: [client.type(key), read[client.type(key)](key)]
+        for key in sorted(client.keys())
+        if client.ttl(key) < 0
+    }
+
+
+def redis_client(url):
+    """Return a client whose text can hold any bytes, and can be stored as JSON."""
+    return redis.Redis.from_url(
+        url, decode_responses=True, encoding_errors="surrogateescape", protocol=2
+    )
+
+
+def redis_relay(env, database, client):
+    """Append two events and a task."""
+    env = named("redis", env)
+    database.execute(TWO_EVENTS)
+    python("-c", SEND_TASK, env=env)
+    run_until(env, lambda: client.llen("celery"))
+    return redis_keys(client)
+
+
+async def http_relay(env, database):
+    """Send two signed requests; then lose the slot and a row, which is an outage."""
+    async with Receiver().listening() as receiver:
+        env = env | {
+            "CDC_HTTP_SINK__URL": receiver.url + "/{topic}/{key}",
+            "CDC_HTTP_SINK__SIGNING_SECRETS": SIGNING_SECRET,
+        }
+        env = await asyncio.to_thread(named, "http", env)
+        database.execute(TWO_EVENTS)
+        await asyncio.to_thread(run_until, env, lambda: len(receiver.ids) == 2)
+        database.execute("SELECT pg_drop_replication_slot('http')")
+        database.execute(INSERT, ["order", "lost"])
+        database.execute("DELETE FROM outbox")
+        await asyncio.to_thread(python, "-m", "cdc.cli", "resnapshot", "--yes", env=env)
+    assert position(database, "http")["outage"]
+    return sorted(
+        [one.target, dict(one.headers), one.body.decode()] for one in receiver.requests
+    )
+
+
+def lossy_relay(env, database, client):
+    """Let a polling relay find its stream deleted, and rows deleted before a poll."""
+    env = named("redis", env | {"CDC_SOURCE": "polling"}, "lossy")
+    database.execute(INSERT, ["lossy", "1"])
+    run_until(env, lambda: client.exists("outbox.event.lossy"))
+    client.delete("outbox.event.lossy")
+
+    def has_both_losses():
+        # A session reports its statistics at the latest when it ends.
+        with psycopg.connect(env["CDC_POSTGRES__DSN"]) as writer:
+            writer.execute(INSERT, ["lossy", "2"])
+            writer.execute("DELETE FROM outbox WHERE aggregateid = '2'")
+        stored = position(database, "lossy")
+        return stored.get("deleted_rows") and stored.get("lost_topics")
+
+    run_until(env, has_both_losses)
+
+
+def redis_and_http(checkout, env, folder, stack):
+    """Record Redis and HTTP, and with them each kind of known loss."""
+    if not (checkout / "cdc/sinks/redis").is_dir():
+        return {}
+    url = stack.enter_context(LocalRedis()).url
+    env = env | {"CDC_REDIS__URL": url}
+    dsn = env["CDC_POSTGRES__DSN"]
+    database = stack.enter_context(psycopg.connect(dsn, autocommit=True))
+    client = stack.enter_context(redis_client(url))
+    stored = {"redis": redis_relay(env, database, client)}
+    (folder / "redis.sql").write_text(dump(dsn), "utf-8")
+    database.execute("DELETE FROM outbox")
+    stored["webhooks"] = asyncio.run(http_relay(env, database))
+    lossy_relay(env, database, client)
+    stored["losses"] = {name: position(database, name) for name in ("http", "lossy")}
+    return stored
+
+
 def files(pattern):
     return {one.name: one.read_text("utf-8") for one in sorted(Path().glob(pattern))}
 
@@ -164,47 +280,60 @@ def dump(dsn):
     return re.sub(r"(?m)^((--|\\|SET |SELECT pg_catalog.set_config).*)?\n", "", text)
 
 
-def capture(checkout, folder, stack):
-    postgres = stack.enter_context(LocalPostgres("15"))
-    kafka = stack.enter_context(LocalKafka())
-    stack.enter_context(chdir(stack.enter_context(tempfile.TemporaryDirectory())))
+def brokers(checkout, env, folder, stack):
+    """Record the sinks that every release has, RabbitMQ, and the service library."""
+    servers = stack.enter_context(LocalKafka()).bootstrap_servers
+    env = env | {"CDC_KAFKA__BOOTSTRAP_SERVERS": servers}
+    dsn = env["CDC_POSTGRES__DSN"]
     Path("custom.py").write_text(CUSTOM_SINK)
-    env = {
-        "PATH": os.environ["PATH"],
-        "PYTHONPATH": str(checkout),
-        "CDC_POSTGRES__DSN": postgres.dsn(),
-        "CDC_JSONL__PATH": "events.jsonl",
-        "CDC_KAFKA__BOOTSTRAP_SERVERS": kafka.bootstrap_servers,
-        "CDC_KAFKA__CREATE_TOPICS": "true",
-    }
     # The first release had no parking, no RabbitMQ and no service library.
     is_complete = (checkout / "walferry").is_dir()
     parked = {sink: relay(sink, env, parks=is_complete) for sink in ("jsonl", "kafka")}
     relay("custom:Sink", env, parks=False)
-    stored = {
-        "parked": parked,
-        "topics": asyncio.run(compacted(kafka.bootstrap_servers)),
-    }
+    stored = {"parked": parked, "topics": asyncio.run(compacted(servers))}
     stored["files"] = files("events.*")
     if is_complete:
         env["CDC_RABBITMQ__URL"] = stack.enter_context(LocalRabbitmq()).url
         parked["rabbitmq"] = relay("rabbitmq", env, parks=True)
-        stored["stream"] = json.loads(
-            python(HERE / "library.py", postgres.dsn(), env=env)
-        )
-    folder.mkdir(exist_ok=True)
-    (folder / "database.sql").write_text(dump(postgres.dsn()), "utf-8")
-    if "CDC_SOURCE" in python("-m", "cdc.cli", "config", env=env):
-        with psycopg.connect(postgres.dsn(), autocommit=True) as admin:
-            admin.execute("CREATE DATABASE polled")
-        env["CDC_POSTGRES__DSN"] = make_conninfo(postgres.dsn(), dbname="polled")
-        stored["polling"] = polling_relay(env)
-        (folder / "polling.sql").write_text(dump(env["CDC_POSTGRES__DSN"]), "utf-8")
-        stored["chunked"] = chunking_relay(env)
-    (folder / "stored.json").write_text(json.dumps(stored, indent=1) + "\n")
+        stored["stream"] = json.loads(python(HERE / "library.py", dsn, env=env))
+    (folder / "database.sql").write_text(dump(dsn), "utf-8")
     (folder / "surface.txt").write_text(python(HERE / "surface.py", env=env))
+    return stored
+
+
+def polling(_checkout, env, folder, stack):
+    """Record a polling relay, and a parked event in chunks."""
+    if "CDC_SOURCE" not in python("-m", "cdc.cli", "config", env=env):
+        return {}
+    stored = {"polling": polling_relay(env)}
+    (folder / "polling.sql").write_text(dump(env["CDC_POSTGRES__DSN"]), "utf-8")
+    servers = stack.enter_context(LocalKafka()).bootstrap_servers
+    stored["chunked"] = chunking_relay(env | {"CDC_KAFKA__BOOTSTRAP_SERVERS": servers})
+    return stored
+
+
+PARTS = {one.__name__: one for one in (brokers, polling, redis_and_http)}
+
+
+def capture(checkout, folder, part):
+    """Record one part on servers of its own, and add it to ``stored.json``."""
+    folder.mkdir(exist_ok=True)
+    with ExitStack() as stack:
+        postgres = stack.enter_context(LocalPostgres("15"))
+        stack.enter_context(chdir(stack.enter_context(tempfile.TemporaryDirectory())))
+        env = {
+            "PATH": os.environ["PATH"],
+            "PYTHONPATH": str(checkout),
+            "CDC_POSTGRES__DSN": postgres.dsn(),
+            "CDC_JSONL__PATH": "events.jsonl",
+            "CDC_KAFKA__CREATE_TOPICS": "true",
+        }
+        recorded = PARTS[part](checkout, env, folder, stack)
+    file = folder / "stored.json"
+    stored = json.loads(file.read_bytes()) if file.exists() else {}
+    file.write_text(json.dumps(stored | recorded, indent=1) + "\n")
 
 
 if __name__ == "__main__":
-    with ExitStack() as servers:
-        capture(Path(sys.argv[1]).resolve(), HERE / sys.argv[2], servers)
+    for name in sys.argv[3:] or PARTS:
+        capture(Path(sys.argv[1]).resolve(), HERE / sys.argv[2], name)

@@ -19,12 +19,17 @@ MODULES = (
     *("walferry.alembic", "walferry.asgi"),
     *("cdc.testing", "walferry", "walferry.celery", "walferry.dramatiq"),
     *("walferry.inbox", "walferry.inbox.offsets", "walferry.sqlalchemy"),
-    "walferry.testing",
+    *("walferry.errors", "walferry.testing", "walferry.webhook"),
 )
 ROOT = Path(cdc.__file__).parents[1]
 IN_SOURCE = {
     "log event": r'(?:\.(?:debug|info|warning|error)\(\s*| name = (?="topic_))"(\w+)"',
     "route": r'"(/(?:livez|readyz|metrics|status))"',
+}
+# Other tests check these files against the code.
+IN_FILES = {
+    "metric": ("docs/metrics.md", r"^\| `(\w+_\w+)"),
+    "alert": ("deploy/prometheus-alerts.yml", r"- alert: (\w+)"),
 }
 
 
@@ -98,12 +103,10 @@ def surface():
         path = ROOT / module.replace(".", "/")
         if path.is_dir() or path.with_suffix(".py").exists():
             yield from names(importlib.import_module(module))
-    # Another test checks this page against the code.
-    for page in ROOT.glob("docs/metrics.md"):
-        for name in re.findall(
-            r"^\| `(\w+_\w+)", page.read_text("utf-8"), re.MULTILINE
-        ):
-            yield f"metric {name}"
+    for kind, (file, pattern) in IN_FILES.items():
+        for page in ROOT.glob(file):
+            found = re.findall(pattern, page.read_text("utf-8"), re.MULTILINE)
+            yield from (f"{kind} {name}" for name in found)
 
 
 if __name__ == "__main__":
