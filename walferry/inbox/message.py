@@ -76,15 +76,14 @@ def read(message: Any) -> Message:
     mapping is treated as the headers.
 
     Raises:
-        UsageError: the message's type is not supported.
+        UsageError: the message's type is not supported, or a stream entry is empty.
 
     """
     message = getattr(message, "raw_message", message)  # FastStream
     if isinstance(message, Message):
         return message
     if isinstance(message, Mapping):
-        is_entry = b"id" in message or "cdc.payload" in message
-        return _redis(message) if is_entry else Message(headers=_headers(message))
+        return _mapping(message)
     match message:
         case (_, Mapping()) | (_, _, Mapping()):
             return _redis(*reversed(message))
@@ -100,6 +99,20 @@ def read(message: Any) -> Message:
     return _rabbitmq(message)
 
 
+def _mapping(message: Mapping[Any, Any]) -> Message:
+    """Read FastStream's form of a stream entry, an entry's fields, or headers."""
+    match message:
+        case {"type": "stream", "data": fields, "message_ids": [entry_id]}:
+            return _redis(fields or {}, entry_id, message["channel"])
+        case {"type": "bstream", "data": _, "message_ids": _}:
+            raise UsageError(
+                "this is a batch of stream entries, and each needs its own transaction:"
+                " remove batch=True from the StreamSub"
+            )
+    is_entry = b"id" in message or "cdc.payload" in message
+    return _redis(message) if is_entry else Message(headers=_headers(message))
+
+
 def _redis(
     fields: Mapping[Any, Any], entry_id: Any = None, stream: Any = ""
 ) -> Message:
@@ -108,13 +121,19 @@ def _redis(
     key, value = named.pop("cdc.key", None), named.pop("cdc.payload", None)
     named.pop("cdc.null", None)  # a mapping keeps only one of the null headers' names
     topic = _text(stream)
-    place = [topic, "" if entry_id is None else f"entry {_text(entry_id)}"]
+    parts = [topic, "" if entry_id is None else f"entry {_text(entry_id)}"]
+    place = ", ".join(filter(None, parts))
+    if not fields:
+        raise UsageError(
+            f"a pending entry ({place}) was trimmed or deleted, so it has no fields:"
+            " acknowledge it without calling the inbox"
+        )
     return Message(
         topic=topic,
         key=key,
         value=value,
         headers=tuple(named.items()),
-        place=", ".join(filter(None, place)),
+        place=place,
         ordered_by=None if key is None else f"{topic} {_text(key)}",
     )
 

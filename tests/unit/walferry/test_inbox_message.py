@@ -218,6 +218,22 @@ def test_ordering_key_can_be_replaced_or_removed() -> None:
     assert ordering_keys(with_ordering_key(message, None)) == set()
 
 
+def test_faststream_redis_message_is_read_like_its_entry() -> None:
+    fields = {b"cdc.key": b"4711", b"cdc.payload": b"{}", b"id": ID.encode()}
+    raw = {"type": "stream", "channel": "orders", "message_ids": [b"17-0"]}
+
+    found = read(SimpleNamespace(raw_message=raw | {"data": fields}))
+
+    assert found == read(("orders", "17-0", fields))
+    with pytest.raises(UsageError, match="batch=True"):
+        read(SimpleNamespace(raw_message=raw | {"type": "bstream", "data": [fields]}))
+
+
+def test_trimmed_redis_entry_is_named_as_such() -> None:
+    with pytest.raises(UsageError, match=r"orders, entry 17-0.*trimmed"):
+        read(("orders", "17-0", {}))
+
+
 @pytest.mark.parametrize("typed", [str, str.encode], ids=["text", "bytes"])
 def test_redis_entry_is_read_with_or_without_its_stream_and_id(typed: Any) -> None:
     named = {"cdc.key": "4711", "cdc.payload": "{}", "id": ID, "cdc.null": "note"}
