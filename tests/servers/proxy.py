@@ -108,6 +108,10 @@ class Proxy:
                 self._accept, _LOOPBACK, self.port, limit=_PIECE
             )
 
+    def redirect(self, port: int) -> None:
+        """Send new connections to another port, like a host name that has moved."""
+        self._target = (self._target[0], port)
+
     def stall(self, *directions: Direction) -> None:
         """Stop forwarding, in one direction or both, but keep the connections open."""
         for direction in directions or BOTH:

@@ -1,30 +1,60 @@
-"""Parses the server's URL. Does no I/O."""
+"""Parses the server's URL, in the forms of Celery and redis-py. Does no I/O."""
 
 from __future__ import annotations
 
 import re
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Final
-from urllib.parse import unquote
+from urllib.parse import parse_qsl, unquote
 
-_URL: Final = re.compile(
-    r"(?:redis|valkey)(?P<tls>s?)://"
-    r"(?:(?P<user>[^:@/]*)(?::(?P<password>[^@/]*))?@)?"
+_LOGIN: Final = r"://(?:(?P<user>[^:@/]*)(?::(?P<password>[^@/]*))?@)?"
+_QUERY: Final = r"(?:\?(?P<query>[^@]*))?"
+_TCP: Final = re.compile(
+    rf"(?:redis|valkey)(?P<tls>s?){_LOGIN}"
     r"(?:\[(?P<v6>[0-9a-f:.]+)\]|(?P<name>[\w.-]+))(?::(?P<port>\d{1,5}))?"
-    r"(?:/(?P<database>\d{0,9}))?"
-    r"(?P<query>\?[^@]*)?",
+    rf"(?:/(?P<db>\d{{0,9}}))?{_QUERY}",
     re.ASCII | re.IGNORECASE,
 )
+_UNIX: Final = re.compile(
+    rf"(?:unix|(?:redis\+)?socket){_LOGIN}(?P<socket>/[^?@]+){_QUERY}", re.IGNORECASE
+)
 _PORT: Final = 6379
+
+_OPTIONS: Final = re.compile(
+    r"db|virtual_host|username|password"
+    r"|ssl_(cert_reqs|check_hostname|ca_certs|certfile|keyfile)"
+    # These tune the application's client, and mean nothing to the relay.
+    r"|socket_\w+|retry_on_\w+|health_check_interval|max_connections|timeout"
+    r"|client_name|decode_responses|encoding|protocol"
+)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Tls:
+    """The ``ssl_`` options of a ``rediss://`` URL."""
+
+    checks_certificate: bool = True
+    checks_host: bool = True
+    cafile: Path | None = None
+    certfile: Path | None = None
+    keyfile: Path | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Address:
-    """A server, its database and the credentials for it."""
+    """A server, its database and the credentials for it.
+
+    Attributes:
+        socket: the path of a Unix socket, which takes the place of host and port.
+        tls: None for a connection without TLS.
+
+    """
 
     host: str
     port: int
-    is_tls: bool
+    socket: str = ""
+    tls: Tls | None
     database: int
     user: str
     password: str = field(repr=False)
@@ -33,35 +63,79 @@ class Address:
     def shown(self) -> str:
         """The server's address as shown in messages, without credentials."""
         host = f"[{self.host}]" if ":" in self.host else self.host
-        return f"Redis at {host}:{self.port}"
+        return f"Redis at {self.socket or f'{host}:{self.port}'}"
 
 
 def parse_url(url: str) -> Address:
     """Parse the URL. A ValueError never quotes it, because it may hold a password."""
-    found = _URL.fullmatch(url.strip())
+    url = url.strip()
+    found = _TCP.fullmatch(url) or _UNIX.fullmatch(url)
     if found is None:
-        scheme = url.partition("://")[0].lower()
-        for kind in ("Sentinel", "Cluster"):
-            if kind.lower() in scheme:
-                raise ValueError(f"Redis {kind} is not supported: name a primary")
-        raise ValueError(
-            "must be redis://user:password@host:port/database, or rediss:// for TLS;"
-            " percent-encode special characters in user and password: %2F for /, %40"
-            " for @"
-        )
-    if found["query"]:
-        raise ValueError(
-            "must not have options after a ?; for TLS, use rediss:// and"
-            " CDC_REDIS__CAFILE"
-        )
-    port = int(found["port"] or _PORT)
+        raise ValueError(_what_is_wrong(url))
+    parts = {name: unquote(text) for name, text in found.groupdict("").items()}
+    options = _options(found["query"] or "")
+    port = int(parts.get("port") or _PORT)
     if port not in range(1, 65536):
         raise ValueError("must have a port from 1 to 65535")
+    database = options.get("db") or options.get("virtual_host") or parts.get("db")
+    if database and not database.isdecimal():
+        raise ValueError("must name its database by a number")
+    if not parts.get("tls") and any(name.startswith("ssl_") for name in options):
+        raise ValueError("must begin with rediss://, because it has ssl_ options")
     return Address(
-        host=found["v6"] or found["name"],
+        host=parts.get("v6") or parts.get("name", ""),
         port=port,
-        is_tls=bool(found["tls"]),
-        database=int(found["database"] or 0),
-        user=unquote(found["user"] or ""),
-        password=unquote(found["password"] or ""),
+        socket=parts.get("socket", ""),
+        tls=_tls(options) if parts.get("tls") else None,
+        database=int(database or 0),
+        user=parts["user"] or options.get("username", ""),
+        password=parts["password"] or options.get("password", ""),
+    )
+
+
+def _what_is_wrong(url: str) -> str:
+    scheme, _, rest = url.lower().partition("://")
+    for kind in ("Sentinel", "Cluster"):
+        if rest and kind.lower() in scheme:
+            return f"Redis {kind} is not supported: name a primary"
+    if re.search(r";\s*rediss?://", rest):
+        return "must name one server: use a host name that follows the primary"
+    form = (
+        "must be redis://user:password@host:port/database, rediss:// for TLS, or"
+        " redis+socket:///path for a Unix socket"
+    )
+    if "@" not in rest:
+        return form
+    return (
+        f"{form}; percent-encode special characters in user and password: %2F for /,"
+        " %40 for @"
+    )
+
+
+def _options(query: str) -> dict[str, str]:
+    options = dict(parse_qsl(query))
+    for name in options:
+        if not _OPTIONS.fullmatch(name):
+            # Anything but a plain name may be part of a password.
+            shown = name if re.fullmatch(r"[a-z_]+", name) else "after the ?"
+            raise ValueError(f"the option {shown} is not supported: remove it")
+    return options
+
+
+def _tls(options: dict[str, str]) -> Tls:
+    mode = options.get("ssl_cert_reqs", "required").lower().removeprefix("cert_")
+    # To a TLS client, `optional` means the same as `required`.
+    if mode not in ("required", "optional", "none"):
+        raise ValueError("must have ssl_cert_reqs=required or ssl_cert_reqs=none")
+    checks_host = options.get("ssl_check_hostname", "").lower()
+    cafile, certfile, keyfile = (
+        Path(options[name]) if name in options else None
+        for name in ("ssl_ca_certs", "ssl_certfile", "ssl_keyfile")
+    )
+    return Tls(
+        checks_certificate=mode != "none",
+        checks_host=mode != "none" and checks_host not in ("false", "no", "0"),
+        cafile=cafile,
+        certfile=certfile,
+        keyfile=keyfile,
     )

@@ -1,15 +1,23 @@
 """The durability barrier: waits until earlier writes are fsynced and replicated.
 
-It waits for as much of that as the Redis server's configuration offers.
+It waits for as much of that as the Redis server offers.
+
+A replica that disconnects may have been promoted. In a planned failover the old primary
+accepts writes for a while longer, and then discards them. So the barrier keeps waiting
+for such a replica, until the URL has led to the same primary for a whole timeout.
 """
 
 from __future__ import annotations
 
 import asyncio
 import time
+from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
-from cdc.errors import SinkUncertain
+import structlog
+
+from cdc.errors import RequirementMissing, SinkUnavailable, SinkUncertain
+from cdc.sinks.redis.connection import connect
 from cdc.sinks.redis.server import Durability
 from slots.text import counted
 
@@ -17,14 +25,17 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
     from cdc.sinks.redis.connection import Connection
+    from cdc.sinks.redis.receipt import Receipt
     from cdc.sinks.redis.server import Server
     from cdc.sinks.redis.settings import RedisSettings
 
 FSYNC_DELAY_S: Final = 2.0
-"""With ``appendfsync everysec``, a write reaches a healthy disk within this time."""
+"""A write reaches a healthy disk (with ``everysec``) or replica within this time."""
 
 _STEP_MS: Final = 1000
 _TROUBLE_S: Final = 5.0
+
+_log = structlog.get_logger("cdc.sinks.redis")
 
 
 class Barrier:
@@ -39,29 +50,50 @@ class Barrier:
     def __init__(self, connection: Connection, settings: RedisSettings) -> None:
         self._connection = connection
         self._settings = settings
-        self._appendfsync = ""
-        self._has_waitaof = False
+        self._appendfsync = self._run_id = ""
+        self._has_wait = self._has_waitaof = False
         self._lock = asyncio.Lock()
         self._started = self._passed = 0
+        # The replicas that are online, and those plus the ones that have just left.
+        self._online = self._replicas = 0
+        self._left_at = 0.0
         self.durability = Durability("", 0)
         self.trouble = ""
 
-    async def probe(self) -> Server:
-        """Detect the server's durability features; raise if it is unusable."""
-        server = await self._connection.server()
+    async def probe(self, stored: Receipt | None = None) -> Server:
+        """Detect the server's durability features; raise if it is unusable.
+
+        ``stored`` names the replicas that an earlier session has seen.
+        """
+        server, ask = await self._connection.server(), self._connection.ask_if_allowed
         server.require_usable()
         await self._read_appendfsync()
-        reply = await self._connection.ask_if_allowed("WAITAOF", 0, 0, 1)
-        self._has_waitaof = reply is not None
-        self.assess(server)
+        self._has_waitaof = await ask("WAITAOF", 0, 0, 1) is not None
+        self._has_wait = await ask("WAIT", 0, 1) is not None
+        if self._settings.min_replicas and not self._has_wait:
+            raise RequirementMissing(
+                f"{server.where} does not allow WAIT, so it cannot confirm that a"
+                " replica has an event",
+                hint="allow WAIT, or unset CDC_REDIS__MIN_REPLICAS",
+            )
+        self._run_id = server.run_id
+        if stored is not None and stored.run_id == server.run_id:
+            self._online = self._replicas = stored.replicas
+        await self.assess(server)
         return server
 
-    def assess(self, server: Server) -> Durability:
-        """Choose what to wait for, from the server's persistence and replicas."""
+    def with_replicas(self, receipt: Receipt) -> Receipt:
+        """Return the receipt with what the next session's :meth:`probe` needs."""
+        return replace(receipt, run_id=self._run_id, replicas=self._replicas)
+
+    async def assess(self, server: Server) -> Durability:
+        """Choose what to wait for; raise if the server is no longer the primary."""
+        server.require_usable()
+        await self._count_replicas(server.online_replicas)
         disk = server.disk(appendfsync=self._appendfsync, has_waitaof=self._has_waitaof)
         self.durability = Durability(
             disk if self._settings.wait_for_aof else "",
-            max(server.online_replicas, self._settings.min_replicas),
+            max(self._replicas, self._settings.min_replicas) if self._has_wait else 0,
         )
         return self.durability
 
@@ -84,24 +116,52 @@ class Barrier:
                     self.trouble = ""
                 self._passed = self._started
 
+    async def _count_replicas(self, online: int) -> None:
+        now, where = time.monotonic(), self._connection.where
+        if online < self._online:
+            self._left_at = now
+        self._online, self._replicas = online, max(online, self._replicas)
+        if online == self._replicas:
+            return
+        # Only a new connection follows a host name to the new primary.
+        async with connect(self._settings) as fresh:
+            if (await fresh.server()).run_id != self._run_id:
+                raise SinkUnavailable(
+                    f"{where} has failed over",
+                    hint="the relay reconnects, and resends what the new primary lacks",
+                )
+        is_gone = now - self._left_at > self._settings.timeout_s
+        if is_gone and self._online < self._replicas:
+            self._replicas = self._online
+            _log.warning(
+                "redis_replica_gone",
+                reason=f"{where} has lost a replica, and has {self._online} left",
+            )
+
     async def _read_appendfsync(self) -> None:
         reply = await self._connection.ask_if_allowed("CONFIG", "GET", "appendfsync")
         self._appendfsync = reply[1].decode() if reply else ""
 
     async def _wait(self, touch: Callable[[Connection], Awaitable[None]]) -> None:
-        began_at = time.monotonic()
         await touch(self._connection)
+        await self._until_confirmed()
+        if self.durability.disk == "delay" or (self._replicas and not self._has_wait):
+            await asyncio.sleep(FSYNC_DELAY_S)
+            await touch(self._connection)
+            if not self._has_wait:  # a replica may have left without the writes
+                await self._until_confirmed()
+
+    async def _until_confirmed(self) -> None:
+        began_at = time.monotonic()
         while missing := await self._missing():
             what, remedy = missing
             waited_s = time.monotonic() - began_at
             text = f"{self._connection.where} has not confirmed {what}"
-            if waited_s > self._settings.timeout_s:
+            # The wait for a replica that has left has its own limit.
+            if waited_s > self._settings.timeout_s and self._online == self._replicas:
                 raise SinkUncertain(f"{text} in {waited_s:.0f} s", hint=remedy)
             if waited_s > _TROUBLE_S:
                 self.trouble = f"{text}: {remedy}"
-        if self.durability.disk == "delay":
-            await asyncio.sleep(FSYNC_DELAY_S)
-            await touch(self._connection)
 
     async def _missing(self) -> tuple[str, str] | None:
         """Wait briefly; return what is still unconfirmed, and the remedy."""
@@ -109,8 +169,8 @@ class Barrier:
         # repeated, because operators watch the server's count of denials.
         if self._appendfsync:
             await self._read_appendfsync()
-        self.assess(await self._connection.server())
-        ask, (disk, replicas) = self._connection.ask, self.durability
+        disk, replicas = await self.assess(await self._connection.server())
+        ask, least = self._connection.ask, self._settings.min_replicas
         step_ms = min(_STEP_MS, int(self._settings.timeout_s * 500) + 1)
         # With `always`, the reply to a write follows its fsync.
         if disk == "fsync" and self._has_waitaof:
@@ -120,8 +180,15 @@ class Barrier:
                     "check its disk; with appendfsync no, set"
                     " CDC_REDIS__WAIT_FOR_AOF=false"
                 )
-        if replicas and await ask("WAIT", replicas, step_ms) < replicas:
-            return f"writes on {counted(replicas, 'replica')}", (
-                "check its replicas, and CDC_REDIS__MIN_REPLICAS"
-            )
-        return None
+        if replicas:
+            if await ask("WAIT", replicas, step_ms) >= replicas:
+                return None
+        elif self._online == self._replicas:
+            return None
+        else:
+            await asyncio.sleep(step_ms / 1000)
+        return f"writes on {counted(replicas or self._replicas, 'replica')}", (
+            "start its replicas, or lower CDC_REDIS__MIN_REPLICAS"
+            if self._online < least
+            else "check its replicas; during a failover this is temporary"
+        )

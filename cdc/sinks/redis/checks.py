@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
+
+import msgpack
 
 from cdc.check_result import failure, ok, warning
 from cdc.errors import CdcError
+from cdc.sinks.redis import scripts
 from cdc.sinks.redis.barrier import FSYNC_DELAY_S, Barrier
-from cdc.sinks.redis.connection import connect, error_of
+from cdc.sinks.redis.connection import connect
+from cdc.sinks.redis.memory import measure
+from cdc.sinks.redis.replies import error_of
 from slots.text import counted
 
 if TYPE_CHECKING:
@@ -18,8 +23,6 @@ if TYPE_CHECKING:
     from cdc.sinks.redis.keys import Keys
     from cdc.sinks.redis.server import Durability, Server
     from cdc.sinks.redis.settings import RedisSettings
-
-_MAY_RUN: Final = "#!lua flags=no-writes\nreturn redis.acl_check_cmd(unpack(ARGV))"
 
 
 async def check_server(
@@ -33,26 +36,37 @@ async def check_server(
             server = await barrier.probe()
             found += [
                 ok(name, f"{connection.where} answers ({server.product})"),
-                check_durability(server, barrier.durability),
-                _check_memory(server, settings.max_memory_percent),
+                *_check_tls(settings),
+                check_durability(server, barrier.durability, settings),
+                await _check_memory(connection, server, settings),
             ]
             name = "redis.keys"
-            await _require_access(connection, "SADD", keys.streams, "")
-            found += [await _check_stream(connection, topic) for topic in topics]
+            found += await _check_commands(connection, keys, settings)
+            found += [await _check_stream(connection, keys, one) for one in topics]
     except CdcError as exc:
         found.append(failure(name, str(exc), exc.hint))
     return found
 
 
-def check_durability(server: Server, durability: Durability) -> CheckResult:
+def check_durability(
+    server: Server, durability: Durability, settings: RedisSettings
+) -> CheckResult:
     """Describe what the relay waits for before it confirms events."""
     name, (disk, replicas) = "redis.durability", durability
-    if replicas > server.online_replicas:
+    if settings.min_replicas > server.online_replicas:
         return warning(
             name,
             f"{server.where} has {counted(server.online_replicas, 'online replica')},"
-            f" and the position is stored only with {replicas}",
+            f" and the position is stored only with {settings.min_replicas}",
             "start the replicas, or lower CDC_REDIS__MIN_REPLICAS",
+        )
+    if server.online_replicas and not replicas:
+        return warning(
+            name,
+            f"{server.where} does not allow WAIT, so the position waits"
+            f" {FSYNC_DELAY_S:g} s for its replicas: a failover to one that lags more"
+            " loses events, which the relay reports but cannot resend",
+            "allow WAIT, or use a plan that has it",
         )
     waits = {
         "an fsync": disk == "fsync",
@@ -66,13 +80,45 @@ def check_durability(server: Server, durability: Durability) -> CheckResult:
         name,
         f"events are confirmed once {server.where} has them in memory: if it crashes,"
         " the relay reports their loss but cannot resend them",
-        "set appendonly yes and appendfsync everysec in Redis, and leave"
-        " CDC_REDIS__WAIT_FOR_AOF at true",
+        "set appendonly yes and appendfsync everysec in Redis, or add a replica"
+        if settings.wait_for_aof
+        else "set CDC_REDIS__WAIT_FOR_AOF=true, with appendonly yes and appendfsync"
+        " everysec in Redis",
     )
 
 
-def _check_memory(server: Server, percent: int) -> CheckResult:
+def _check_tls(settings: RedisSettings) -> list[CheckResult]:
+    tls = settings.address.tls
+    if tls is None or tls.checks_host:
+        return []
+    option = "ssl_check_hostname" if tls.checks_certificate else "ssl_cert_reqs"
+    return [
+        warning(
+            "redis.tls",
+            "the connection is encrypted, but the server's identity is not verified",
+            f"if its certificate allows, remove {option} from CDC_REDIS__URL, and set a"
+            " private authority in CDC_REDIS__CAFILE",
+        )
+    ]
+
+
+async def _check_memory(
+    connection: Connection, server: Server, settings: RedisSettings
+) -> CheckResult:
     name, most = "redis.memory", server.number("maxmemory")
+    if not server.policy:
+        return warning(
+            name,
+            f"{server.where} does not report whether it evicts streams and queues",
+            "make sure that its eviction policy is noeviction or volatile-lru",
+        )
+    if "maxmemory" not in server.fields:
+        return warning(
+            name,
+            f"{server.where} does not report its memory limit, so the relay pauses only"
+            " once it is full, when a Celery worker can lose its task",
+            "set an alert on its memory with your provider",
+        )
     if not most:
         return warning(
             name,
@@ -80,15 +126,47 @@ def _check_memory(server: Server, percent: int) -> CheckResult:
             " machine runs out of memory",
             "set maxmemory in Redis, with maxmemory-policy noeviction",
         )
-    used = server.number("used_memory") * 100 // most
-    detail = f"{used} % of maxmemory is used; the relay pauses at {percent} %"
-    if used < percent:
-        return ok(name, detail)
-    return warning(name, detail, "lower CDC_REDIS__KEEP_S, or raise maxmemory")
+    usage = await measure(connection, settings, server)
+    detail = f"{usage.used * 100 // most} % of maxmemory is used"
+    if usage.used < server.used_memory:
+        detail += " by data that Redis cannot evict"
+    detail += f"; the relay pauses at {settings.max_memory_percent} %"
+    return ok(name, detail) if usage.room > 0 else warning(name, detail, usage.remedy)
 
 
-async def _check_stream(connection: Connection, topic: str) -> CheckResult:
-    await _require_access(connection, "XADD", topic, "*", "id", "")
+async def _check_commands(
+    connection: Connection, keys: Keys, settings: RedisSettings
+) -> list[CheckResult]:
+    """Check the commands of the scripts; raise if one that appends need is missing."""
+    await _require(
+        connection,
+        *("HGET @ a", "HMGET @ a", "HSET @ a 1", "HINCRBY @ a 1", "SET @ a PX 1"),
+        *("SADD @ a", "SREM @ a", "SPOP @", "SSCAN @ 0", "EXISTS @", "TYPE @"),
+        "XADD @ NOMKSTREAM * a 1",
+        keys=[f"{keys.barrier}-check", keys.streams],
+    )
+    found, key = [], [f"{keys.barrier}-check"]
+    try:
+        if settings.trim:
+            await connection.ask("TIME")
+            await _require(
+                connection,
+                *("XINFO GROUPS @", "XPENDING @ a", "XTRIM @ MINID 0", "XLEN @"),
+                "XRANGE @ - +",
+                keys=key,
+            )
+    except CdcError as exc:
+        remedy = f"{exc.hint}; or set CDC_REDIS__TRIM=false"
+        found.append(failure("redis.keys", f"streams cannot be trimmed: {exc}", remedy))
+    try:
+        await _require(connection, "LPUSH @ a", "RPUSH @ a", "LTRIM @ 1 0", keys=key)
+    except CdcError as exc:
+        found.append(warning("redis.keys", f"tasks cannot be sent: {exc}", exc.hint))
+    return found
+
+
+async def _check_stream(connection: Connection, keys: Keys, topic: str) -> CheckResult:
+    await _require(connection, "XADD @ 0-0 id 1", keys=[topic, keys.streams])
     kind = (await connection.ask("TYPE", topic)).decode()
     if kind in ("none", "stream"):
         return ok("redis.keys", f"stream {topic} may be written")
@@ -99,6 +177,13 @@ async def _check_stream(connection: Connection, topic: str) -> CheckResult:
     )
 
 
-async def _require_access(connection: Connection, *command: str) -> None:
-    if not await connection.ask("EVAL", _MAY_RUN, 0, *command):
-        raise error_of(connection.where, f"NOPERM for {command[0]} {command[1]}")
+async def _require(connection: Connection, *lines: str, keys: Sequence[str]) -> None:
+    """Raise unless a script with these keys may run the commands.
+
+    In them, ``@`` stands for the first key.
+    """
+    commands = [[keys[0] if w == "@" else w for w in one.split()] for one in lines]
+    script = ("EVAL", scripts.PROBE, len(keys), *keys, msgpack.packb(commands))
+    if refused := await connection.ask(*script):
+        command, reply = (one.decode(errors="replace") for one in refused)
+        raise error_of(connection.where, f"{reply} ({command} in a script)")

@@ -6,7 +6,7 @@ to the first event that is rejected.
 
 from __future__ import annotations
 
-from functools import cache
+from functools import cache, cached_property
 from typing import TYPE_CHECKING
 
 import msgpack
@@ -16,7 +16,6 @@ from cdc.errors import RecordRefused, RecordTooLarge
 from cdc.outbox.event import reference_of, without_detected_headers
 from cdc.outbox.event_position import POSITION
 from cdc.outbox.headers_column import PREBUILT_HEADER
-from cdc.sinks.redis.address import parse_url
 from cdc.sinks.redis.entry import MAX_HEADERS, xadd
 from cdc.sinks.redis.read_back import forget_old_tasks, remember_task
 from cdc.sinks.redis.task import Task
@@ -93,8 +92,12 @@ class Chunk:
         # Redis' MessagePack decoder predates the type for binary data.
         return [*keys], msgpack.packb(content, use_bin_type=False)
 
+    @cached_property
+    def _database(self) -> int:
+        return self._settings.address.database
+
     async def _add_task(self, event: Event, position: bytes) -> None:
-        database = parse_url(self._settings.url.get_secret_value()).database
+        database = self._database
         try:
             task = Task(event, database=database, prefix=self._settings.task_key_prefix)
             key = task.bindings_key

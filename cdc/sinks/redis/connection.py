@@ -4,58 +4,59 @@ from __future__ import annotations
 
 import asyncio
 import ssl
+import time
 from contextlib import asynccontextmanager, suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from redis import exceptions
 from redis.asyncio import connection as client
 
-from cdc.errors import SinkDenied, SinkUnavailable
-from cdc.sinks.redis.address import parse_url
-from cdc.sinks.redis.server import INFO, Server
-from cdc.sinks.tls import tls_context
-from slots.tls import certificate_remedy
+from cdc.errors import CdcError, SettingsError, SinkDenied, SinkUnavailable
+from cdc.sinks.redis.replies import ErrorReply, OutOfMemory, error_of
+from cdc.sinks.redis.server import Server
+from slots.tls import FILES_REMEDY, UnusableFile, certificate_remedy, client_context
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
-    from cdc.errors import CdcError
+    from cdc.sinks.redis.address import Tls
     from cdc.sinks.redis.settings import RedisSettings
 
 _CONNECT_LIMIT_S: Final = 10.0
-_DENIALS: Final = ("NOPERM", "ACL failure", "user executing the script")
-_GRANT: Final = (
-    "give the user these ACL rules: +@read +@write +@scripting +@connection +info +time"
-    " +publish &* ~walferry:*, and a ~pattern for its streams and queues"
-)
-
-
-class ErrorReply(SinkUnavailable):
-    """The server has answered with an error, and the connection is still usable."""
+_IDLE_S: Final = 1.5
 
 
 class Connection:
     """Runs one command at a time. It never reconnects: the server may have changed."""
 
-    def __init__(self, link: client.Connection, where: str, limit_s: float) -> None:
-        self.where = where
+    def __init__(
+        self, link: client.AbstractConnection, settings: RedisSettings
+    ) -> None:
+        self.where = settings.address.shown
         self._link = link
-        self._limit_s = limit_s
+        self.settings = settings
         self._lock = asyncio.Lock()
+        self._used_at = time.monotonic()
+        self._failure: CdcError | None = None
 
     async def ask(self, *command: str | bytes | int) -> Any:
         """Return the reply; raise SinkUnavailable or SinkDenied."""
         async with self._lock:
             if not self._link.is_connected:
-                raise SinkUnavailable(f"the connection to {self.where} is closed")
+                raise self._failure or SinkUnavailable(
+                    f"the connection to {self.where} is closed"
+                )
+            self._used_at, limit_s = time.monotonic(), self.settings.timeout_s
             try:
-                async with asyncio.timeout(self._limit_s):
+                async with asyncio.timeout(limit_s):
                     await self._link.send_command(*command)
                     return await self._link.read_response()
-            except (TimeoutError, exceptions.RedisError) as exc:
-                raise _translated(self.where, exc, self._limit_s) from None
+            except (OSError, exceptions.RedisError) as exc:
+                error = _translated(self.settings, exc, limit_s)
+                self._failure = None if self._link.is_connected else error
+                raise error from None
 
-    async def ask_if_allowed(self, *command: str | int) -> Any:
+    async def ask_if_allowed(self, *command: str | bytes | int) -> Any:
         """Return the reply; None if the command is unknown or forbidden."""
         try:
             return await self.ask(*command)
@@ -68,35 +69,42 @@ class Connection:
             return None
 
     async def server(self) -> Server:
-        """Read the server's state."""
-        # Before version 7, INFO takes only one section.
-        info = await self.ask_if_allowed(*INFO) or await self.ask("INFO")
-        return Server.parse(self.where, info)
+        """Read the server's state. Hosted servers forbid CONFIG, but allow INFO."""
+        return Server.parse(self.where, await self.ask("INFO"))
+
+    async def keep_alive(self) -> None:
+        """Ping while idle: hosted servers and their proxies close idle connections."""
+        with suppress(CdcError):  # the next command raises it
+            while True:
+                await asyncio.sleep(self._used_at + _IDLE_S - time.monotonic())
+                if time.monotonic() >= self._used_at + _IDLE_S:
+                    await self.ask_if_allowed("PING")
 
 
 @asynccontextmanager
 async def connect(settings: RedisSettings) -> AsyncIterator[Connection]:
     """Connect and log in; raise SinkUnavailable, SinkDenied or SettingsError."""
-    where = parse_url(settings.url.get_secret_value()).shown
     limit_s = min(settings.timeout_s, _CONNECT_LIMIT_S)
     try:
         async with asyncio.timeout(limit_s):
             link = await asyncio.to_thread(_link, settings)
             await link.connect()  # type: ignore[no-untyped-call]
-    except (TimeoutError, exceptions.RedisError) as exc:
-        raise _translated(where, exc, limit_s) from None
+    except (OSError, exceptions.RedisError) as exc:
+        raise _translated(settings, exc, limit_s) from None
+    connection = Connection(link, settings)
+    pinging = asyncio.create_task(connection.keep_alive(), name="redis-keepalive")
     try:
-        yield Connection(link, where, settings.timeout_s)
+        yield connection
     finally:
+        pinging.cancel()
         with suppress(exceptions.RedisError):
             await link.disconnect(nowait=True)
+        await asyncio.wait([pinging])
 
 
-def _link(settings: RedisSettings) -> client.Connection:
-    address = parse_url(settings.url.get_secret_value())
+def _link(settings: RedisSettings) -> client.AbstractConnection:
+    address = settings.address
     options: dict[str, Any] = {
-        "host": address.host,
-        "port": address.port,
         "db": address.database,
         "username": address.user or None,
         "password": _password(settings) or address.password or None,
@@ -104,11 +112,38 @@ def _link(settings: RedisSettings) -> client.Connection:
         "socket_timeout": None,
         "socket_connect_timeout": None,
     }
-    if not address.is_tls:
+    if address.socket:
+        return client.UnixDomainSocketConnection(path=address.socket, **options)
+    options |= {"host": address.host, "port": address.port}
+    if address.tls is None:
         return client.Connection(**options)
     link = client.SSLConnection(**options)
-    link.ssl_context.context = tls_context(settings, "CDC_REDIS__")
+    link.ssl_context.context = _tls_context(settings, address.tls)
     return link
+
+
+def _tls_context(settings: RedisSettings, url: Tls) -> ssl.SSLContext:
+    """Load the certificates. A setting overrides the URL's option."""
+    try:
+        context = client_context(
+            cafile=settings.cafile or url.cafile,
+            certfile=settings.certfile or url.certfile,
+            keyfile=settings.keyfile or url.keyfile,
+            key_password=settings.key_password,
+        )
+    except UnusableFile as exc:
+        names, _, problem = str(exc).partition(": ")
+        if names == "CAFILE" and not settings.cafile:
+            names = "URL: ssl_ca_certs"
+        elif names != "CAFILE" and not settings.certfile:
+            names = "URL: ssl_certfile or ssl_keyfile"
+        raise SettingsError(
+            f"CDC_REDIS__{names}: {problem}", hint=FILES_REMEDY
+        ) from None
+    context.check_hostname = url.checks_host
+    if not url.checks_certificate:
+        context.verify_mode = ssl.CERT_NONE
+    return context
 
 
 def _password(settings: RedisSettings) -> str:
@@ -122,24 +157,18 @@ def _password(settings: RedisSettings) -> str:
         ) from None
 
 
-def error_of(where: str, reply: str) -> CdcError:
-    """Return the error for a reply, which may come from a command in a script."""
-    if any(words in reply for words in _DENIALS):
-        return SinkDenied(f"{where} denies access: {reply}", hint=_GRANT)
-    remedy = "see the server's log"
-    if "DB index" in reply or "SELECT is not allowed" in reply:
-        remedy = "correct the database number at the end of CDC_REDIS__URL"
-    return ErrorReply(f"{where} answers: {reply}", hint=remedy)
-
-
-def _translated(where: str, exc: Exception, limit_s: float) -> CdcError:
-    cause = exc.__cause__ or exc.__context__
+def _translated(settings: RedisSettings, exc: Exception, limit_s: float) -> CdcError:
+    where, cause = settings.address.shown, exc.__cause__ or exc.__context__
     match exc:
         case exceptions.AuthenticationError():
             return SinkDenied(
                 f"{where} refuses the login: {exc}",
-                hint="correct the user and password in CDC_REDIS__URL",
+                hint="correct CDC_REDIS__PASSWORD_FILE, or the user in the URL"
+                if settings.password_file
+                else "correct the user and password in CDC_REDIS__URL",
             )
+        case exceptions.OutOfMemoryError():
+            return OutOfMemory(f"{where} is out of memory")
         case exceptions.NoPermissionError():
             return error_of(where, f"NOPERM {exc}")
         case exceptions.ResponseError():
@@ -151,6 +180,23 @@ def _translated(where: str, exc: Exception, limit_s: float) -> CdcError:
             )
     reason = str(exc) or f"no reply within {limit_s:g} s"
     return SinkUnavailable(
-        f"{where} is unavailable: {reason}",
-        hint="start it, or correct CDC_REDIS__URL; a TLS port needs rediss://",
+        f"{where} is unavailable: {reason}", hint=_remedy(settings, reason)
+    )
+
+
+def _remedy(settings: RedisSettings, reason: str) -> str:
+    """Return what to do about a connection that failed without a reply."""
+    address = settings.address
+    if "max number of clients" in reason:
+        return "close other connections, or raise maxclients in Redis"
+    if "loading the dataset" in reason:
+        return "wait until it has started"
+    remedy = "start it, or correct CDC_REDIS__URL"
+    if address.socket:
+        return f"{remedy}; this user must be allowed to write to the socket"
+    if address.tls is None:
+        return f"{remedy}; a TLS port needs rediss://"
+    return (
+        f"{remedy}; a port without TLS needs redis://, and a server that verifies its"
+        " clients needs CDC_REDIS__CERTFILE"
     )

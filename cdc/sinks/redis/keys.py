@@ -8,6 +8,11 @@ from cdc.outbox.topic import any_name
 
 _PREFIX: Final = "walferry:"
 
+TRIMMED: Final = f"{_PREFIX}trimmed"
+"""A hash with the time, in Unix milliseconds, up to which each stream was trimmed for
+lack of memory. All relays share it, because they may share a stream.
+"""
+
 
 class Keys(NamedTuple):
     """The names of the Redis keys in which one relay keeps its own state.

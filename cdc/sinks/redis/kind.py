@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Final
 from cdc.outbox import Template
 from cdc.sinks.interface import Naming
 from cdc.sinks.kind import Location, SinkKind
-from cdc.sinks.redis.address import parse_url
 from cdc.sinks.redis.keys import check_key
 from cdc.sinks.redis.settings import RedisSettings
 
@@ -28,8 +27,10 @@ def _check_topic(template: str) -> None:
 
 
 def _location(settings: RedisSettings) -> Location:
-    server = parse_url(settings.url.get_secret_value())
-    return Location(f"{server.host}:{server.port}", str(server.database))
+    server = settings.address
+    return Location(
+        server.socket or f"{server.host}:{server.port}", str(server.database)
+    )
 
 
 KIND: Final = SinkKind(
@@ -39,7 +40,12 @@ KIND: Final = SinkKind(
     location=_location,
     check_topic=_check_topic,
     sentences=dict.fromkeys(
-        ("redis_not_durable", "redis_lost_writes", "task_for_another_broker"),
+        (
+            "redis_not_durable",
+            "redis_lost_writes",
+            "redis_replica_gone",
+            "task_for_another_broker",
+        ),
         "{reason}",
     ),
 )

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from cdc.sinks.redis.barrier import FSYNC_DELAY_S
 from cdc.sinks.redis.connection import connect
-from cdc.sinks.redis.keys import keys_of, state_key
+from cdc.sinks.redis.keys import TRIMMED, keys_of, state_key
 from cdc.sinks.redis.receipt import Receipt
 from cdc.sinks.stores.receipts import ReceiptPositions
 
@@ -52,7 +52,10 @@ class RedisPositions(ReceiptPositions[Receipt]):
         """
         if name == self._relay:
             async with connect(self._settings) as connection:
-                await connection.ask("DEL", self._key, *keys_of(name))
+                keys = keys_of(name)
+                if streams := await connection.ask("SMEMBERS", keys.streams):
+                    await connection.ask_if_allowed("HDEL", TRIMMED, *streams)
+                await connection.ask("DEL", self._key, *keys)
         await super().remove_position(name)
 
     @property

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 from cdc.sinks.reader import Cleanup, PartitionStart, RecordReader, Retained
 from cdc.sinks.redis.connection import connect
 from cdc.sinks.redis.entry import FIRST_COUNT, EntryId, next_count, record_of
+from cdc.sinks.redis.keys import TRIMMED
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Mapping, Sequence
@@ -77,12 +78,15 @@ class StreamReader(RecordReader):
         if await ask("SISMEMBER", self._keys.tasks, topic):
             return Cleanup([PartitionStart(is_truncated=True, first_ms=None)])
         floor_ms = (await self.retained(topic)).floor_ms
-        seconds, _ = await ask("TIME")
-        limit_ms = (int(seconds) + 1 - settings.keep_s) * 1000
+        # If the relay does not trim, someone else may, with an unknown policy.
+        limit_ms = math.inf
+        if settings.trim:
+            seconds, _ = await ask("TIME")
+            early_ms = await self._connection.ask_if_allowed("HGET", TRIMMED, topic)
+            old_ms = (int(seconds) + 1 - settings.keep_s) * 1000
+            limit_ms = max(old_ms, int(early_ms or 0))
         return Cleanup(
-            [PartitionStart(floor_ms is not None, floor_ms)],
-            # If the relay does not trim, someone else may, with an unknown policy.
-            expiry_limit_ms=limit_ms if settings.trim else math.inf,
+            [PartitionStart(floor_ms is not None, floor_ms)], expiry_limit_ms=limit_ms
         )
 
     async def topics(self) -> list[str]:

@@ -28,12 +28,17 @@ class Receipt:
         state_id: part of the name of the relay's state in Redis.
         serial: the number of the last append.
         topics: the number of the last append to each of the most recent topics.
+        run_id: identifies the server process that ``replicas`` describes.
+        replicas: how many replicas it had. A relay that starts during a failover could
+            not otherwise tell that one is missing.
 
     """
 
     state_id: str
     serial: int = 0
     topics: dict[str, int] = field(default_factory=dict)
+    run_id: str = ""
+    replicas: int = 0
 
     def after(self, serial: int, topics: Iterable[str]) -> Receipt:
         """Return this receipt, extended by append number ``serial`` to these topics."""

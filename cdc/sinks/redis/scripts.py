@@ -5,8 +5,8 @@ session. ``serial`` counts the calls that have appended, and so reveals lost wri
 ``position`` is the ``cdc.position`` of the last appended event, and ``history`` names
 the period within which such positions are unique (see ``Sink.history``).
 
-All scripts are allowed to run when the server is out of memory; otherwise the relay
-could not even trim its streams.
+Redis refuses the whole of ``APPEND`` when it is out of memory. The other scripts run
+even then; otherwise the relay could not trim its streams.
 """
 
 from __future__ import annotations
@@ -20,21 +20,14 @@ return redis.call('HMGET', KEYS[1], 'serial', 'history', 'position')
 """Takes ownership of the state, which fences earlier sessions; returns their progress.
 """
 
-APPEND: Final = """#!lua flags=allow-oom
+APPEND: Final = """#!lua
 local state, streams, tasks, unreported = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
-local owner, history, percent = ARGV[1], ARGV[2], tonumber(ARGV[3])
+local owner, history = ARGV[1], ARGV[2]
 if owner ~= '' and redis.call('HGET', state, 'owner') ~= owner then
     return {'fenced'}
 end
 
-local memory = redis.call('INFO', 'memory')
-local used = tonumber(memory:match('used_memory:(%d+)') or 0)
-local most = tonumber(memory:match('maxmemory:(%d+)') or 0)
-if most > 0 and used + #ARGV[4] > most * percent / 100 then
-    return {'full', used, most}
-end
-
-local content = cmsgpack.unpack(ARGV[4])
+local content = cmsgpack.unpack(ARGV[3])
 local commands, positions, stream_names, task_topics = unpack(content)
 -- Whatever could fail comes first, so that the position is stored after any append.
 local serial = owner ~= '' and redis.call('HINCRBY', state, 'serial', 1) or 0
@@ -91,7 +84,7 @@ return 1
 ``WAIT`` and ``WAITAOF`` cover only what precedes the last write of their connection.
 """
 
-TRIM: Final = """#!lua flags=allow-oom
+_TRIMMING: Final = """#!lua flags=allow-oom
 local function fields(list)
     local named = {}
     for index = 1, #list, 2 do
@@ -109,29 +102,32 @@ local function earlier(one, other)
     return tonumber(ms) < tonumber(other_ms) and one or other
 end
 
-local function first_to_keep(stream, first)
+-- Returns the first id that a group has yet to acknowledge; nil without groups.
+local function first_needed(stream)
+    local first
     for _, list in ipairs(redis.call('XINFO', 'GROUPS', stream)) do
         local group = fields(list)
         local ms, sequence = group['last-delivered-id']:match('(%d+)-(%d+)')
-        first = earlier(first, ms .. '-' .. string.format('%.0f', sequence + 1))
+        local unread = ms .. '-' .. string.format('%.0f', sequence + 1)
+        first = earlier(first or unread, unread)
         if group.pending > 0 then
             first = earlier(first, redis.call('XPENDING', stream, group.name)[2])
         end
     end
     return first
 end
+"""
 
-local keep_ms, now = tonumber(ARGV[1]), redis.call('TIME')
-local oldest_ms = math.max(0, now[1] * 1000 + math.floor(now[2] / 1000) - keep_ms)
-local budget, deleted = tonumber(ARGV[2]), {}
+DROP_OLD: Final = f"""{_TRIMMING}
+local oldest, budget, deleted = ARGV[1] .. '-0', tonumber(ARGV[2]), {{}}
 for index = 2, #KEYS do
     local stream = KEYS[index]
     if redis.call('TYPE', stream).ok ~= 'stream' then
         if redis.call('SREM', KEYS[1], stream) == 1 then
             deleted[#deleted + 1] = stream
         end
-    elseif keep_ms > 0 and budget > 0 then
-        local first = first_to_keep(stream, string.format('%.0f-0', oldest_ms))
+    elseif oldest ~= '0-0' and budget > 0 then
+        local first = earlier(first_needed(stream) or oldest, oldest)
         -- Only the approximate form takes a limit; the exact one removes what is left.
         local count = redis.call('XTRIM', stream, 'MINID', '~', first, 'LIMIT', budget)
         budget = budget - count
@@ -142,6 +138,64 @@ for index = 2, #KEYS do
         end
     end
 end
-return {budget, deleted}
+return {{budget, deleted}}
 """
 """Removes old entries that no consumer group needs, and finds deleted streams."""
+
+DROP_ACKNOWLEDGED: Final = f"""{_TRIMMING}
+local budget, removed = tonumber(ARGV[1]), 0
+for index = 2, #KEYS do
+    local stream = KEYS[index]
+    local first = redis.call('TYPE', stream).ok == 'stream' and first_needed(stream)
+    if first and removed < budget then
+        -- Redis frees whole nodes, which by default have up to 100 entries.
+        local most = math.max(100, math.floor(redis.call('XLEN', stream) / 4))
+        most = math.min(most, budget)
+        local count = redis.call('XTRIM', stream, 'MINID', '~', first, 'LIMIT', most)
+        if count > 0 then
+            local kept = redis.call('XRANGE', stream, '-', '+', 'COUNT', 1)[1]
+            first = earlier(first, kept and kept[1] or first)
+            redis.call('HSET', KEYS[1], stream, first:match('%d+'))
+            removed = removed + count
+        end
+    end
+end
+return removed
+"""
+"""Removes up to a quarter of each stream that has groups, if all have acknowledged it.
+
+The newest entries stay as long as possible, because deduplication reads them back. The
+time of the cut is recorded, so that the audit can tell it from a loss.
+"""
+
+SAMPLE: Final = """#!lua flags=no-writes
+redis.call('SELECT', ARGV[1])
+local count, total, largest = 0, 0, 0
+for _ = 1, 1000 do
+    local key = redis.call('RANDOMKEY')
+    if not key or count == 64 then
+        break
+    elseif redis.call('PTTL', key) > 0 then
+        local size = redis.call('MEMORY', 'USAGE', key) or 0
+        count, total, largest = count + 1, total + size, math.max(largest, size)
+    end
+end
+-- One large key must not stand for many: too high an estimate would fill the server.
+return count > 1 and math.floor((total - largest) / (count - 1)) or 0
+"""
+"""Estimates the mean size of a database's keys that have an expiry."""
+
+PROBE: Final = """#!lua flags=no-writes
+for _, command in ipairs(cmsgpack.unpack(ARGV[1])) do
+    local reply = redis.pcall(unpack(command))
+    local problem = type(reply) == 'table' and reply.err
+    if problem and not problem:find('read%-only script')
+        and not problem:find('no such key') and not problem:find('NOGROUP') then
+        return {command[1], problem}
+    end
+end
+"""
+"""Returns the first of some commands that a script may not run, and the reason.
+
+Redis refuses a write in a read-only script only after all its other checks.
+"""

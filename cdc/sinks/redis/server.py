@@ -8,9 +8,6 @@ from typing import Final, Literal, NamedTuple, TypeAlias
 
 from cdc.errors import RequirementMissing, SinkUnavailable
 
-INFO: Final = ("INFO", "server", "memory", "persistence", "replication")
-"""Managed services forbid ``CONFIG``, but allow ``INFO``."""
-
 _OLDEST_MAJOR: Final = 7
 """Earlier versions cannot run a script that frees memory on a full server."""
 
@@ -53,6 +50,32 @@ class Server:
             return f"Valkey {version}"
         return f"Redis {self.fields.get('redis_version', '')}".strip()
 
+    @property
+    def run_id(self) -> str:
+        """Identifies the server's process; empty if it does not say."""
+        return self.fields.get("run_id", "")
+
+    @property
+    def policy(self) -> str:
+        """The eviction policy; empty if the server does not say."""
+        return self.fields.get("maxmemory_policy", "")
+
+    @property
+    def used_memory(self) -> int:
+        """The bytes that Redis compares with ``maxmemory``."""
+        return self.number("used_memory") - self.number("mem_not_counted_for_evict")
+
+    @property
+    def evictable_keys(self) -> dict[int, int]:
+        """The number of keys that the policy may evict, by database."""
+        if not self.policy.startswith("volatile-"):
+            return {}
+        found = (
+            re.match(r"db(\d+):.*\bexpires=([1-9]\d*)", f"{name}:{value}")
+            for name, value in self.fields.items()
+        )
+        return {int(one[1]): int(one[2]) for one in found if one}
+
     def number(self, name: str) -> int:
         """Return a numeric field; 0 if the server omits it."""
         found = re.match(r"\d+", self.fields.get(name, ""))
@@ -81,12 +104,13 @@ class Server:
                 hint="set CDC_REDIS__URL to the primary; during a failover this is"
                 " temporary",
             )
-        policy = self.fields.get("maxmemory_policy", "")
-        if policy.startswith("allkeys-") and self.number("maxmemory"):
+        # A hosted server may have a limit that it does not report.
+        if self.policy.startswith("allkeys-") and self.fields.get("maxmemory") != "0":
             raise RequirementMissing(
-                f"{self.where} has maxmemory-policy {policy}, which evicts whole"
+                f"{self.where} has maxmemory-policy {self.policy}, which evicts whole"
                 " streams and task queues",
-                hint="CONFIG SET maxmemory-policy noeviction",
+                hint="CONFIG SET maxmemory-policy noeviction, or choose that policy or"
+                " volatile-lru in your provider's settings",
             )
 
     @property

@@ -12,15 +12,13 @@ import asyncio
 import secrets
 from typing import TYPE_CHECKING, Final
 
-import structlog
-
 from cdc.errors import SinkUncertain
 from cdc.outbox.event import position_of
 from cdc.sinks.redis import scripts
 from cdc.sinks.redis.chunk import Chunk, refusal_of
-from cdc.sinks.redis.connection import error_of
 from cdc.sinks.redis.keys import keys_of, state_key
 from cdc.sinks.redis.read_back import ReadBack
+from cdc.sinks.redis.replies import OutOfMemory, error_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -30,14 +28,11 @@ if TYPE_CHECKING:
     from cdc.outbox import Event, EventBatch
     from cdc.sinks.redis.barrier import Barrier
     from cdc.sinks.redis.connection import Connection
+    from cdc.sinks.redis.memory import Memory
     from cdc.sinks.redis.receipt import Receipt
-    from cdc.sinks.redis.settings import RedisSettings
 
 _FULL_POLL_S: Final = 0.25
 _UNUSABLE_KEY: Final = ("WRONGTYPE", "exhausted the last possible ID")
-_MIB: Final = 1 << 20
-
-_log = structlog.get_logger("cdc.sinks.redis")
 
 
 class Session:
@@ -50,7 +45,6 @@ class Session:
     Attributes:
         receipt: includes the appends that are not durable yet.
         durable: the receipt as of the last wait for durability.
-        trouble: why appending is paused; empty if it is not.
 
     """
 
@@ -58,14 +52,15 @@ class Session:
         self,
         connection: Connection,
         barrier: Barrier,
-        settings: RedisSettings,
+        memory: Memory,
         relay: str,
         receipt: Receipt,
         on_deleted: Callable[[Iterable[str]], None],
     ) -> None:
         self._connection = connection
         self._barrier = barrier
-        self._settings = settings
+        self._memory = memory
+        self._settings = connection.settings
         self._keys = keys_of(relay)
         self._state = state_key(relay, receipt.state_id)
         self._on_deleted = on_deleted
@@ -73,7 +68,6 @@ class Session:
         self._appended = b""
         self._read_back: ReadBack | None = None
         self.receipt = self.durable = receipt
-        self.trouble = ""
 
     async def claim(self, history: str) -> list[str]:
         """Become the only session that appends; return the topics that lost events."""
@@ -142,8 +136,8 @@ class Session:
         receipt = self.receipt
         if not self._owner or receipt.serial > self.durable.serial:
             await self._barrier.wait(self._touch)
-        self.durable = receipt
-        return receipt
+        self.durable = self._barrier.with_replicas(receipt)
+        return self.durable
 
     async def verify(self) -> None:
         """Raise if Redis has lost the relay's state, or another session owns it."""
@@ -156,37 +150,21 @@ class Session:
         written, content = chunk.pack()
         own = self._keys
         keys = [self._state, own.streams, own.tasks, own.deleted, *written]
-        percent = self._settings.max_memory_percent
+        script = ("EVAL", scripts.APPEND, len(keys), *keys, self._owner, self._history)
         while True:
+            has_room = await self._memory.admits(len(content))
             before_send()
-            outcome, *details = await self._connection.ask(
-                *("EVAL", scripts.APPEND, len(keys), *keys),
-                *(self._owner, self._history, percent, content),
-            )
-            if outcome == b"fenced":
-                raise self._fenced()
-            if outcome == b"done":
-                if self.trouble:
-                    _log.info("delivery_resumed")
-                self.trouble = ""
-                return list(details)
-            self._pause(*details)
+            if has_room:
+                try:
+                    outcome, *details = await self._connection.ask(*script, content)
+                except OutOfMemory:
+                    await self._memory.note_refusal()
+                else:
+                    if outcome == b"fenced":
+                        raise self._fenced()
+                    self._memory.note_append()
+                    return list(details)
             await asyncio.sleep(_FULL_POLL_S)
-
-    def _pause(self, used: int, most: int) -> None:
-        is_new = not self.trouble
-        self.trouble = (
-            f"{self._connection.where} uses {used / _MIB:.1f} of {most / _MIB:.1f} MiB,"
-            f" and the relay fills at most {self._settings.max_memory_percent} % of"
-            " maxmemory"
-        )
-        if is_new:
-            _log.warning(
-                "delivery_delayed",
-                trouble=self.trouble,
-                remedy="let consumers catch up, lower CDC_REDIS__KEEP_S, or raise"
-                " maxmemory",
-            )
 
     async def _touch(self, connection: Connection) -> None:
         keys, serial = (self._state, self._keys.barrier), self.receipt.serial

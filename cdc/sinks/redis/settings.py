@@ -16,7 +16,7 @@ from cdc.setting_types import (
     PositiveSeconds,
     checked,
 )
-from cdc.sinks.redis.address import parse_url
+from cdc.sinks.redis.address import Address, parse_url
 from slots.redaction import forms_of, redacted
 
 
@@ -40,8 +40,9 @@ class RedisSettings(Group):
 
     url: Url = Field(
         SecretStr(""),
-        description="the primary's URL: `redis://user:password@host:6379/0`, or"
-        " `rediss://` for TLS",
+        description="the primary's URL: `redis://user:password@host:6379/0`,"
+        " `rediss://` for TLS, or `redis+socket:///path`. Celery's `ssl_` options"
+        " apply",
     )
     password_file: Annotated[Path | None, UNSET] = Field(
         None,
@@ -68,13 +69,16 @@ class RedisSettings(Group):
     keep_s: Age = Field(
         604800.0,
         description="the age at which an entry is removed, unless a consumer group has"
-        " yet to read or acknowledge it",
+        " yet to read or acknowledge it. Acknowledged entries go earlier if memory is"
+        " short",
     )
     max_memory_percent: int = Field(
         80,
         ge=1,
-        le=95,
-        description="the relay pauses rather than fill more of `maxmemory` than this",
+        le=100,
+        description="the share of `maxmemory` that may hold data that Redis cannot"
+        " evict. Above it the relay trims acknowledged entries, and then pauses. With"
+        " 100 it does so only when Redis refuses a write",
     )
     min_replicas: int = Field(
         0,
@@ -100,5 +104,10 @@ class RedisSettings(Group):
     timeout_s: PositiveSeconds = Field(
         30.0,
         description="the time limit for a reply, an fsync or a replica. After it the"
-        " relay reconnects",
+        " relay reconnects, or continues without a replica that has disconnected",
     )
+
+    @property
+    def address(self) -> Address:
+        """The parsed URL."""
+        return parse_url(self.url.get_secret_value())

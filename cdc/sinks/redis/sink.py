@@ -24,6 +24,7 @@ from cdc.sinks.redis.barrier import Barrier
 from cdc.sinks.redis.checks import check_durability, check_server
 from cdc.sinks.redis.connection import connect
 from cdc.sinks.redis.keys import keys_of
+from cdc.sinks.redis.memory import Memory
 from cdc.sinks.redis.positions import RedisPositions
 from cdc.sinks.redis.reader import StreamReader
 from cdc.sinks.redis.session import Session
@@ -82,6 +83,7 @@ class RedisSink(Sink):
 
     _session: Session | None = None
     _barrier: Barrier
+    _memory: Memory
     _stack: AsyncExitStack
     _monitor: asyncio.Task[None]
     _appending: asyncio.Task[None] | None = None
@@ -139,7 +141,7 @@ class RedisSink(Sink):
         """Why delivery is delayed: Redis is short of memory, or slow to persist."""
         if self._session is None:
             return ()
-        return [one for one in (self._session.trouble, self._barrier.trouble) if one]
+        return [one for one in (self._memory.trouble, self._barrier.trouble) if one]
 
     @property
     def appends_once(self) -> bool:
@@ -160,17 +162,20 @@ class RedisSink(Sink):
         return setup_sql_of(self, role)
 
     async def _open(self, connection: Connection, barrier: Barrier) -> None:
-        positions, server = self._positions, await barrier.probe()
+        positions, settings = self._positions, self._settings
+        server = await barrier.probe(positions.receipt)
+        trimming = Trimming(connection, settings, keys_of(self._relay))
+        memory = Memory(connection, settings, trimming)
         session = Session(
             connection,
             barrier,
-            self._settings,
+            memory,
             self._relay,
             positions.receipt,
             self._note_lost,
         )
         if self.is_leader:
-            found = check_durability(server, barrier.durability)
+            found = check_durability(server, barrier.durability, settings)
             if found.status is not Status.OK:
                 _log.warning(
                     "redis_not_durable", reason=found.detail, remedy=found.remedy
@@ -179,9 +184,9 @@ class RedisSink(Sink):
             positions.next_receipt = session.make_durable
             self._note_lost(lost)
             await positions.store_losses()
-        self._session, self._barrier = session, barrier
+        self._session, self._barrier, self._memory = session, barrier, memory
         self.durability = str(barrier.durability)
-        self._monitor = self._spawn(self._watch(connection, session))
+        self._monitor = self._spawn(self._watch(connection, session, trimming))
 
     def _reset(self) -> None:
         if self._session is not None and self.is_leader:
@@ -199,17 +204,18 @@ class RedisSink(Sink):
                 total = before.events + count if before else count
                 self._taken[topic] = Taken(total, time.time())
 
-    async def _watch(self, connection: Connection, session: Session) -> None:
+    async def _watch(
+        self, connection: Connection, session: Session, trimming: Trimming
+    ) -> None:
         """Notice changes to the server while the outbox is idle, and trim."""
-        trimming = Trimming(connection, self._settings, keys_of(self._relay))
         while True:
             await asyncio.sleep(_MONITOR_S)
             server = await connection.server()
-            server.require_usable()
-            self.durability = str(self._barrier.assess(server))
+            self.durability = str(await self._barrier.assess(server))
             await session.verify()
+            await self._memory.make_room(server)
             if self.is_leader:
-                self._note_lost(await trimming.step())
+                self._note_lost(await trimming.drop_old())
                 await self._positions.store_losses()
 
     def _note_lost(self, topics: Iterable[str]) -> None:

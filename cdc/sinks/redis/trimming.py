@@ -1,10 +1,11 @@
-"""Removes old entries from the relay's streams, a few streams at a time."""
+"""Removes entries that no consumer group needs, a few streams at a time."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
 from cdc.sinks.redis import scripts
+from cdc.sinks.redis.keys import TRIMMED
 
 if TYPE_CHECKING:
     from cdc.sinks.redis.connection import Connection
@@ -17,28 +18,44 @@ _ENTRIES_PER_CALL: Final = 100_000
 
 
 class Trimming:
-    """Deletes old entries, a few streams at a time, with :data:`scripts.TRIM`."""
+    """Trims the relay's streams: by age, and earlier if memory is short."""
 
     def __init__(
         self, connection: Connection, settings: RedisSettings, keys: Keys
     ) -> None:
-        self._connection = connection
-        self._keep_ms = max(1, int(settings.keep_s * 1000)) if settings.trim else 0
+        self._ask = connection.ask
+        self._settings = settings
         self._registry = keys.streams
         self._unreported = keys.deleted
-        self._cursor = b"0"
+        self._cursors: dict[str, bytes] = {}
 
-    async def step(self) -> list[str]:
-        """Trim the next streams; return those of them that were deleted."""
-        ask, budget = self._connection.ask, 0
-        deleted = await ask("SPOP", self._unreported, _STREAMS_PER_STEP)
-        self._cursor, streams = await ask(
-            "SSCAN", self._registry, self._cursor, "COUNT", _STREAMS_PER_STEP
-        )
+    async def drop_old(self) -> list[str]:
+        """Trim the next streams by age; return those of them that were deleted."""
+        deleted = await self._ask("SPOP", self._unreported, _STREAMS_PER_STEP)
+        streams, budget, oldest_ms = await self._next_streams("old"), 0, 0
+        if streams and self._settings.trim:
+            seconds, microseconds = map(int, await self._ask("TIME"))
+            oldest_s = seconds + microseconds / 1e6 - self._settings.keep_s
+            oldest_ms = int(max(0, oldest_s * 1000))
+        script = ("EVAL", scripts.DROP_OLD, 1 + len(streams), self._registry)
         while streams and budget <= 0:
-            budget, gone = await ask(
-                *("EVAL", scripts.TRIM, 1 + len(streams), self._registry, *streams),
-                *(self._keep_ms, _ENTRIES_PER_CALL),
+            budget, gone = await self._ask(
+                *script, *streams, oldest_ms, _ENTRIES_PER_CALL
             )
             deleted += gone
         return [name.decode() for name in deleted]
+
+    async def drop_acknowledged(self) -> bool:
+        """Remove some acknowledged entries of the next streams; False if none."""
+        if not self._settings.trim:
+            return False
+        streams = await self._next_streams("acknowledged")
+        script = ("EVAL", scripts.DROP_ACKNOWLEDGED, 1 + len(streams), TRIMMED)
+        return bool(streams and await self._ask(*script, *streams, _ENTRIES_PER_CALL))
+
+    async def _next_streams(self, scan: str) -> list[bytes]:
+        cursor = self._cursors.get(scan, b"0")
+        self._cursors[scan], streams = await self._ask(
+            "SSCAN", self._registry, cursor, "COUNT", _STREAMS_PER_STEP
+        )
+        return list(streams)

@@ -65,6 +65,17 @@ class Shop(Relay):
         await eventually(is_stored, 60, what="the position after the last event")
 
 
+async def status_when(relay, condition):
+    async def matching():
+        code, _ = await relay.get("/status")
+        assert code == 200
+        status = await relay.status()
+        assert condition(status), status
+        return status
+
+    return await eventually(matching, 60)
+
+
 @pytest.fixture
 async def shop_on(source_of):
     """``await shop_on("valkey", {"appendonly": "no"})``."""

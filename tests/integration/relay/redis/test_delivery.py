@@ -3,10 +3,12 @@
 import asyncio
 import shutil
 import signal
+from contextlib import AsyncExitStack
 
 import pytest
 from redis.asyncio import Redis
 
+from tests.integration.relay.redis.conftest import status_when
 from tests.servers.redis import redis_server
 from tests.waiting import eventually
 
@@ -14,17 +16,6 @@ pytestmark = [pytest.mark.postgres, pytest.mark.redis]
 slow = pytest.mark.slow
 
 PUBLISHED = "walferry_events_published_total"
-
-
-async def status_when(relay, condition):
-    async def matching():
-        code, _ = await relay.get("/status")
-        assert code == 200
-        status = await relay.status()
-        assert condition(status), status
-        return status
-
-    return await eventually(matching, 60)
 
 
 def reports_loss(status):
@@ -199,6 +190,85 @@ async def test_failover_to_a_lagging_replica_loses_nothing(shop_on, proxy):
                 assert not reports_loss(await relay.status())
 
 
+@pytest.fixture
+async def replicated(shop_on, proxy, request):
+    """A shop whose URL can move, and a replica of its server."""
+    settings = {"appendonly": "no", **getattr(request, "param", {})}
+    shop = await shop_on("redis", settings | {"repl-diskless-sync-delay": "0"})
+    name = await proxy("127.0.0.1", shop.server.port)
+    shop.overrides["CDC_REDIS__URL"] = f"redis://{name.address}"
+    follow = {"replicaof": f"127.0.0.1 {shop.server.port}"}
+    with redis_server("redis", settings | follow) as replica:
+
+        async def is_online():
+            return (await shop.client.info())["slave0"]["state"] == "online"
+
+        async def is_listed():
+            return "slave0" in await shop.client.info()
+
+        await eventually(is_listed)
+        await eventually(is_online)
+        yield shop, name, replica
+
+
+@pytest.mark.parametrize(
+    ("replicated", "is_restarted"),
+    [
+        ({}, True),
+        pytest.param({}, False, marks=slow),
+        pytest.param({"rename-command": 'WAIT ""'}, False, marks=slow),
+    ],
+    indirect=["replicated"],
+)
+async def test_planned_failover_loses_nothing(replicated, is_restarted):
+    shop, name, replica = replicated
+    async with AsyncExitStack() as stack:
+        new = await stack.enter_async_context(Redis.from_url(replica.url))
+        relay = await stack.enter_async_context(shop.process())
+        await shop.commit(5)
+        await shop.has_each_once()
+        await shop.stores_all()
+        await new.replicaof("NO", "ONE")
+        if is_restarted:
+            await relay.kill()
+            relay = await stack.enter_async_context(shop.process())
+            await relay.streaming()
+        await shop.commit(5)
+        await shop.has_each_once()  # on the old primary, which is still writable
+        await status_when(relay, lambda status: "1 replica" in status["reason"])
+        assert await shop.stored_events() == 5
+
+        name.redirect(replica.port)
+        shop.client = new
+        await shop.has_each_once()
+        await shop.stores_all()
+        assert not reports_loss(await relay.status())
+
+
+@slow
+async def test_relay_continues_without_a_replica_that_stays_away(replicated):
+    shop, _, replica = replicated
+    async with shop.process(CDC_REDIS__TIMEOUT_S="6") as relay:
+        await relay.streaming()
+        replica.kill()
+        await shop.commit(5)
+        await shop.stores_all()
+        await relay.logged(event="redis_replica_gone")
+        await status_when(relay, lambda status: status["durability"] == "memory")
+
+    assert "retrying" not in relay.stderr
+
+
+@pytest.mark.parametrize("replicated", [{"rename-command": 'WAIT ""'}], indirect=True)
+async def test_server_without_wait_is_reported_as_weaker(replicated):
+    shop, *_ = replicated
+    await shop.output("init", "--yes")
+
+    assert "does not allow WAIT" in await shop.output("check")
+    least = {"CDC_REDIS__MIN_REPLICAS": "1"}
+    assert "CDC_REDIS__MIN_REPLICAS" in await shop.output("check", code=3, **least)
+
+
 @pytest.mark.parametrize(
     "fault",
     [
@@ -258,21 +328,6 @@ async def test_deleted_stream_is_reported_even_after_a_replay_recreates_it(shop)
         status = await status_when(relay, reports_loss)
 
     assert shop.stream in str(status["problems"])
-
-
-async def test_relay_pauses_before_maxmemory_and_resumes(shop):
-    used = (await shop.client.info("memory"))["used_memory"]
-    await shop.client.config_set("maxmemory", 2 * used + (4 << 20))
-    await shop.commit(2000, padding=10_000)
-    async with shop.process() as relay:
-        await status_when(relay, lambda status: "maxmemory" in status["reason"])
-        assert await shop.client.xlen(shop.stream) < 2000
-        assert await shop.client.set("a worker's write", "succeeds")
-
-        await shop.client.config_set("maxmemory", 0)
-        await relay.streaming()
-        await relay.shows(PUBLISHED, 2000)
-    await shop.has_each_once()
 
 
 async def test_redis_key_of_the_wrong_type_stops_the_batch_without_duplicates(shop):

@@ -74,6 +74,9 @@ async def test_documented_user_works_over_tls(shop_on, tmp_path):
     rules = re.search(r"^ACL SETUSER .*", GUIDE.read_text(), re.MULTILINE)[0]
     await shop.client.execute_command(*rules.replace("PASSWORD", "p@ss/word").split())
     shop.overrides["CDC_REDIS__URL"] = f"rediss://walferry@127.0.0.1:{lease.port}"
+    wrong = {"CDC_REDIS__PASSWORD_FILE": str(key)}
+    wrong["CDC_REDIS__CAFILE"] = str(certificate.ca_file)
+    assert "CDC_REDIS__PASSWORD_FILE" in await shop.output("check", code=3, **wrong)
     shop.overrides["CDC_REDIS__PASSWORD_FILE"] = str(password)
 
     assert "CDC_REDIS__CAFILE" in await shop.output("check", code=3)
@@ -160,6 +163,7 @@ async def test_resnapshot_omits_what_the_stream_has(shop):
 
 async def test_destroy_leaves_only_the_streams(shop):
     await deliver(shop, 3)
+    await shop.client.hset("walferry:trimmed", shop.stream, 1)
 
     await shop.output("destroy", "--yes")
 

@@ -1,11 +1,15 @@
 """The URL, what a server's INFO means, and the receipt."""
 
-import pytest
+from pathlib import Path
 
-from cdc.errors import RequirementMissing, SinkUnavailable
-from cdc.sinks.redis.address import Address, parse_url
+import pytest
+from pydantic import TypeAdapter
+
+from cdc.errors import RequirementMissing, SinkDenied, SinkUnavailable
+from cdc.sinks.redis.address import Address, Tls, parse_url
 from cdc.sinks.redis.keys import check_key, keys_of, state_key
 from cdc.sinks.redis.receipt import Receipt
+from cdc.sinks.redis.replies import error_of
 from cdc.sinks.redis.server import Durability, Server
 
 
@@ -20,7 +24,7 @@ def test_url_is_decoded():
     assert address == Address(
         host="::1",
         port=6380,
-        is_tls=True,
+        tls=Tls(),
         database=2,
         user="me",
         password="p@ss:word",  # noqa: S106
@@ -30,12 +34,98 @@ def test_url_is_decoded():
 
 
 @pytest.mark.parametrize(
+    ("query", "tls"),
+    [
+        ("ssl_cert_reqs=required&socket_timeout=5", Tls()),
+        ("ssl_cert_reqs=CERT_OPTIONAL", Tls()),
+        ("ssl_cert_reqs=none", Tls(checks_certificate=False, checks_host=False)),
+        ("ssl_cert_reqs=CERT_NONE", Tls(checks_certificate=False, checks_host=False)),
+        ("ssl_check_hostname=False", Tls(checks_host=False)),
+        (
+            "ssl_ca_certs=%2Fca&ssl_certfile=/crt&ssl_keyfile=/key",
+            Tls(cafile=Path("/ca"), certfile=Path("/crt"), keyfile=Path("/key")),
+        ),
+    ],
+)
+def test_celerys_tls_options_apply(query, tls):
+    assert parse_url(f"rediss://a/0?{query}").tls == tls
+
+
+@pytest.mark.parametrize(
+    "url",
+    [
+        "redis+socket://:secret@/run/redis.sock?virtual_host=3",
+        "unix:///run/redis.sock?db=3&password=secret",
+    ],
+)
+def test_url_may_name_a_unix_socket(url):
+    address = parse_url(url)
+
+    assert address.shown == "Redis at /run/redis.sock"
+    assert (address.database, address.password) == (3, "secret")
+
+
+@pytest.mark.parametrize(
+    ("reply", "error", "named"),
+    [
+        ("ACL failure in script: no permissions", SinkDenied, "ACL rules"),
+        ("DB index is out of range", SinkUnavailable, "CDC_REDIS__URL"),
+        ("Unknown Redis command called from script", SinkUnavailable, "enable"),
+        ("This Redis command is not allowed from script", SinkUnavailable, "enable"),
+        ("Keys in request don't hash to the same slot", SinkUnavailable, "shard"),
+        (
+            "Can not run script with write flag on readonly replica",
+            SinkUnavailable,
+            "primary",
+        ),
+        ("something else", SinkUnavailable, "log"),
+    ],
+)
+def test_remedy_fits_the_reply(reply, error, named):
+    found = error_of("Redis", reply)
+
+    assert isinstance(found, error)
+    assert named in found.hint
+
+
+@pytest.mark.parametrize(
+    ("policy", "evictable"), [("volatile-ttl", {2: 40}), ("noeviction", {})]
+)
+def test_only_a_volatile_policy_makes_expiring_keys_evictable(policy, evictable):
+    found = server(
+        maxmemory_policy=policy,
+        db0="keys=9,expires=0,avg_ttl=0,subexpiry=3",
+        db2="keys=50,expires=40,avg_ttl=7",
+        used_memory=100,
+        mem_not_counted_for_evict=30,
+        run_id="abc",
+    )
+
+    assert found.evictable_keys == evictable
+    assert (found.used_memory, found.run_id) == (70, "abc")
+
+
+def test_receipt_of_0_3_0_is_read():
+    stored = {"state_id": "a", "serial": 1, "topics": {"orders": 1}}
+
+    receipt = TypeAdapter(Receipt).validate_python(stored)
+
+    assert receipt == Receipt(state_id="a").after(1, ["orders"])
+
+
+@pytest.mark.parametrize(
     ("url", "cause"),
     [
         ("sentinel://:hunter2@a", "Sentinel"),
         ("redis+cluster://:hunter2@a", "Cluster"),
         ("redis://:hunter2/@a", "percent-encode"),
-        ("rediss://:hunter2@a/0?ssl_cert_reqs=none", "CAFILE"),
+        ("redis://:hunter2@a/0?ssl_cert_reqs=none", "rediss://"),
+        ("rediss://:hunter2@a/0?ssl_cert_reqs=maybe", "ssl_cert_reqs"),
+        ("rediss://:hunter2@a/0?ssl_ciphers=x", "ssl_ciphers"),
+        ("redis://user:1?hunter2=x", "option"),
+        ("redis://:hunter2@a?db=first", "number"),
+        ("redis://:hunter2@a/0;redis://b/0", "one server"),
+        ("amqp://a", "Unix socket$"),
         ("redis://:hunter2@a:70000", "port"),
     ],
 )
@@ -52,6 +142,7 @@ def test_bad_url_names_the_cause_but_not_the_password(url, cause):
         ({"server_mode": "cluster"}, RequirementMissing, "Cluster"),
         ({"redis_mode": "sentinel"}, RequirementMissing, "Sentinel"),
         ({"redis_version": "6.2.6"}, RequirementMissing, "Redis 6.2.6"),
+        ({"maxmemory_policy": "allkeys-lfu"}, RequirementMissing, "lfu"),
         ({"role": "slave"}, SinkUnavailable, "replica"),
         (
             {"maxmemory": 1, "maxmemory_policy": "allkeys-lru"},

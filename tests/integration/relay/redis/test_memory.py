@@ -1,0 +1,140 @@
+"""The relay leaves room in Redis, but pauses only if nothing else can go."""
+
+import json
+import re
+from pathlib import Path
+
+import pytest
+from redis.asyncio import Redis
+
+from tests.integration.relay.redis.conftest import status_when
+from tests.waiting import eventually
+
+pytestmark = [pytest.mark.postgres, pytest.mark.redis]
+slow = pytest.mark.slow
+
+GUIDE = Path(__file__).parents[4] / "docs" / "redis.md"
+PUBLISHED = "walferry_events_published_total"
+SMALL = {"maxmemory": "12mb", "appendonly": "no"}
+CACHE = SMALL | {"maxmemory-policy": "volatile-lru"}
+
+
+def is_paused(status):
+    return "maxmemory" in status["reason"]
+
+
+async def fill_with_cache(shop, count=1500):
+    async with Redis.from_url(shop.server.url.removesuffix("0") + "1") as cache:
+        for number in range(count):
+            await cache.set(f"cache:{number}", "x" * 10_000, ex=3600)
+
+
+async def test_cache_is_evicted_for_events_but_some_room_remains(shop_on):
+    shop = await shop_on("redis", CACHE)
+    await fill_with_cache(shop)
+    await shop.commit(100, padding=10_000)
+    async with shop.process() as relay:
+        await shop.has_each_once()
+        assert "delivery_delayed" not in relay.stderr
+
+        await shop.commit(1500, padding=10_000)
+        await status_when(relay, is_paused)
+        assert await shop.client.xlen(shop.stream) < 1600
+        assert await shop.client.set("a worker's write", "x" * 500_000)
+        assert await shop.client.set("and its next", "succeeds")
+
+        await shop.client.config_set("maxmemory", 0)
+        await relay.shows(PUBLISHED, 1600)
+    await shop.has_each_once()
+
+
+@slow
+@pytest.mark.parametrize("flavor", ["debian", "valkey"])
+async def test_printed_rule_lets_the_relay_measure_the_cache(shop_on, flavor):
+    shop = await shop_on(flavor, CACHE)
+    rules = re.search(r"^ACL SETUSER [^(]*", GUIDE.read_text(), re.MULTILINE)[0]
+    await shop.client.execute_command(*rules.split())
+    url = shop.server.url.replace("//", "//walferry:PASSWORD@")
+    await fill_with_cache(shop)
+    await shop.commit(3)
+    async with shop.process(CDC_REDIS__URL=url) as relay:
+        remedy = (await relay.logged(60, event="delivery_delayed"))["remedy"]
+        rule = re.search(r"\(.*\)", remedy)[0]
+        assert rule in GUIDE.read_text()
+
+        await shop.client.execute_command("ACL", "SETUSER", "walferry", *rule.split())
+        await shop.has_each_once()
+
+
+@pytest.mark.parametrize(
+    ("flavor", "percent"),
+    [
+        ("redis", "80"),
+        pytest.param("debian", "100", marks=slow),
+        pytest.param("valkey", "100", marks=slow),
+    ],
+)
+async def test_only_what_every_group_has_acknowledged_is_trimmed_early(
+    shop_on, flavor, percent
+):
+    shop = await shop_on(flavor, SMALL)
+    client, stream, read = shop.client, shop.stream, []
+    shop.overrides["CDC_REDIS__MAX_MEMORY_PERCENT"] = percent
+    for group in ("billing", "slow"):
+        await client.xgroup_create(stream, group, "0", mkstream=True)
+
+    async def has_read_all():
+        for _, entries in await client.xreadgroup("billing", "a", {stream: ">"}, 50):
+            read.extend(int(json.loads(one[b"cdc.payload"])) for _, one in entries)
+            await client.xack(stream, "billing", *dict(entries))
+        return len(read) == 1500
+
+    async with shop.process(CDC_STATUS_INTERVAL_S="0.2") as relay:
+        await relay.streaming()
+        await shop.commit(5, padding=10_000, about="customer")
+        await shop.commit(1500, padding=10_000)
+        await status_when(relay, is_paused)
+        while len(read) < 600:
+            await has_read_all()
+        await status_when(relay, is_paused)
+        ((_, oldest),) = await client.xrange(stream, count=1)
+        assert int(json.loads(oldest[b"cdc.payload"])) == 5
+
+        await client.xgroup_destroy(stream, "slow")
+        await eventually(has_read_all, 60)
+        assert read == [*range(5, 1505)]
+        assert await shop.numbers("outbox.event.customer") == [*range(5)]
+
+        async def final_counts():
+            counts = (await shop.ask("audit"))["counts"]
+            return not counts["pending"] and counts
+
+        counts = await eventually(final_counts, 60)
+
+    assert counts["expired"] + counts["verified"] == 1505, counts
+    assert counts["expired"] > 0
+    assert await client.xlen(stream) > 300, "the newest entries stay"
+
+
+@slow
+async def test_nothing_is_trimmed_early_if_trimming_is_off(shop_on):
+    shop = await shop_on("redis", SMALL)
+    await shop.client.xgroup_create(shop.stream, "billing", "0", mkstream=True)
+    await shop.commit(1500, padding=10_000)
+    async with shop.process(CDC_REDIS__TRIM="false") as relay:
+        remedy = (await relay.logged(60, event="delivery_delayed"))["remedy"]
+        await shop.client.xgroup_setid(shop.stream, "billing", "$")
+        before = await shop.numbers()
+
+        async def rounds():  # the relay runs SPOP once after each measurement
+            stats = await shop.client.info("commandstats")
+            return stats.get("cmdstat_spop", {"calls": 0})["calls"]
+
+        async def has_measured_again():
+            return await rounds() > earlier + 1
+
+        earlier = await rounds()
+        await eventually(has_measured_again)
+
+    assert "CDC_REDIS__TRIM" in remedy
+    assert (await shop.numbers())[: len(before)] == before
