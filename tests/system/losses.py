@@ -270,6 +270,18 @@ async def expire_topic(system):
     await broker.configure()
 
 
+@step("loss", 3, sink=("redis",))
+async def redis_trims_acknowledged(system):
+    """Let the relay trim a full Redis, which the audit must not report as a loss."""
+    broker = system.broker
+    async with _losing(system) as loss:
+        async with broker.without_memory():
+            await system.write()
+            await system.operate_until(broker.consume_all, "the stream is trimmed")
+        loss.expired = await _absent(system, loss)
+    await broker.forget_trimming()
+
+
 @step("loss", 2, sink=READABLE_SINKS)
 async def recreate_topic(system):
     """Delete a topic or the file, under a running relay or a stopped one."""

@@ -13,19 +13,18 @@ from tests.system.application import SIZE_LIMIT
 from tests.system.brokers import Broker, position_in_table
 from tests.system.oracle import Record
 from tests.system.servers import RunProxy
+from tests.system.waiting import until
 
 # The user of docs/redis.md. Without CONFIG, it cannot see that fsync is turned off.
 _USER = (
     "walferry on >secret +@read +@write +@scripting +@connection -@dangerous +info"
-    " +time +publish &* ~walferry:* ~orders"
+    " +time +publish &* ~walferry:* ~orders (+pttl +memory|usage ~*)"
 )
 
 
 class RedisStreams(Broker):
     async def open(self, _servers):
-        self._server = await asyncio.to_thread(redis_server, "redis", {"user": _USER})
-        self.callback(self._server.close)
-        await asyncio.to_thread(self._server.start)
+        self._server = await self._start_server()
         proxy = RunProxy("127.0.0.1", self._server.port)
         self.proxy = await self.enter_async_context(proxy)
         self._erased = {}
@@ -80,8 +79,84 @@ class RedisStreams(Broker):
         os.truncate(log, size)
         await asyncio.to_thread(self._server.start)
 
-    def _client(self):
-        return Redis.from_url(self._server.url, decode_responses=True)
+    async def add_replica(self):
+        replica = await self._start_server()
+        async with self._client() as old, self._client(replica) as new:
+
+            async def is_online():
+                theirs, ours = await old.info(), await new.info()
+                is_ready = ours["aof_enabled"] and not (
+                    ours["aof_rewrite_in_progress"] or ours["aof_rewrite_scheduled"]
+                )
+                is_up = ours["master_link_status"] == "up"
+                return is_ready and is_up and "online" in str(theirs.get("slave0"))
+
+            await new.replicaof("127.0.0.1", self._server.port)
+            await until(is_online, "the replica is online")
+        return replica
+
+    @contextlib.asynccontextmanager
+    async def failover(self, replica, *, is_old_stopped):
+        """Promote the replica, but lead clients to the old primary during the block."""
+        async with self._client(replica) as client:
+            await client.replicaof("NO", "ONE")
+        yield
+        old, self._server = self._server, replica
+        self.proxy.redirect(replica.port)
+        if is_old_stopped:
+            await asyncio.to_thread(old.kill)
+
+    @contextlib.asynccontextmanager
+    async def full_of_cache(self):
+        async with self._client() as client:
+            most = 4 * (await client.info())["used_memory"] + (8 << 20)
+            await client.config_set("maxmemory-policy", "volatile-lru")
+            await client.config_set("maxmemory", most)
+            keys = [f"cache:{number}" for number in range(most // 50_000)]
+            for key in keys:
+                await (
+                    client.pipeline()
+                    .setrange(key, 60_000, "x")
+                    .expire(key, 3600)
+                    .execute()
+                )
+            yield
+            await client.config_set("maxmemory", 0)
+            await client.delete(*keys)
+
+    @contextlib.asynccontextmanager
+    async def without_memory(self):
+        """Give the stream a consumer group, and Redis no memory, during the block."""
+        async with self._client() as client:
+            await client.xgroup_create("orders", "billing", "0")
+            await client.config_set("maxmemory", 1)
+            yield
+            await client.xgroup_destroy("orders", "billing")
+            await client.config_set("maxmemory", 0)
+
+    async def consume_all(self):
+        """Acknowledge every entry; return whether the stream is empty."""
+        async with self._client() as client:
+            for _, entries in await client.xreadgroup("billing", "a", {"orders": ">"}):
+                await client.xack("orders", "billing", *dict(entries))
+                for place, record in _records("orders", entries):
+                    self._erased[place] = record._replace(is_erased=True)
+            return not await client.xlen("orders")
+
+    async def forget_trimming(self):
+        """Keep the trimming from excusing the losses of later steps."""
+        async with self._client() as client:
+            await client.delete("walferry:trimmed")
+
+    async def _start_server(self):
+        settings = {"user": _USER, "repl-diskless-sync-delay": "0"}
+        server = await asyncio.to_thread(redis_server, "redis", settings)
+        self.callback(server.close)
+        await asyncio.to_thread(server.start)
+        return server
+
+    def _client(self, server=None):
+        return Redis.from_url((server or self._server).url, decode_responses=True)
 
     async def _entries(self):
         found = {}

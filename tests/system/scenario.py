@@ -6,7 +6,7 @@ import random
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
-from tests.system import losses, maintenance  # noqa: F401 - they register steps
+from tests.system import losses, maintenance, redis_steps  # noqa: F401 - they add steps
 from tests.system.steps import STEPS
 
 # A value that is listed twice is twice as likely. Shrinking prefers the first one.
