@@ -192,6 +192,15 @@ def test_page_shows_rate_latency_and_oldest_event() -> None:
     }
 
 
+def test_ready_leader_with_waiting_events_gets_advice() -> None:
+    (advice,) = page(
+        reason="a key waits", troubles=["a key waits"], remedy="Fix it"
+    ).advice
+
+    assert advice.remedies == ["Fix it"]
+    assert advice.runbook
+
+
 def test_parked_events_are_shown_when_there_are_some() -> None:
     assert numbers(page(parked_events=1200))["Parked events"] == "1,200"
     assert "Parked events" not in numbers(page(parked_events=0))
