@@ -1,33 +1,39 @@
 # Alerts on what `slots watch --listen` and `cdc run` expose.
 #
-# Slot thresholds, durations and hysteresis are set in walferry (SLOTS_*, CDC_ALARMS__*):
-# these rules only forward its alarms. Every alert has a section in docs/runbook.md.
+# Route `severity: critical` to a pager. It means that events are waiting, there is no
+# leader, a loss is known, or the WAL limit is near. Route `severity: warning` to a ticket
+# queue. Each `for` outlasts the routine events that look the same, such as a failover or a
+# batch job. Every alert has a section in docs/runbook.md.
+#
+# The thresholds of walferry_slot_alarm are set in walferry (SLOTS_*, CDC_ALARMS__*). Rules
+# that never page drop its `level` label, so that an escalation does not restart their wait.
 groups:
   - name: walferry-relay
     rules:
       - alert: WalferryEventsWait
         expr: walferry_oldest_unacked_seconds > 60
-        for: 1m
+        for: 3m
         labels:
           severity: critical
         annotations:
           summary: 'Event delivery is delayed'
-          description: 'The oldest event of the relay at {{ $labels.instance }} has been unacknowledged for {{ $value | humanizeDuration }}. Its /readyz shows the reason.'
+          description: 'The oldest event of the relay at {{ $labels.instance }} has been unacknowledged for {{ $value | humanizeDuration }}. cdc status shows the reason.'
           runbook: docs/runbook.md#walferryeventswait
       - alert: WalferryNoLeader
-        expr: max by (job) (walferry_leader) < 1
-        for: 2m
+        # A target that is down counts as no leader, if its job had a relay in the last day.
+        expr: max by (job) (walferry_leader or (up == 0 and on (job) max_over_time(walferry_leader[1d]))) < 1
+        for: 3m
         labels:
           severity: critical
         annotations:
           summary: 'No relay is publishing events'
-          description: 'Relays of {{ $labels.job }} are up, but none is the leader. Their /status shows what they are waiting for.'
+          description: 'No relay of {{ $labels.job }} is the leader. cdc status shows whether they are down or what they are waiting for.'
           runbook: docs/runbook.md#walferrynoleader
       - alert: WalferryDecisionNeeded
         expr: walferry_state{state=~"parked|stuck"} == 1
-        for: 1m
+        for: 3m
         labels:
-          severity: critical
+          severity: warning
         annotations:
           summary: 'A relay needs operator intervention'
           description: 'The relay at {{ $labels.instance }} is {{ $labels.state }} and is not publishing. Its /status has the reason and the command.'
@@ -36,6 +42,7 @@ groups:
     rules:
       - alert: WalferrySlotLost
         expr: walferry_slot_alarm{alarm="lost"} == 1
+        for: 3m
         labels:
           severity: '{{ $labels.level }}'
         annotations:
@@ -52,6 +59,7 @@ groups:
           runbook: docs/runbook.md#walferryslotunreserved
       - alert: WalferrySlotAhead
         expr: walferry_slot_alarm{alarm="ahead"} == 1
+        for: 1m
         labels:
           severity: '{{ $labels.level }}'
         annotations:
@@ -60,6 +68,7 @@ groups:
           runbook: docs/runbook.md#walferryslotahead
       - alert: WalferrySlotRetained
         expr: walferry_slot_alarm{alarm="retained"} == 1
+        for: 5m
         labels:
           severity: '{{ $labels.level }}'
         annotations:
@@ -67,15 +76,17 @@ groups:
           description: 'Slot {{ $labels.slot_name }} ({{ $labels.slot_type }}, database {{ $labels.database }}) at {{ $labels.instance }} retains too much WAL ({{ with printf `walferry_slot_retained_bytes{slot_name="%s",instance="%s"}` $labels.slot_name $labels.instance | query }}{{ . | first | value | humanize1024 }}B{{ end }}). slots why {{ $labels.slot_name }} shows the cause.'
           runbook: docs/runbook.md#walferryslotretained
       - alert: WalferrySlotLag
-        expr: walferry_slot_alarm{alarm="lag"} == 1
+        expr: max without (level) (walferry_slot_alarm{alarm="lag"}) == 1
+        for: 30m
         labels:
-          severity: '{{ $labels.level }}'
+          severity: warning
         annotations:
           summary: 'Slot {{ $labels.slot_name }} has a lagging consumer'
           description: 'Slot {{ $labels.slot_name }} ({{ $labels.slot_type }}, database {{ $labels.database }}) at {{ $labels.instance }} has a lagging consumer ({{ with printf `walferry_slot_lag_bytes{slot_name="%s",instance="%s"}` $labels.slot_name $labels.instance | query }}{{ . | first | value | humanize1024 }}B{{ end }}). slots why {{ $labels.slot_name }} shows the cause.'
           runbook: docs/runbook.md#walferryslotlag
       - alert: WalferrySlotBudget
         expr: walferry_slot_alarm{alarm="budget"} == 1
+        for: 3m
         labels:
           severity: '{{ $labels.level }}'
         annotations:
@@ -84,6 +95,7 @@ groups:
           runbook: docs/runbook.md#walferryslotbudget
       - alert: WalferrySlotTimeToLoss
         expr: walferry_slot_alarm{alarm="time_to_loss"} == 1
+        for: 10m
         labels:
           severity: '{{ $labels.level }}'
         annotations:
@@ -91,55 +103,62 @@ groups:
           description: 'Slot {{ $labels.slot_name }} ({{ $labels.slot_type }}, database {{ $labels.database }}) at {{ $labels.instance }} will be lost soon at the current rate ({{ with printf `walferry_slot_time_to_loss_seconds{slot_name="%s",instance="%s"}` $labels.slot_name $labels.instance | query }}{{ . | first | value | humanizeDuration }}{{ end }}). slots why {{ $labels.slot_name }} shows the cause.'
           runbook: docs/runbook.md#walferryslottimetoloss
       - alert: WalferrySlotTransactionGap
-        expr: walferry_slot_alarm{alarm="transaction_gap"} == 1
+        expr: max without (level) (walferry_slot_alarm{alarm="transaction_gap"}) == 1
+        for: 1h
         labels:
-          severity: '{{ $labels.level }}'
+          severity: warning
         annotations:
           summary: 'Slot {{ $labels.slot_name }} retains WAL for an open write transaction'
           description: 'Slot {{ $labels.slot_name }} ({{ $labels.slot_type }}, database {{ $labels.database }}) at {{ $labels.instance }} retains WAL for an open write transaction ({{ with printf `walferry_slot_transaction_gap_bytes{slot_name="%s",instance="%s"}` $labels.slot_name $labels.instance | query }}{{ . | first | value | humanize1024 }}B{{ end }}). slots why {{ $labels.slot_name }} shows the cause.'
           runbook: docs/runbook.md#walferryslottransactiongap
       - alert: WalferrySlotTransactionAge
-        expr: walferry_slot_alarm{alarm="transaction_age"} == 1
+        expr: max without (level) (walferry_slot_alarm{alarm="transaction_age"}) == 1
+        for: 1h
         labels:
-          severity: '{{ $labels.level }}'
+          severity: warning
         annotations:
           summary: 'Slot {{ $labels.slot_name }} is held back by a long-running write transaction'
           description: 'Slot {{ $labels.slot_name }} ({{ $labels.slot_type }}, database {{ $labels.database }}) at {{ $labels.instance }} is held back by a long-running write transaction. slots why {{ $labels.slot_name }} shows the cause.'
           runbook: docs/runbook.md#walferryslottransactionage
       - alert: WalferrySlotInactive
-        expr: walferry_slot_alarm{alarm="inactive"} == 1
+        expr: max without (level) (walferry_slot_alarm{alarm="inactive"}) == 1
+        for: 10m
         labels:
-          severity: '{{ $labels.level }}'
+          severity: warning
         annotations:
           summary: 'Slot {{ $labels.slot_name }} has no consumer'
           description: 'Slot {{ $labels.slot_name }} ({{ $labels.slot_type }}, database {{ $labels.database }}) at {{ $labels.instance }} has no consumer ({{ with printf `walferry_slot_retained_bytes{slot_name="%s",instance="%s"}` $labels.slot_name $labels.instance | query }}{{ . | first | value | humanize1024 }}B{{ end }}). slots why {{ $labels.slot_name }} shows the cause.'
           runbook: docs/runbook.md#walferryslotinactive
       - alert: WalferrySlotNoProgress
-        expr: walferry_slot_alarm{alarm="no_progress"} == 1
+        expr: max without (level) (walferry_slot_alarm{alarm="no_progress"}) == 1
+        for: 10m
         labels:
-          severity: '{{ $labels.level }}'
+          severity: warning
         annotations:
           summary: 'Slot {{ $labels.slot_name }} has a stalled consumer'
           description: 'Slot {{ $labels.slot_name }} ({{ $labels.slot_type }}, database {{ $labels.database }}) at {{ $labels.instance }} has a stalled consumer ({{ with printf `walferry_slot_lag_bytes{slot_name="%s",instance="%s"}` $labels.slot_name $labels.instance | query }}{{ . | first | value | humanize1024 }}B{{ end }}). slots why {{ $labels.slot_name }} shows the cause.'
           runbook: docs/runbook.md#walferryslotnoprogress
       - alert: WalferrySlotXminAge
-        expr: walferry_slot_alarm{alarm="xmin_age"} == 1
+        expr: max without (level) (walferry_slot_alarm{alarm="xmin_age"}) == 1
+        for: 1h
         labels:
-          severity: '{{ $labels.level }}'
+          severity: warning
         annotations:
           summary: 'Slot {{ $labels.slot_name }} prevents VACUUM from removing dead rows'
           description: 'Slot {{ $labels.slot_name }} ({{ $labels.slot_type }}, database {{ $labels.database }}) at {{ $labels.instance }} prevents VACUUM from removing dead rows ({{ with printf `walferry_slot_catalog_xmin_age_transactions{slot_name="%s",instance="%s"}` $labels.slot_name $labels.instance | query }}{{ . | first | value | humanize }} transactions{{ end }}). slots why {{ $labels.slot_name }} shows the cause.'
           runbook: docs/runbook.md#walferryslotxminage
       - alert: WalferrySlotReplaced
-        expr: walferry_slot_alarm{alarm="replaced"} == 1
+        expr: max without (level) (walferry_slot_alarm{alarm="replaced"}) == 1
+        for: 10m
         labels:
-          severity: '{{ $labels.level }}'
+          severity: warning
         annotations:
           summary: 'Slot {{ $labels.slot_name }} was dropped and recreated'
           description: 'Slot {{ $labels.slot_name }} ({{ $labels.slot_type }}, database {{ $labels.database }}) at {{ $labels.instance }} was dropped and recreated. slots why {{ $labels.slot_name }} shows the cause.'
           runbook: docs/runbook.md#walferryslotreplaced
       - alert: WalferrySlotMissing
         expr: walferry_slot_alarm{alarm="missing"} == 1
+        for: 3m
         labels:
           severity: '{{ $labels.level }}'
         annotations:
@@ -147,25 +166,28 @@ groups:
           description: 'Slot {{ $labels.slot_name }} ({{ $labels.slot_type }}, database {{ $labels.database }}) at {{ $labels.instance }} does not exist. slots why {{ $labels.slot_name }} shows the cause.'
           runbook: docs/runbook.md#walferryslotmissing
       - alert: WalferrySlotConsumer
-        expr: walferry_slot_alarm{alarm="consumer"} == 1
+        expr: max without (level) (walferry_slot_alarm{alarm="consumer"}) == 1
+        for: 3m
         labels:
-          severity: '{{ $labels.level }}'
+          severity: warning
         annotations:
           summary: 'The relay of slot {{ $labels.slot_name }} needs recovery'
           description: 'The relay of slot {{ $labels.slot_name }} (database {{ $labels.database }}) at {{ $labels.instance }} has stopped publishing: the slot or server does not match its stored position. Its /status and its log show the range that may be missing and the recovery options.'
           runbook: docs/runbook.md#walferryslotconsumer
       - alert: WalferrySlotOutage
-        expr: walferry_slot_alarm{alarm="outage"} == 1
+        expr: max without (level) (walferry_slot_alarm{alarm="outage"}) == 1
+        for: 10m
         labels:
-          severity: '{{ $labels.level }}'
+          severity: warning
         annotations:
           summary: 'The relay of slot {{ $labels.slot_name }} may have missed events during a slot outage'
           description: 'The relay of slot {{ $labels.slot_name }} (database {{ $labels.database }}) at {{ $labels.instance }} has recovered from a lost slot. Rows that were both inserted and deleted during the outage were not published; its /status shows the period and the positions.'
           runbook: docs/runbook.md#walferryslotoutage
       - alert: WalferrySlotParked
-        expr: walferry_slot_alarm{alarm="parked"} == 1
+        expr: max without (level) (walferry_slot_alarm{alarm="parked"}) == 1
+        for: 10m
         labels:
-          severity: '{{ $labels.level }}'
+          severity: warning
         annotations:
           summary: 'The relay of slot {{ $labels.slot_name }} has parked events'
           description: 'The relay of slot {{ $labels.slot_name }} (database {{ $labels.database }}) at {{ $labels.instance }} has parked events that cannot be delivered, and later events with the same keys. cdc parked lists them with the reasons.'
@@ -187,33 +209,55 @@ groups:
           description: 'The relay at {{ $labels.instance }} found a topic deleted, recreated or truncated. cdc status names it, and cdc audit lists the missing events.'
           runbook: docs/runbook.md#walferrytopiclost
       - alert: WalferryBacklog
-        expr: walferry_slot_alarm{alarm="backlog"} == 1
+        expr: max without (level) (walferry_slot_alarm{alarm="backlog"}) == 1
+        for: 10m
         labels:
-          severity: '{{ $labels.level }}'
+          severity: warning
         annotations:
-          summary: 'The polling relay at {{ $labels.instance }} is behind'
-          description: 'Committed events have waited for the polling relay at {{ $labels.instance }} for longer than CDC_POLLING__BACKLOG_AGE. cdc status shows what delays them.'
+          summary: 'The relay at {{ $labels.instance }} is behind'
+          description: 'Committed events have waited for the relay at {{ $labels.instance }} for longer than CDC_POLLING__BACKLOG_AGE. cdc status shows what delays them.'
           runbook: docs/runbook.md#walferrybacklog
-      - alert: WalferrySlotCount
-        expr: walferry_slot_alarm{alarm="slot_count"} == 1
+      - alert: WalferryRetentionStalled
+        expr: max without (level) (walferry_slot_alarm{alarm="retention_stalled"}) == 1
+        for: 1h
         labels:
-          severity: '{{ $labels.level }}'
+          severity: warning
+        annotations:
+          summary: 'Old outbox rows are not being deleted'
+          description: 'The relay at {{ $labels.instance }} cannot prune its outbox, which keeps growing. cdc status shows the cause and the remedy.'
+          runbook: docs/runbook.md#walferryretentionstalled
+      - alert: WalferrySynchronousStandby
+        expr: max without (level) (walferry_slot_alarm{alarm="synchronous_standby"}) == 1
+        for: 3m
+        labels:
+          severity: warning
+        annotations:
+          summary: 'Postgres can use the relay of slot {{ $labels.slot_name }} as a synchronous standby'
+          description: 'synchronous_standby_names matches the relay of slot {{ $labels.slot_name }} (seen by {{ $labels.instance }}). Commits may wait for its sink, or succeed without reaching a replica.'
+          runbook: docs/runbook.md#walferrysynchronousstandby
+      - alert: WalferrySlotCount
+        expr: max without (level) (walferry_slot_alarm{alarm="slot_count"}) == 1
+        for: 1h
+        labels:
+          severity: warning
         annotations:
           summary: 'max_replication_slots is nearly exhausted'
           description: 'max_replication_slots is nearly exhausted (seen by {{ $labels.instance }}).'
           runbook: docs/runbook.md#walferryslotcount
       - alert: WalferryNoWalLimit
-        expr: walferry_slot_alarm{alarm="no_wal_limit"} == 1
+        expr: max without (level) (walferry_slot_alarm{alarm="no_wal_limit"}) == 1
+        for: 1h
         labels:
-          severity: '{{ $labels.level }}'
+          severity: warning
         annotations:
           summary: 'max_slot_wal_keep_size is not set: a slot can fill the disk'
           description: 'max_slot_wal_keep_size is not set: a slot can fill the disk (seen by {{ $labels.instance }}).'
           runbook: docs/runbook.md#walferrynowallimit
       - alert: WalferryReadingFailed
-        expr: walferry_slot_alarm{alarm="reading_failed"} == 1
+        expr: max without (level) (walferry_slot_alarm{alarm="reading_failed"}) == 1
+        for: 10m
         labels:
-          severity: '{{ $labels.level }}'
+          severity: warning
         annotations:
           summary: 'Slots cannot be queried: WAL retention is not monitored'
           description: 'Slots cannot be queried: WAL retention is not monitored (seen by {{ $labels.instance }}).'
