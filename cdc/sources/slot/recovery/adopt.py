@@ -176,6 +176,8 @@ async def _other_server(
             " cdc adopt --accept-gap LSN",
         )
     if found.is_same_history:
+        skip = f"cdc adopt --accept-gap {found.resumes_at or known.end_lsn}"
+        found.hint += f"; or, to skip the missing events: {skip}"
         raise found
     if found.diagnosis.slot_has_all:
         position = after_lossy_failover(known, lease.server)
