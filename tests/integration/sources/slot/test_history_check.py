@@ -164,7 +164,7 @@ async def test_row_of_the_last_event_verifies_the_history_up_to_that_event(
     position, doubt = await case.judged()
 
     assert doubt == ""
-    assert position.coverage.horizon == 3
+    assert position.coverage.horizon == row["xid"] + 1
     assert [one.lsn for one in position.coverage.samples] == [Lsn(100)]
 
 

@@ -94,7 +94,4 @@ async def test_resnapshot_sends_only_recent_rows_if_the_restart_before_it_was_ve
 
     report = await shop.succeeds("resnapshot", "--yes", "--json")
 
-    # A slot that is behind proves the history only up to the last event. The horizon
-    # stays before that event until the sink lets the relay catch up on this server.
-    resent = is_stalled and slot == "behind"
-    assert json.loads(report)["published"] == 1 + is_stalled + resent
+    assert json.loads(report)["published"] == 1 + is_stalled

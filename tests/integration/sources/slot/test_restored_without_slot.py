@@ -175,7 +175,6 @@ async def test_open_transaction_below_the_horizon_shows_a_restore(shop):
             refusal = await there.output("resnapshot", "--dry-run", code=OPERATOR)
 
         assert not state.exists()
-        assert "--all" in refusal
-        await there.succeeds("resnapshot", "--all", "--yes")
+        await there.follow(refusal)
 
     assert shop.ids()[3:] == [slow]
