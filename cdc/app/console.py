@@ -51,6 +51,10 @@ SENTENCES: Final[Mapping[str, str]] = {
     "recovering": "Recovering automatically: {reason}",
     "stopped": "{reason}",
     "giving_up": "Stopped: {reason}",
+    "set_up": "First start: {reason}",
+    "restarting": "The relay has ended, and starts again in {retry_in_s}",
+    "relay_failed": "The relay has failed",
+    "relay_thread_ended": "The relay's thread has ended: nothing is published any more",
     "reason_not_stored": "The reason could not be stored for the next start: {reason}",
     # Events that cannot be delivered
     "event_parked": "Parked: {reason}",
