@@ -77,6 +77,13 @@ services:
       init: {condition: service_completed_successfully}
       kafka: {condition: service_healthy}
 
+  # For the tutorial.
+  redis:
+    image: redis:8
+    profiles: [redis]
+    command: [redis-server, --appendonly, "yes", --maxmemory, 1gb]
+    ports: ["127.0.0.1:6379:6379"]
+
   rabbitmq:
     image: rabbitmq:4-management
     profiles: [rabbitmq]

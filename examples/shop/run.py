@@ -1,4 +1,4 @@
-"""Runs the shop on servers of its own, kills its programs and RabbitMQ, and counts.
+"""Runs the shop on servers of its own, kills its programs and Redis, and counts.
 
 Usage: run.py [ORDERS]
 """
@@ -13,22 +13,23 @@ import tempfile
 import time
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, nullcontext
 from itertools import cycle
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import psycopg
 
-from cdc.local import LocalPostgres, LocalRabbitmq, PortLease
+from cdc.local import LocalPostgres, LocalRedis, PortLease
 from cdc.local.ports import is_listening
 from cdc.local.processes import Program, run
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterator, Mapping
 
 HERE: Final = Path(__file__).parent
 BIN: Final = Path(sys.executable).parent
-VICTIMS: Final = ("relay", "worker", "billing", "RabbitMQ")
+VICTIMS: Final = ("relay", "billing", "Redis", "web")
 PARTS: Final = len(VICTIMS) + 1
 MOST_IN_PART: Final = 500
 READY_S: Final = 60.0
@@ -60,7 +61,7 @@ class Shop:
                 "--noreload",
                 f"127.0.0.1:{port}",
             ],
-            "relay": [str(BIN / "cdc"), "run"],
+            "relay": [python, "manage.py", "runrelay"],
             "worker": [str(BIN / "celery"), "-A", "shop", "worker", "--pool", "solo"],
             "billing": [python, "manage.py", "bill"],
         }
@@ -74,23 +75,25 @@ class Shop:
             cwd=HERE,
             environment=self._environment,
         )
+        if name == "web":
+            self._running[name].wait_ready(lambda: is_listening(self._port), READY_S)
 
     def start_all(self) -> None:
         """Start them, and wait until the shop takes orders."""
         for name in self._commands:
             self.start(name)
-        self._running["web"].wait_ready(lambda: is_listening(self._port), READY_S)
 
     def kill(self, name: str) -> None:
         """End a program as a crash would, and start it again."""
         self._running[name].kill()
         self.start(name)
 
-    def stop_all(self) -> None:
-        """Stop them the orderly way."""
-        for program in self._running.values():
+    def stop(self, *names: str) -> None:
+        """Stop the named programs, or else all of them, the orderly way."""
+        programs = [self._running[name] for name in names or self._running]
+        for program in programs:
             program.send(signal.SIGTERM)
-        for program in self._running.values():
+        for program in programs:
             program.wait_end(READY_S)
 
     def order(self, number: int) -> None:
@@ -107,30 +110,21 @@ class Shop:
 
 def main(orders: int) -> int:
     """Run it; return 0 when each order has one invoice and one receipt."""
-    say("starting Postgres and RabbitMQ")
+    say("starting Postgres and Redis")
     with (
         tempfile.TemporaryDirectory(prefix="walferry-shop-") as folder,
         LocalPostgres("18") as postgres,
-        LocalRabbitmq() as rabbitmq,
+        LocalRedis() as redis,
         PortLease() as port,
     ):
-        environment = {
-            "SHOP_DATABASE": postgres.dsn(),
-            "SHOP_BROKER": rabbitmq.url,
-            "CDC_POSTGRES__DSN": postgres.dsn(),
-            "CDC_SINK": "rabbitmq",
-            "CDC_RABBITMQ__URL": rabbitmq.url,
-            "CDC_OUTBOX__COLUMNS__HEADERS": "headers",
-        }
+        environment = {"SHOP_DATABASE": postgres.dsn(), "SHOP_BROKER": redis.url}
         python = str(BIN / "python")
         run([python, "manage.py", "migrate"], cwd=HERE, environment=environment)
-        init = [str(BIN / "cdc"), "init", "--queue", "billing"]
-        run(init, cwd=HERE, environment=environment)
         shop = Shop(environment, port.port, Path(folder))
         shop.start_all()
-        place(shop, rabbitmq, orders)
+        place(shop, redis, orders)
         counted = wait(postgres.dsn(), orders)
-        shop.stop_all()
+        shop.stop()
     placed, invoices, billed, receipts, thanked = counted
     say(
         f"{placed} orders: {invoices} invoices, {receipts} receipts,"
@@ -140,26 +134,33 @@ def main(orders: int) -> int:
     return 0 if (placed, invoices, billed, receipts, thanked) == (orders,) * 5 else 1
 
 
-def place(shop: Shop, rabbitmq: LocalRabbitmq, orders: int) -> None:
+def place(shop: Shop, redis: LocalRedis, orders: int) -> None:
     """Place all orders, and kill something after each part of them."""
     say(f"placing {orders} orders")
     part = min(-(-orders // PARTS), MOST_IN_PART)
     victims = cycle(VICTIMS)
     with ThreadPoolExecutor(4) as customers:
         for first in range(0, orders, part):
-            if first:
-                kill(next(victims), shop, rabbitmq)
-            list(customers.map(shop.order, range(first, min(first + part, orders))))
+            numbers = range(first, min(first + part, orders))
+            with crash(next(victims), shop, redis) if first else nullcontext():
+                list(customers.map(shop.order, numbers))
 
 
-def kill(victim: str, shop: Shop, rabbitmq: LocalRabbitmq) -> None:
-    """End it as a crash would, and start it again."""
+@contextmanager
+def crash(victim: str, shop: Shop, redis: LocalRedis) -> Iterator[None]:
+    """Kill a program and restart it, or keep Redis down during the block."""
     say(f"killing {victim}")
-    if victim == "RabbitMQ":
-        rabbitmq.kill()
-        rabbitmq.start()
-    else:
+    if victim != "Redis":
         shop.kill(victim)
+        yield
+        return
+    # A Celery worker pops a task before it records it as unacknowledged. A crash of the
+    # worker or of Redis in between loses the task, which no sender can prevent.
+    shop.stop("worker")
+    redis.kill()
+    yield
+    redis.start()
+    shop.start("worker")
 
 
 def wait(dsn: str, orders: int) -> tuple[int, ...]:

@@ -12,15 +12,15 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from cdc.local import PortLease
+from cdc.local import LocalRedis, PortLease
 from cdc.local.processes import Program, run
 from docs.lists import ROOT
+from tests.servers.redis import redis_server
 from tests.waiting import eventually
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator
 
-    from cdc.local import LocalRabbitmq
     from tests.servers.postgres import Source
 
 PAGE = (ROOT / "docs" / "tutorial.md").read_text("utf-8")
@@ -47,11 +47,17 @@ def test_sample_run_places_every_order(orders: int) -> None:
         """A shop that takes orders, and has nothing that could be killed."""
 
         order = staticmethod(placed.append)
-        kill = start = staticmethod(str)
+        kill = start = stop = staticmethod(str)
 
     run_path(str(SHOP / "run.py"))["place"](Shop(), Shop(), orders)
 
     assert sorted(placed) == list(range(orders))
+
+
+@pytest.fixture
+def broker() -> Iterator[LocalRedis]:
+    with redis_server("redis", None) as server:
+        yield server
 
 
 @pytest.fixture
@@ -64,19 +70,18 @@ def programs() -> Iterator[list[Program]]:
 
 
 @pytest.mark.postgres
-@pytest.mark.rabbitmq
+@pytest.mark.redis
 async def test_tutorial_commands_produce_invoice_and_receipt(
     source_of: Callable[..., Awaitable[Source]],
-    private_rabbitmq: Callable[..., LocalRabbitmq],
+    broker: LocalRedis,
     programs: list[Program],
     tmp_path: Path,
 ) -> None:
     source = await source_of("18", "pgoutput")
-    broker = await asyncio.to_thread(private_rabbitmq)
     exports = re.findall(r"^export .*$", PAGE, re.MULTILINE)
     assert exports[:2] == [
         "export SHOP_DATABASE=postgresql://postgres:demo@localhost:5432/postgres",
-        "export SHOP_BROKER=amqp://demo:demo@localhost:5672",
+        "export SHOP_BROKER=redis://localhost:6379/0",
     ]
     exports[:2] = [f"SHOP_DATABASE='{source.dsn}'", f"SHOP_BROKER='{broker.url}'"]
     setting_up, running, ordering = blocks("sh")

@@ -8,9 +8,9 @@ os.environ.setdefault("DJANGO_SETTINGS_MODULE", "shop.settings")
 
 app = Celery(
     "shop",
-    broker=os.environ.get("SHOP_BROKER", "amqp://guest:guest@localhost"),
+    broker=os.environ.get("SHOP_BROKER", "redis://localhost:6379/0"),
     amqp="walferry.celery:OutboxAMQP",
 )
-# A task whose worker dies runs again.
+# A task whose worker dies runs again, after the broker's visibility timeout.
 app.conf.update(task_acks_late=True, task_reject_on_worker_lost=True)
 app.autodiscover_tasks(["shop"])

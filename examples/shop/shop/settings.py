@@ -7,7 +7,7 @@ from psycopg.conninfo import conninfo_to_dict
 database = conninfo_to_dict(os.environ["SHOP_DATABASE"])
 
 SECRET_KEY = os.environ.get("SHOP_SECRET_KEY", "for a first look only")
-DEBUG = False
+DEBUG = True
 ALLOWED_HOSTS = ["127.0.0.1", "localhost"]
 ROOT_URLCONF = "shop.urls"
 USE_TZ = True

@@ -58,11 +58,15 @@ def test_suite_passes_with_djangos_runner(database, tmp_path, vendor, has_migrat
 
 
 @pytest.mark.parametrize("vendor", ["postgres", "sqlite"])
-def test_documented_test_passes_with_pytest_django(database, tmp_path, vendor):
+def test_documented_tests_pass_with_pytest_django(database, tmp_path, vendor):
     page = (ROOT / "docs" / "testing.md").read_text("utf-8")
-    example = re.findall(r"(?ms)^```python\n(.*?)^```", page)[0]
+    blocks = re.findall(r"(?ms)^```python\n(.*?)^```", page)
+    examples = [block for block in blocks if "def test_" in block]
+    if vendor == "postgres":
+        (tmp_path / "conftest.py").write_text(blocks[-2])
+    example = "".join(examples if vendor == "postgres" else examples[:1])
     (tmp_path / "test_shop.py").write_text(
-        "from django.db import transaction\nfrom shop import place\n"
+        "import pytest\nfrom django.db import transaction\nfrom shop import place\n"
         f"place_order = transaction.atomic(lambda total: place())\n{example}"
     )
 

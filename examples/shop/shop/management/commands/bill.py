@@ -1,40 +1,42 @@
 """Writes an invoice for each order."""
 
 import os
+import time
 
+import redis
 from django.core.management.base import BaseCommand
 from django.db import connection
-from kombu import Connection, Consumer, Message, Queue
-from kombu.mixins import ConsumerMixin
 
 import walferry
 from shop.models import Invoice
 
-inbox = walferry.Inbox("billing")
+STREAM = "outbox.event.order"
+GROUP = "billing"
+
+inbox = walferry.Inbox(GROUP)
 
 
 def write_invoice(_connection: object, event: walferry.Message) -> None:
     """Apply an event in the transaction that records its id."""
-    Invoice.objects.create(
-        order_id=event.header("cdc.key"), total=event.json()["total"]
-    )
+    Invoice.objects.create(order_id=int(event.key), total=event.json()["total"])
 
 
-class Billing(ConsumerMixin):
-    """Reads the queue ``billing``."""
-
-    def __init__(self, broker: str) -> None:
-        self.connection = Connection(broker)
-
-    def get_consumers(self, _consumer: type, channel: object) -> list[Consumer]:
-        """Read it as it is: `cdc init --queue billing` has made it."""
-        queue = Queue("billing", no_declare=True)
-        return [Consumer(channel, [queue], on_message=self.bill, prefetch_count=100)]
-
-    def bill(self, message: Message) -> None:
-        """Write the invoice, and only then tell the broker to forget the event."""
-        inbox.process(connection, message, write_invoice)
-        message.ack()
+def consume(client: redis.Redis) -> None:
+    """Read the entries that were never acknowledged, and then the new ones."""
+    try:
+        client.xgroup_create(STREAM, GROUP, "0", mkstream=True)
+    except redis.ResponseError as error:
+        if "BUSYGROUP" not in str(error):
+            raise
+    start = "0"
+    while True:
+        reply = client.xreadgroup(GROUP, "main", {STREAM: start}, 100, block=1000)
+        entries = reply[0][1] if reply else []
+        for entry_id, fields in entries:
+            inbox.process(connection, (STREAM, entry_id, fields), write_invoice)
+            client.xack(STREAM, GROUP, entry_id)
+        if not entries:
+            start = ">"
 
 
 class Command(BaseCommand):
@@ -43,5 +45,11 @@ class Command(BaseCommand):
     help = "Write an invoice for each order, until stopped."
 
     def handle(self, *_args: object, **_options: object) -> None:
-        """Run the consumer."""
-        Billing(os.environ["SHOP_BROKER"]).run()
+        """Run the consumer, and wait for Redis whenever it is down."""
+        client = redis.Redis.from_url(os.environ["SHOP_BROKER"], socket_timeout=10)
+        while True:
+            try:
+                consume(client)
+            except (redis.ConnectionError, redis.TimeoutError) as error:
+                self.stderr.write(f"waiting for Redis: {error}")
+                time.sleep(1)
