@@ -5,8 +5,10 @@ OpenTelemetry is used only if the service has imported it, so it is no dependenc
 
 from __future__ import annotations
 
+import logging
 import sys
 from contextlib import contextmanager
+from functools import cache
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
@@ -17,8 +19,8 @@ if TYPE_CHECKING:
 def trace_headers() -> dict[str, object]:
     """Return the headers of the current trace, if there is one."""
     carrier: dict[str, object] = {}
-    if (propagate := _api("propagate")) is not None:
-        propagate.inject(carrier)
+    if _is_tracing():
+        _api("propagate").inject(carrier)
     return carrier
 
 
@@ -29,7 +31,7 @@ def consumer_span(
     attributes: Mapping[str, str],
 ) -> Iterator[None]:
     """Run a block in a span of the trace that a message's headers name."""
-    if (propagate := _api("propagate")) is None:
+    if not _is_tracing():
         yield
         return
     context, trace = _api("context"), _api("trace")
@@ -38,7 +40,7 @@ def consumer_span(
         for header, value in headers
         if value is not None
     }
-    parent = propagate.extract(carrier, context.get_current())
+    parent = _api("propagate").extract(carrier, context.get_current())
     current, links = trace.get_current_span(), []
     ambient = current.get_span_context()
     if ambient.trace_id == trace.get_current_span(parent).get_span_context().trace_id:
@@ -57,10 +59,22 @@ def consumer_span(
         context.detach(token)
 
 
-def _api(module: str) -> Any:
-    """Return a module of OpenTelemetry's API, or None if the service does not trace."""
+def _is_tracing() -> bool:
     # The SDK imports opentelemetry.trace, but not opentelemetry.propagate.
-    name = f"opentelemetry.{module}"
-    if name not in sys.modules and "opentelemetry.trace" in sys.modules:
-        import_module(name)
-    return sys.modules.get(name)
+    names = "opentelemetry.trace", "opentelemetry.propagate"
+    return any(name in sys.modules for name in names) and _has_propagators()
+
+
+@cache
+def _has_propagators() -> bool:
+    try:
+        _api("propagate")
+    except (ImportError, ValueError) as error:  # OTEL_PROPAGATORS names a missing one
+        logging.getLogger("walferry").warning("traces are not propagated: %s", error)
+        return False
+    return True
+
+
+def _api(module: str) -> Any:
+    # Unlike a lookup in sys.modules, this waits for another thread's import to finish.
+    return import_module(f"opentelemetry.{module}")

@@ -1,5 +1,6 @@
 """An inbox handler runs in the OpenTelemetry trace of the event's producer."""
 
+import os
 import subprocess
 import sys
 
@@ -92,16 +93,27 @@ async def test_malformed_trace_header_is_ignored(database, spans):
     assert [span.parent for span in spans()] == [None]
 
 
-def test_opentelemetry_is_used_once_the_service_has_imported_it():
+@pytest.mark.parametrize(("propagator", "found"), [("tracecontext", 8), ("missing", 0)])
+def test_opentelemetry_is_used_once_the_service_has_imported_it(propagator, found):
+    """Several threads send the first event at once."""
     script = """
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from walferry.tracing import consumer_span, trace_headers
 
 with consumer_span("process", [], {}):
     assert trace_headers() == {} and "opentelemetry" not in sys.modules
 from opentelemetry.sdk.trace import TracerProvider
 
-with TracerProvider().get_tracer("shop").start_as_current_span("place"):
-    assert "traceparent" in trace_headers()
+@TracerProvider().get_tracer("shop").start_as_current_span("place")
+def is_traced(_):
+    return "traceparent" in trace_headers()
+
+print(sum(ThreadPoolExecutor(8).map(is_traced, range(8))))
 """
-    subprocess.run([sys.executable, "-c", script], check=True, timeout=60)
+    printed = subprocess.check_output(
+        [sys.executable, "-c", script],
+        env=os.environ | {"OTEL_PROPAGATORS": propagator},
+        timeout=60,
+    )
+    assert int(printed) == found
