@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import cached_property
 from typing import TYPE_CHECKING, Final
 
@@ -9,6 +10,7 @@ from typing_extensions import override
 
 from cdc.recovery.progress import ProgressLog
 from cdc.relay.accept_losses import accept_losses
+from cdc.relay_states import State
 from cdc.sources.kind import SourceKind
 from cdc.sources.slot.destroy import plan_removal
 from cdc.sources.slot.probe import SlotProbe
@@ -36,13 +38,14 @@ if TYPE_CHECKING:
     from cdc.relay.source_probe import SourceProbe
     from cdc.relay.source_setup import SourceSetup
     from cdc.relay.teardown import StoppedRelay, Teardown
-    from cdc.relay_states import State
     from cdc.sinks import PositionStore, Sink
     from slots.lsn import Lsn
 
 
 class SlotSource(SourceKind):
     """``CDC_SOURCE=slot``."""
+
+    _has_run = False
 
     @cached_property
     def _refusals(self) -> RefusalMemory:
@@ -57,9 +60,11 @@ class SlotSource(SourceKind):
         on_state: Callable[[State, str], None],
         parking: Parking,
     ) -> Attempt:
-        session = Session(
-            self.config, sink, metrics, on_state=on_state, parking=parking
-        )
+        def report(state: State, reason: str) -> None:
+            self._has_run |= state in (State.STREAMING, State.STANDBY)
+            on_state(state, reason)
+
+        session = Session(self.config, sink, metrics, on_state=report, parking=parking)
         session.refusals = self._refusals
         return session
 
@@ -109,6 +114,7 @@ class SlotSource(SourceKind):
         request = automatic_request(self.settings, failure)
         if request is None:
             return None
+        request = replace(request, has_run=self._has_run)
         return Resnapshot(self.config, sink, request, ProgressLog())
 
 

@@ -247,6 +247,6 @@ async def test_database_copy_cannot_take_the_position_of_a_running_relay(
         code, _, err = await copy.cdc("resnapshot", "--all", "--yes", **to_kafka)
         await running.streaming()
 
-    assert remedy.startswith("CDC_NAME=")
+    assert remedy.index("CDC_NAME") < remedy.index("cdc recover")
     assert code == OPERATOR
     assert "is running on another server or database" in err

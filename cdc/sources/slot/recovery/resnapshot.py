@@ -97,6 +97,7 @@ class ResnapshotRequest:
         is_automatic: no operator is involved, so a slot with events that the table may
             lack is not dropped.
         answers: the cause of the slot loss that an automatic run recovers from.
+        has_run: this process has been the relay's leader or standby.
 
     """
 
@@ -106,6 +107,7 @@ class ResnapshotRequest:
     slot_timeout_s: float = 60.0
     is_automatic: bool = False
     answers: str = ""
+    has_run: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -202,7 +204,12 @@ class Resnapshot:
         wait_s = _AUTOMATIC_WAIT_S if is_automatic else LOCK_WAIT_S
         try:
             return await stack.enter_async_context(
-                lead(self._config, self._sink.positions, wait_s=wait_s)
+                lead(
+                    self._config,
+                    self._sink.positions,
+                    wait_s=wait_s,
+                    has_run=self._request.has_run,
+                )
             )
         except SlotBusy as exc:
             if is_automatic:

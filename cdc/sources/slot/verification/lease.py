@@ -422,11 +422,18 @@ async def inspect(
 
 @asynccontextmanager
 async def lead(
-    config: RelayConfig, positions: PositionStore, *, wait_s: float = LOCK_WAIT_S
+    config: RelayConfig,
+    positions: PositionStore,
+    *,
+    wait_s: float = LOCK_WAIT_S,
+    has_run: bool = False,
 ) -> AsyncIterator[Lease]:
     """Acquire a relay's lock for a command; abort the block if the lock is lost.
 
-    Opens and closes the position store. Waits up to ``wait_s`` for the lock.
+    Opens and closes the position store. Waits up to ``wait_s`` for the lock. On a
+    restarted or promoted server, it also waits for signs that the relay is running on
+    another one, of which this may be a copy. That is needless if the process
+    ``has_run`` as the relay's leader or standby, and has merely followed a failover.
 
     Raises:
         SlotBusy: a relay with this name is running; the message says where.
@@ -441,7 +448,7 @@ async def lead(
             wait_s=wait_s,
         )
         async with _leading(config, positions, connection, replication) as lease:
-            if known := _readable(lease.stored):
+            if not has_run and (known := _readable(lease.stored)):
                 server = lease.server
                 await require_stopped(
                     positions,
