@@ -1,6 +1,6 @@
 #!/bin/sh
 # Install the test dependencies that no Python package provides: Debian's Postgres 15
-# with wal2json, PgBouncer, RabbitMQ, Redis, openssl, curl, a headless browser for the
+# with wal2json and pg_repack, PgBouncer, RabbitMQ, Redis, openssl, curl, a browser for the
 # status page, and the tools that check the alert rules and the compose file. This
 # script starts no server; the tests do that.
 set -eu
@@ -10,6 +10,7 @@ missing() {
     [ -n "${WALFERRY_TEST_PG15_DSN:-}" ] ||
         { [ -x $postgres/bin/postgres ] && [ -e $postgres/lib/wal2json.so ]; } ||
         echo postgresql-15 postgresql-15-wal2json
+    [ -x $postgres/bin/pg_repack ] || echo postgresql-15-repack
     [ -d /usr/lib/rabbitmq/lib ] || echo rabbitmq-server
     [ -x /usr/sbin/pgbouncer ] || command -v pgbouncer >/dev/null || echo pgbouncer
     command -v redis-server >/dev/null || echo redis-server
