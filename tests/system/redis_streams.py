@@ -33,6 +33,8 @@ class RedisStreams(Broker):
             "CDC_OUTBOX__TOPIC": "{aggregatetype}",
             "CDC_REDIS__URL": f"redis://walferry:secret@{proxy.address}",
             "CDC_REDIS__MAX_EVENT_BYTES": str(SIZE_LIMIT),
+            # A failover has to finish within it, even on a busy machine.
+            "CDC_REDIS__TIMEOUT_S": "60",
         }
 
     async def accept_large_events(self):

@@ -82,6 +82,11 @@ class Barrier:
         await self.assess(server)
         return server
 
+    @property
+    def is_replica_away(self) -> bool:
+        """Whether a replica has just left, and is still waited for."""
+        return self._online < self._replicas
+
     def with_replicas(self, receipt: Receipt) -> Receipt:
         """Return the receipt with what the next session's :meth:`probe` needs."""
         return replace(receipt, run_id=self._run_id, replicas=self._replicas)
@@ -131,7 +136,7 @@ class Barrier:
                     hint="the relay reconnects, and resends what the new primary lacks",
                 )
         is_gone = now - self._left_at > self._settings.timeout_s
-        if is_gone and self._online < self._replicas:
+        if is_gone and self.is_replica_away:
             self._replicas = self._online
             _log.warning(
                 "redis_replica_gone",
@@ -158,7 +163,7 @@ class Barrier:
             waited_s = time.monotonic() - began_at
             text = f"{self._connection.where} has not confirmed {what}"
             # The wait for a replica that has left has its own limit.
-            if waited_s > self._settings.timeout_s and self._online == self._replicas:
+            if waited_s > self._settings.timeout_s and not self.is_replica_away:
                 raise SinkUncertain(f"{text} in {waited_s:.0f} s", hint=remedy)
             if waited_s > _TROUBLE_S:
                 self.trouble = f"{text}: {remedy}"
@@ -183,7 +188,7 @@ class Barrier:
         if replicas:
             if await ask("WAIT", replicas, step_ms) >= replicas:
                 return None
-        elif self._online == self._replicas:
+        elif not self.is_replica_away:
             return None
         else:
             await asyncio.sleep(step_ms / 1000)

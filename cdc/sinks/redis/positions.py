@@ -7,9 +7,11 @@ acknowledged. Comparing it with Redis' own count reveals lost writes.
 from __future__ import annotations
 
 import secrets
+from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from cdc.position import parse
 from cdc.sinks.redis.barrier import FSYNC_DELAY_S
 from cdc.sinks.redis.connection import connect
 from cdc.sinks.redis.keys import TRIMMED, keys_of, state_key
@@ -19,14 +21,21 @@ from cdc.sinks.stores.receipts import ReceiptPositions
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from cdc.sinks import StoredPosition
     from cdc.sinks.redis.settings import RedisSettings
     from slots.postgres import Target
 
 
 class RedisPositions(ReceiptPositions[Receipt]):
-    """The position store. The leader's ``next_receipt`` waits for durability."""
+    """The position store. The leader's ``next_receipt`` waits for durability.
+
+    Attributes:
+        is_takeover: the current write begins a term, and does not move the position.
+
+    """
 
     member = "redis"
+    is_takeover = False
     # The longest wait for durability, and as much again for a busy machine.
     pace = replace(ReceiptPositions.pace, write_s=2 * FSYNC_DELAY_S)
 
@@ -57,6 +66,14 @@ class RedisPositions(ReceiptPositions[Receipt]):
                     await connection.ask_if_allowed("HDEL", TRIMMED, *streams)
                 await connection.ask("DEL", self._key, *keys)
         await super().remove_position(name)
+
+    async def _store(self, kept: StoredPosition) -> None:
+        last, self.is_takeover = self._last, False
+        if last is not None and last.term < kept.term:
+            with suppress(ValueError):  # the relay reports an unreadable position
+                old, new = parse(last.document), parse(kept.document)
+                self.is_takeover = (old.epoch, old.end_lsn) == (new.epoch, new.end_lsn)
+        await super()._store(kept)
 
     @property
     def _key(self) -> str:

@@ -13,6 +13,7 @@ import asyncio
 import time
 from collections import Counter
 from contextlib import AsyncExitStack
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import structlog
@@ -41,6 +42,7 @@ if TYPE_CHECKING:
     from cdc.sinks.interface import Delivery
     from cdc.sinks.redis.chunk import Chunk
     from cdc.sinks.redis.connection import Connection
+    from cdc.sinks.redis.receipt import Receipt
     from cdc.sinks.redis.settings import RedisSettings
     from slots.postgres import Target
 
@@ -181,12 +183,19 @@ class RedisSink(Sink):
                     "redis_not_durable", reason=found.detail, remedy=found.remedy
                 )
             lost = await session.claim(self.history)
-            positions.next_receipt = session.make_durable
+            positions.next_receipt = partial(self._next_receipt, session, barrier)
             self._note_lost(lost)
             await positions.store_losses()
         self._session, self._barrier, self._memory = session, barrier, memory
         self.durability = str(barrier.durability)
         self._monitor = self._spawn(self._watch(connection, session, trimming))
+
+    async def _next_receipt(self, session: Session, barrier: Barrier) -> Receipt:
+        # Delivery begins after the takeover, which confirms no event, and so need not
+        # wait for a replica that is restarting.
+        if self._positions.is_takeover and barrier.is_replica_away:
+            return session.durable
+        return await session.make_durable()
 
     def _reset(self) -> None:
         if self._session is not None and self.is_leader:

@@ -222,6 +222,7 @@ async def replicated(shop_on, proxy, request):
 )
 async def test_planned_failover_loses_nothing(replicated, is_restarted):
     shop, name, replica = replicated
+    shop.overrides["CDC_REDIS__TIMEOUT_S"] = "300"  # a start must not wait for it
     async with AsyncExitStack() as stack:
         new = await stack.enter_async_context(Redis.from_url(replica.url))
         relay = await stack.enter_async_context(shop.process())
@@ -229,6 +230,8 @@ async def test_planned_failover_loses_nothing(replicated, is_restarted):
         await shop.has_each_once()
         await shop.stores_all()
         await new.replicaof("NO", "ONE")
+        await shop.commit(5)
+        await shop.has_each_once()
         if is_restarted:
             await relay.kill()
             relay = await stack.enter_async_context(shop.process())
