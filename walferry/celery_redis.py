@@ -7,6 +7,7 @@ that no worker reads. So each task's row carries those options.
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
+from urllib.parse import parse_qsl
 
 from kombu.transport.virtual.exchange import TopicExchange
 
@@ -31,7 +32,10 @@ def redis_route(
 
     """
     options = broker.transport_options
-    database = str(broker.virtual_host or "").strip("/") or "0"
+    # kombu keeps a redis+socket:// URL whole, as the host, with the database in it.
+    in_socket_url = dict(parse_qsl(str(broker.hostname).partition("?")[2]))
+    named = in_socket_url.get("virtual_host") or broker.virtual_host
+    database = str(named or "").strip("/") or "0"
     if not database.isdecimal():
         raise UsageError(
             f"task {task} cannot be sent: broker_url must end with a database number"
