@@ -213,8 +213,7 @@ class Attempt(ABC):
             _log.warning(
                 "rows_not_in_stream",
                 reason="rows that were written before `cdc init` are not published",
-                remedy="to publish them, stop the relay and run:"
-                " cdc replay --unproven --yes",
+                remedy="to publish them: cdc recover --yes",
             )
 
     def _annotated(self, position: Position) -> Position:

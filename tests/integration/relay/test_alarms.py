@@ -5,6 +5,7 @@ import json
 import re
 
 import pytest
+from aiohttp import web
 from psycopg.conninfo import make_conninfo
 
 from tests.integration.audit.stage import UNHEALTHY, status_when
@@ -110,7 +111,7 @@ async def test_events_that_wait_for_a_standby_are_counted(private_shop):
         assert await relay.stop() == 0
 
 
-async def test_automatic_recovery_raises_no_critical_alarm(shop):
+async def test_automatic_recovery_raises_no_critical_alarm_and_leaves_none(shop):
     source = shop.source
     backoff = {"CDC_BACKOFF__INITIAL_S": "3", "CDC_BACKOFF__MAX_S": "3"}
     async with shop.process(CDC_ON_SLOT_LOSS="resnapshot", **backoff) as relay:
@@ -126,8 +127,7 @@ async def test_automatic_recovery_raises_no_critical_alarm(shop):
         await shop.has(await source.insert_event())
         await relay.logged(event="alarm_cleared", alarm="missing")
         await relay.streaming()
-        # The slot was dropped on this server, so a deleted row could have been missed.
-        await has_alarms(relay, "outage")
+        await has_alarms(relay)
         assert await relay.stop() == 0
 
     assert [one for one in relay.log if one.get("alarm_level") == "critical"] == []
@@ -193,3 +193,33 @@ async def test_standby_is_ready_only_once_it_reaches_its_sink(shop, proxy):
 
                 await way.restore()
                 await standby.standing_by()
+
+
+async def test_failing_keys_make_the_leader_unready_only_if_all_fail(shop):
+    async def respond(seen):
+        is_good = seen.headers["walferry-key"] == "good"
+        return web.Response(status=204 if is_good else 503)
+
+    async def shows(code, text):
+        async def matches():
+            found, reason = await relay.get("/readyz")
+            return found == code and text in reason
+
+        await eventually(matches, what=f"{code}: {text}")
+
+    async with Receiver().listening() as receiver:
+        receiver.respond = respond
+        settings = {"CDC_SINK": "http", "CDC_HTTP_SINK__URL": f"{receiver.url}/events"}
+        shop = Relay(source=shop.source, overrides=settings)
+        await shop.succeeds("init", "--yes")
+        async with shop.process() as relay:
+            await relay.streaming()
+            await shop.source.insert_event(key="bad")
+            await shows(200, "1 key")
+            await status_when(shop, lambda status: status["problems"], UNHEALTHY)
+
+            await shop.source.insert_event(key="worse")
+            await shows(503, "2 keys")
+
+            await shop.source.insert_event(key="good")
+            await shows(200, "2 keys")
