@@ -30,7 +30,7 @@ RULES = Path(__file__).parents[3] / "deploy" / "prometheus-alerts.yml"
 INSTANCE = "watch:9187"
 PAGING = {
     *(Kind.LOST, Kind.AHEAD, Kind.MISSING, Kind.ROWS_DELETED, Kind.TOPIC_LOST),
-    *(Kind.UNRESERVED, Kind.RETAINED, Kind.BUDGET, Kind.TIME_TO_LOSS),
+    *(Kind.OUTAGE, Kind.UNRESERVED, Kind.RETAINED, Kind.BUDGET, Kind.TIME_TO_LOSS),
 }
 """The alarms that mean a loss, or a WAL limit that is near."""
 
@@ -341,7 +341,7 @@ def test_only_losses_and_the_wal_limit_page_among_the_alarms(promtool, tmp_path)
     run_promtool(promtool, tmp_path, [test])
 
 
-def test_job_whose_relays_are_all_down_pages_unless_it_was_removed(promtool, tmp_path):
+def test_job_that_is_down_or_stuck_pages_unless_it_was_removed(promtool, tmp_path):
     gone, down = "1 1 stale", "1 1 0x10"
     series = {
         'walferry_leader{job="crashed"}': gone,
@@ -351,11 +351,13 @@ def test_job_whose_relays_are_all_down_pages_unless_it_was_removed(promtool, tmp
         'walferry_leader{job="pair",instance="a"}': "1x12",
         'up{job="pair",instance="b"}': down,
         'up{job="no relay"}': down,
+        'walferry_leader{job="stuck"}': "0 1 " * 6,
+        'walferry_state{job="stuck",state="stuck"}': "1 0 " * 6,
     }
     no_leader = 'alertname="WalferryNoLeader"'
     test = {
         "input_series": [{"series": k, "values": v} for k, v in series.items()],
-        "promql_expr_test": [firing_at(10, no_leader, "job", "crashed")],
+        "promql_expr_test": [firing_at(10, no_leader, "job", "crashed", "stuck")],
     }
 
     run_promtool(promtool, tmp_path, [test])
