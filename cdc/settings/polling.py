@@ -23,8 +23,8 @@ class PollingSettings(Group):
     )
     backlog_age: str = Field(
         "5m:30m",
-        description="alarm on the age of the oldest unpublished event:"
-        " `WARNING:CRITICAL`, or `off`",
+        description="alarm on the age of the oldest unpublished event, also with a"
+        " slot: `WARNING:CRITICAL`, or `off`",
     )
 
     @field_validator("backlog_age")
