@@ -57,6 +57,7 @@ async def replace_table(system):
     if needs_rows or system.rng.random() < 0.5:
         continues_seq = application.has_sequence and len(rows) % 2 == 1
         copy = _COPY_ROWS + _CONTINUE_SEQ * continues_seq
+        history.has_restarted_seq |= application.has_sequence and not continues_seq
         history.note_rewrite()
     else:
         history.left_behind |= rows

@@ -83,6 +83,8 @@ class History:
     discarded: set[int] = field(default_factory=set)
     compacted_topics: set[str] = field(default_factory=set)
     has_several_tables: bool = False
+    # A table was rebuilt with its rows, and with a sequence that began at 1 again.
+    has_restarted_seq: bool = False
     replays: set[str] = field(default_factory=set)
     # Not at the broker when the operator skipped a gap.
     in_skipped_gap: set[int] = field(default_factory=set)
@@ -314,6 +316,12 @@ def _inversion(history, late, early):
     # can also precede a parked event, which keeps its streamed headers.
     opened_with = history.committed[early.number].opened_with or late.number
     if (late.run or opened_with < late.number) and early.run and not event.has_sequence:
+        return Exemption.APPROXIMATE_ORDER
+    # The same holds after a restart of seq, except for a compacted key, which is kept.
+    is_by_txid = (
+        history.has_restarted_seq and late.topic not in history.compacted_topics
+    )
+    if is_by_txid and early.run and opened_with < late.number:
         return Exemption.APPROXIMATE_ORDER
     return None
 

@@ -94,6 +94,8 @@ async def _heal(system):
     system.rng = random.Random(0)  # noqa: S311
     await system.unblock()
     await _prove_rows(system)
+    if system.history.has_restarted_seq and system.history.compacted_topics:
+        await _decide_kept_rows(system)
     if system.has_rejected_event:
         await steps.raise_size_limit(system)
     await system.catch_up()
@@ -110,6 +112,25 @@ async def _prove_rows(system):
         await steps.replay_unproven(system)
     elif system.settings["source"] == "polling" and not history.polled:
         await diagnostics.unproven_rows(system)
+
+
+async def _decide_kept_rows(system):
+    """Replay each kept row that is its key's newest value, and discard the others."""
+    history = system.history
+    await system.catch_up()
+    state = [one for one in history.committed.values() if one.topic == "state"]
+    newest = {event.key: event for event in state}
+    for one in (await system.cdc("parked", "list", "--skipped", "--json")).json:
+        if "may hold a newer value" not in one["reason"]:
+            continue
+        event = next(e for e in state if (e.id, e.key) == (one["id"], one["key"]))
+        if event is newest[event.key]:
+            async with steps.new_runs(system, history.replays):
+                words = "replay", "--id", event.id, "--key", event.key, "--yes"
+                await system.cdc(*words)
+        else:
+            await system.cdc("parked", "discard", "--skipped", one["position"], "--yes")
+            history.discarded.add(event.number)
 
 
 async def _verify(system):

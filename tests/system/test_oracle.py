@@ -137,6 +137,27 @@ def test_recovered_row_may_arrive_too_early_only_if_its_table_has_no_seq_column(
     assert bool(found.exemption) == (not has_sequence and opened_with == 1)
 
 
+@pytest.mark.parametrize(
+    ("opened_with", "compacted", "is_exempt"),
+    [(1, set(), True), (None, set(), False), (1, {"orders"}, False)],
+)
+def test_restarted_seq_excuses_only_overlapping_transactions_of_an_uncompacted_key(
+    opened_with, compacted, is_exempt
+):
+    events = {n: Event(n, "orders", "k", {"n": n}, id=str(n)) for n in (2, 3)}
+    events[3].opened_with = opened_with
+    settings = Scenario.parse("sink=kafka").settings
+    history = History(
+        settings, events, compacted_topics=compacted, has_restarted_seq=True
+    )
+
+    found = anomalies(
+        history, [record(3, "run"), record(2, "run")], events, is_final=True
+    )
+
+    assert {bool(one.exemption) for one in found} == {is_exempt}
+
+
 def test_event_of_a_replaced_table_may_be_overtaken_only_by_a_later_tables_event():
     assert violations([2, 1], replaced_tables=[({1}, {1})]) == []
     for rows in ({1, 2}, {1}):

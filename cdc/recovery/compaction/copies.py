@@ -141,7 +141,7 @@ class Copies:
             self._known.put(newest, [*map(max, before, sort_keys(row))])
 
     def may_misplace(self, table: str, event: Event) -> bool:
-        """Return whether a copied ``txid`` may have put this row out of order.
+        """Return whether a copied ``txid`` or a restart may have misplaced this row.
 
         The order in question is that between the row and the rows of its key that are
         already published.
@@ -189,6 +189,8 @@ class Copies:
         if (last := self._row("row", row.key_hash, last_id)) is None:
             return False
         committed_ms = record_ms if last_xid else 0
+        if is_doubted_by_restart(row, last, committed_ms):
+            return True
         return may_follow(
             row, last, is_passed=self._is_passed(row), committed_ms=committed_ms
         ) or may_follow(last, row, is_passed=self._is_passed(last))
@@ -251,6 +253,23 @@ def is_order_uncertain(one: SortKeys, other: SortKeys) -> bool:
     if highest[0] == other_highest[0]:  # one transaction, which is ordered by seq
         return (highest < other_highest) != (lowest < other_lowest)
     return lowest < other_highest and other_lowest < highest
+
+
+def is_doubted_by_restart(row: Insert, last: Insert, committed_ms: int) -> bool:
+    """Return whether ``txid``, which sorts rows after a restart, may misorder these.
+
+    It does so if the transaction that began first committed last. Its row then has the
+    higher ``seq``, or, if it was open across the restart, a low one. ``committed_ms``
+    is the timestamp of the record that was streamed for ``last``, or 0.
+    """
+    if not (row.drawn and last.drawn) or row.xid == last.xid:
+        return False
+    first, second = (row, last) if row.seq < last.seq else (last, row)
+    if first is last and _is_dated_after_commit(row, last, committed_ms):
+        return False
+    if first.is_inherited != second.is_inherited:
+        return bool(second.is_inherited)
+    return first.drawn >= second.drawn or first.is_low > second.is_low
 
 
 def looks_older(row: Insert, other: Insert, timestamp_ms: int) -> bool:

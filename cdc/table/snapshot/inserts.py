@@ -4,6 +4,8 @@ A row whose ``xmin`` differs from its ``txid`` was usually updated, or inserted 
 savepoint. But it may also be a new row with a copied ``txid``, which only its ``seq``
 or its time column reveals. Transactions are sorted by their last ``seq``, so such a row
 also moves the other rows with that ``txid``.
+
+After a restart of ``seq``, the order of any two rows of a key may be in doubt.
 """
 
 from __future__ import annotations
@@ -13,10 +15,16 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from psycopg import sql
 
-from cdc.table.catalog.row_transactions import ROW_XID
-from cdc.table.snapshot.order import same_transaction
-from cdc.table.snapshot.query import in_a_gap, is_in_bounds, is_published, rows_of
-from cdc.table.snapshot.restarted_seq import read_numbering
+from cdc.table.catalog.row_transactions import ROW_XID, TXID
+from cdc.table.snapshot.order import BY_TXID, same_transaction
+from cdc.table.snapshot.query import (
+    in_a_gap,
+    is_in_bounds,
+    is_published,
+    rows_of,
+    selected_rows,
+)
+from cdc.table.snapshot.restarted_seq import has_restarted
 from cdc.table.snapshot.row_cursor import pieces
 
 if TYPE_CHECKING:
@@ -30,24 +38,34 @@ _MAY_BE_COPY: Final = sql.SQL("(xmin <> txid::xid AND seq > 0)")
 _HAS_CANDIDATES: Final = sql.SQL("SELECT FROM {} WHERE {} LIMIT 1")
 # A txid of 0 or 1 stands for an unknown transaction, whose rows are never divided.
 _INSERTS: Final = sql.SQL("""
-WITH inserts AS (
-    SELECT {id} AS id, pg_catalog.hashtextextended({key}, {oid}) AS key,
-           {seq} AS seq, {inserted_by} AS inserted_by, {xid} AS written_by,
+WITH numbered AS (
+    SELECT {id} AS id, pg_catalog.hashtextextended({key}, {oid}) AS key, txid,
+           {numbers}, {inserted_by} AS inserted_by, {xid} AS written_by,
            {created_ms} AS created_ms, {may_be_copy} AS may_be_copy,
            {in_a_gap} AS in_a_gap, {is_selected} AS is_selected,
-           pg_catalog.max({seq}) OVER whole AS last,
-           GREATEST({seq}, pg_catalog.max({seq})
-               FILTER (WHERE xmin = txid::xid OR txid <= '1') OVER whole) AS last_own,
+           ROW({transaction}) AS transaction, xmin = txid::xid OR txid <= '1' AS is_own,
+           ({txid} NOT BETWEEN {created_by} AND {xid} AND {xid} >= {created_by})
+               AS is_inherited
+      FROM {rows}),
+inserts AS (
+    SELECT *, pg_catalog.max(seq) OVER whole AS last,
+           GREATEST(seq, pg_catalog.max(seq) FILTER (WHERE is_own) OVER whole)
+               AS last_own,
            pg_catalog.count(*) OVER (PARTITION BY txid, seq) > 1 AS has_twin
-      FROM {rows} WINDOW whole AS (PARTITION BY {transaction})),
+      FROM numbered WINDOW whole AS (PARTITION BY transaction)),
 keys AS (
     SELECT *, pg_catalog.bool_or(is_selected) OVER same_key AND pg_catalog.bool_or(
-                  may_be_copy OR last > last_own) OVER same_key AS is_needed
+                  may_be_copy OR last > last_own OR drawn > 0) OVER same_key AS needed
       FROM inserts WINDOW same_key AS (PARTITION BY key))
 SELECT id, key, seq, inserted_by, written_by, created_ms, last, last_own,
-       may_be_copy, has_twin, in_a_gap
-  FROM keys WHERE is_needed
+       may_be_copy, has_twin, in_a_gap, drawn, is_low, is_inherited
+  FROM keys WHERE needed
 """)
+_AS_DRAWN: Final = sql.SQL("seq, 0 AS drawn, false AS is_low")
+_RENUMBERED: Final = sql.SQL("""
+pg_catalog.dense_rank() OVER (ORDER BY {0}) AS seq, seq AS drawn,
+seq < pg_catalog.max(seq) OVER (ORDER BY {0}) AS is_low""").format(BY_TXID)
+_FIRST_TXID: Final = sql.SQL("SELECT pg_catalog.min({}) FROM {}")
 _KEY: Final = sql.SQL('pg_catalog.concat({}) COLLATE pg_catalog."C"')
 # A time in the future is not the time of the insert.
 _CREATED_MS: Final = sql.SQL("""
@@ -70,6 +88,10 @@ class Insert(NamedTuple):
         last_own_seq: the same, if the other rows that may be copies are left out.
         has_twin: another row has its ``txid`` and seq, so one of them is a copy.
         is_in_gap: a gap selects it, by its transaction or its time.
+        drawn: its own ``seq`` if that has restarted, otherwise 0. The field ``seq`` is
+            then its rank by ``txid``.
+        is_low: ``drawn`` is below that of a row with a lower rank.
+        is_inherited: it was copied from an older table, or restored from a dump.
 
     """
 
@@ -85,24 +107,38 @@ class Insert(NamedTuple):
     may_be_copy: bool
     has_twin: bool
     is_in_gap: bool
+    drawn: int = 0
+    is_low: bool = False
+    is_inherited: bool = False
 
 
 async def read_inserts(
     connection: Connection, selection: Selection, mapping: EventMapping
 ) -> AsyncGenerator[Insert, None]:
-    """Yield all rows of the selected keys whose order a copied txid may affect."""
+    """Yield all rows of the selected keys whose order may be in doubt."""
     for table in selection.tables:
         if not (table.traits.is_sequenced and table.id_column and table.key_column):
             continue
         rows = rows_of(table)
-        if not await connection.rows(_HAS_CANDIDATES.format(rows, _MAY_BE_COPY)):
+        # A possible copy is compared with older rows too, by their seq.
+        has_copies = await connection.rows(_HAS_CANDIDATES.format(rows, _MAY_BE_COPY))
+        first_xid: int | None = 0
+        if not has_copies:
+            query = _FIRST_TXID.format(TXID, selected_rows(table, selection))
+            ((first_xid,),) = await connection.rows(query)
+        restarted = first_xid is not None and await has_restarted(
+            connection, table, first_xid
+        )
+        if not (has_copies or restarted):
             continue
-        traits = (await read_numbering(connection, table)).applied_to(table).traits
+        traits = table.traits
         query = _INSERTS.format(
             id=sql.Identifier(table.id_column),
             key=_KEY.format(sql.Identifier(table.key_column)),
             oid=table.relation.oid,
-            seq=traits.seq,
+            numbers=_RENUMBERED if restarted else _AS_DRAWN,
+            txid=TXID,
+            created_by=traits.created_by,
             inserted_by=traits.inserted_by,
             may_be_copy=_MAY_BE_COPY,
             xid=ROW_XID,
@@ -111,16 +147,19 @@ async def read_inserts(
             is_selected=sql.SQL("({} AND {})").format(
                 is_published(table), is_in_bounds(table, selection)
             ),
-            transaction=same_transaction(traits, selection.restored_seq),
+            transaction=same_transaction(0 if restarted else selection.restored_seq),
             rows=rows,
         )
         async with aclosing(pieces(connection, query.as_bytes(connection))) as read:
             async for piece in read:
-                for event_id, *numbers, is_copy, has_twin, in_gap in piece:
+                for event_id, *values in piece:
                     text = (event_id or b"").decode(errors="replace")
-                    values = (int(one or 0) for one in numbers)
-                    flags = (one == b"t" for one in (is_copy, has_twin, in_gap))
-                    yield Insert._make([str(table.name), text, *values, *flags])
+                    yield Insert._make([str(table.name), text, *map(_parsed, values)])
+
+
+def _parsed(value: bytes | None) -> int:
+    """Return a number or a boolean in Postgres's text format; 0 for NULL."""
+    return value == b"t" if value in (b"t", b"f") else int(value or 0)
 
 
 def _created_ms(table: OutboxTable, mapping: EventMapping) -> sql.Composable:

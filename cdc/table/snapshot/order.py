@@ -2,7 +2,8 @@
 
 With the columns ``txid`` and ``seq``, transactions are ordered by their last insert.
 That is commit order for a key whose writers take a common lock before that insert.
-Otherwise values that survive an UPDATE come first, since ``xmin`` does not.
+If ``seq`` has restarted, they are ordered by ``txid``. Without these columns, values
+that survive an UPDATE come first, since ``xmin`` does not.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from psycopg import sql
 
-from cdc.table.catalog.row_transactions import COMMIT_TIME, ROW_XID
+from cdc.table.catalog.row_transactions import COMMIT_TIME, ROW_XID, TXID
 from cdc.table.catalog.xid_sql import full_xid
 
 if TYPE_CHECKING:
@@ -36,8 +37,10 @@ CASE WHEN pg_catalog.bool_and(
 # A new cluster reuses the txids of restored rows. Those rows are the ones whose txid is
 # newer than their xmin, and they are not part of the transaction that has it now.
 # After an UPDATE, only their seq shows that.
-_TRANSACTION: Final = sql.SQL("txid, txid::text::int8 > {} OR {} <= {}")
-_LAST_INSERT: Final = sql.SQL("pg_catalog.max({0}) OVER (PARTITION BY {1}), {0}")
+_TRANSACTION: Final = sql.SQL("txid, txid::text::int8 > {} OR seq <= {}")
+_LAST_INSERT: Final = sql.SQL("pg_catalog.max(seq) OVER (PARTITION BY {}), seq")
+BY_TXID: Final = sql.SQL("{} <= {}, txid, seq").format(TXID, ROW_XID)
+"""The sort keys after a restart of ``seq``. Rows from another cluster come first."""
 _TRAITS: Final = sql.SQL("""
 SELECT ARRAY(SELECT a.attname::text FROM pg_catalog.pg_attribute a
               WHERE a.attrelid = %(oid)s::oid AND a.attnum > 0 AND NOT a.attisdropped
@@ -68,7 +71,7 @@ class Traits(NamedTuple):
         serial: another column that is filled from a sequence.
         was_updated: the server's statistics have counted an UPDATE.
         created_by: the transaction that created it in its schema.
-        seq: numbers its rows in the order of their inserts; see ``restarted_seq``.
+        has_restarted: its ``seq`` does not order the rows; see ``restarted_seq``.
 
     """
 
@@ -77,7 +80,7 @@ class Traits(NamedTuple):
     serial: str | None = None
     was_updated: bool = False
     created_by: int = 0
-    seq: sql.Composable = sql.SQL("seq")
+    has_restarted: bool = False
 
     @property
     def inserted_by(self) -> sql.Composable:
@@ -127,8 +130,8 @@ def publishing_order(
                     written_at=COMMIT_TIME,
                 )
             )
-        transaction = same_transaction(traits, restored_seq)
-        keys.append(_LAST_INSERT.format(traits.seq, transaction))
+        by_last_insert = _LAST_INSERT.format(same_transaction(restored_seq))
+        keys.append(BY_TXID if traits.has_restarted else by_last_insert)
         if all_sequenced:
             return [*keys, *_PLACE]
     if tracks_commits and not traits.was_updated:
@@ -155,9 +158,9 @@ def publishing_order(
     return [*keys, ROW_XID, _STATEMENT, *_PLACE]
 
 
-def same_transaction(traits: Traits, restored_seq: int) -> sql.Composed:
+def same_transaction(restored_seq: int) -> sql.Composed:
     """Return the expressions that are equal for rows sorted as one transaction."""
-    return _TRANSACTION.format(ROW_XID, traits.seq, restored_seq)
+    return _TRANSACTION.format(ROW_XID, restored_seq)
 
 
 def bounding_order(*, tracks_commits: bool) -> list[sql.Composable]:

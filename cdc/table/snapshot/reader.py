@@ -30,7 +30,7 @@ from cdc.table.snapshot.query import (
     rows_query,
     selected_rows,
 )
-from cdc.table.snapshot.restarted_seq import Numbering, read_numbering
+from cdc.table.snapshot.restarted_seq import has_restarted
 from cdc.table.snapshot.row_cursor import PIECE_BYTES, pieces
 from cdc.table.snapshot.survey import (
     Census,
@@ -163,17 +163,18 @@ class Snapshot:
             at_ms=self.at_ms,
             xmax=self.xmax,
         )
-        numberings = {
-            oid: await self._numbering(summary.table, survey.first_xid)
-            for oid, summary in tables.items()
+        restarted = [
+            summary.table.name
+            for summary in tables.values()
             if sum(group.rows for group in summary.selected) > 1
-        }
-        survey = survey._replace(numberings=numberings)
+            and await self._has_restarted(summary.table, survey.first_xid)
+        ]
+        survey = survey._replace(restarted=restarted)
         return Census(survey, replace(selection, starts=survey.starts), tables)
 
-    async def _numbering(self, table: OutboxTable, first_xid: int = 0) -> Numbering:
+    async def _has_restarted(self, table: OutboxTable, first_xid: int = 0) -> bool:
         with self._explained(table, None):
-            return await read_numbering(self._connection, table, first_xid)
+            return await has_restarted(self._connection, table, first_xid)
 
     async def ages(
         self,
@@ -223,12 +224,14 @@ class Snapshot:
         all_sequenced = survey is not None and not survey.disorder
         for table in selection.tables:
             mapper = mapping.bind(table.relation, table.name)
-            numbering, connection = Numbering(), self._connection
+            connection = self._connection
             if survey is not None:
-                numbering = survey.numberings.get(table.relation.oid or 0, numbering)
-            elif not bounds.ids:  # a lookup by id is not worth a scan for restarts
-                numbering = await self._numbering(table)
-            ordered = numbering.applied_to(table)
+                restarted = table.name in survey.restarted
+            else:  # a lookup by id is not worth a scan for restarts
+                restarted = not bounds.ids and await self._has_restarted(table)
+            ordered = replace(
+                table, traits=table.traits._replace(has_restarted=restarted)
+            )
             composed = rows_query(ordered, selection, all_sequenced=all_sequenced)
             query = composed.as_bytes(connection)
             reader = pieces(connection, query, piece_bytes=piece_bytes)

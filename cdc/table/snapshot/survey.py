@@ -20,8 +20,8 @@ from cdc.table.snapshot.query import is_in_bounds, is_published, rows_of, select
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
+    from cdc.outbox import TableName
     from cdc.table.snapshot.query import OutboxTable, Selection
-    from cdc.table.snapshot.restarted_seq import Numbering
 
 _GROUPS: Final = sql.SQL("""
 SELECT {is_published}, {is_in_bounds}, {is_recent},
@@ -40,6 +40,10 @@ _TXID: Final = sql.SQL(
     "CASE WHEN txid <= '9223372036854775807' THEN txid::text::int8 ELSE 0 END"
 )
 _IS_UNSEQUENCED: Final = sql.SQL("(txid <> '0' AND seq IS NOT NULL) IS NOT TRUE")
+_RESTARTED: Final = (
+    "seq has restarted in {}, so its rows are sorted by txid, and transactions that"
+    " overlapped may be out of order"
+)
 _TRUE: Final = sql.SQL("true::bool")
 _NULL: Final = sql.SQL("NULL::int8")
 _NO_ROWS_LATEST: Final = "0001-01-02 00:00:00+00"
@@ -139,7 +143,7 @@ class Survey(NamedTuple):
         first_xid: a lower bound on their ``txid``; 0 if unknown.
         starts: see :class:`cdc.table.snapshot.query.Selection`.
         restored_seq: rows up to this ``seq`` are known to come from another cluster.
-        numberings: by oid, for the tables that have several selected rows.
+        restarted: the tables whose ``seq`` has restarted within these rows.
 
     """
 
@@ -150,12 +154,12 @@ class Survey(NamedTuple):
     first_xid: int = 0
     starts: Mapping[int, str | None] = {}
     restored_seq: int = 0
-    numberings: Mapping[int, Numbering] = {}
+    restarted: Sequence[TableName] = ()
 
     @property
     def approximation(self) -> str:
         """Why the order is only approximate; empty if it is exact."""
-        doubts = (numbering.doubt for numbering in self.numberings.values())
+        doubts = map(_RESTARTED.format, self.restarted)
         return "; ".join(filter(None, (self.disorder, *doubts)))
 
 

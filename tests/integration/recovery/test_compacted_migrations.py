@@ -20,6 +20,7 @@ UPDATE outbox SET type = type
 """
 COPY = "INSERT INTO rebuilt SELECT * FROM outbox;"
 CONTINUE_SEQ = "ALTER TABLE rebuilt ALTER seq RESTART 1000;"
+RESTART = "ALTER TABLE outbox ALTER seq RESTART"
 SWAP = "ALTER TABLE outbox RENAME TO retired; ALTER TABLE rebuilt RENAME TO outbox;"
 
 
@@ -86,3 +87,30 @@ async def test_updated_row_does_not_overwrite_a_newer_row_of_an_older_transactio
     assert (
         json.loads(await shop.succeeds("parked", "list", "--skipped", "--json")) == []
     )
+
+
+@pytest.mark.parametrize("restart", ["before", "between"])
+async def test_key_whose_order_a_restart_puts_in_doubt_is_kept_for_the_operator(
+    shop, restart
+):
+    """The newest value has the lower txid, by which the rows are then sorted."""
+    await shop.stream("other")
+    await shop.source.drop_slot()
+    calm = [await shop.insert("calm") for _ in range(3)]
+    if restart == "before":
+        await shop.source.execute(RESTART)
+    async with await connect(shop.source.dsn) as slow, slow.transaction():
+        await slow.execute("SELECT pg_current_xact_id()")
+        older = await shop.insert("k")
+        if restart == "between":
+            await shop.source.execute(RESTART)
+        newest = await insert(slow, shop, "k")
+    for _ in range(2):
+        await shop.insert("other key")
+
+    await shop.run("resnapshot --yes")
+
+    skipped = json.loads(await shop.succeeds("parked", "list", "--skipped", "--json"))
+    assert await shop.values("calm") == calm
+    assert await shop.values("k") == [newest]
+    assert [one["id"] for one in skipped] == [older]

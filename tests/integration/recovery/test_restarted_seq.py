@@ -1,4 +1,4 @@
-"""Recovery keeps commit order when ``seq`` starts again, and warns of the restart."""
+"""When ``seq`` starts again, recovery warns and sorts by ``txid``."""
 
 import pytest
 
@@ -14,7 +14,6 @@ INSERT = """
 INSERT INTO outbox (aggregatetype, aggregateid, type) VALUES ('order', 'k', 'set')
 RETURNING id::text
 """
-COPY_SEQ = INSERT.replace("type)", "type, seq)").replace("'set')", "'set', 2)")
 ROWS = ["insert"] * 4
 CONTINUE = "SELECT setval(pg_get_serial_sequence('outbox', 'seq'), 10000)"
 REBUILD = CREATE + COPY + SWAP
@@ -22,8 +21,6 @@ RESTART = "ALTER TABLE outbox ALTER seq RESTART"
 REWRITE = "ALTER TABLE outbox ADD noise real DEFAULT random()"
 PRUNED = "ALTER TABLE outbox ALTER seq RESTART 1000"
 GRANT = "GRANT USAGE ON SEQUENCE outbox_seq_seq TO PUBLIC"
-NO_TIME = "ALTER TABLE outbox ALTER created_at DROP DEFAULT"
-SKEW = "ALTER TABLE outbox ALTER created_at SET DEFAULT now() - interval '1 hour'"
 USE_XID = "SELECT pg_current_xact_id()"
 HISTORIES = {
     "restart": [*ROWS, RESTART, *ROWS],
@@ -38,15 +35,11 @@ HISTORIES = {
         *(PRUNED, *ROWS, CREATE + SWAP, *ROWS),
         "INSERT INTO outbox SELECT * FROM retired",
     ],
-    "four restarts": [*[*ROWS, RESTART] * 4, *ROWS],
-    "slow transaction after a restart": [
-        *(*ROWS * 2, RESTART, "begin", *ROWS, "commit")
-    ],
-    "slow transaction that repeats a number": [
-        *(*ROWS, "insert", RESTART, "begin", *ROWS, "commit", *ROWS)
-    ],
+    "five restarts": [*[*ROWS, RESTART] * 5, *ROWS],
+    "setval to a used number": [*ROWS, CONTINUE.replace("10000", "1"), *ROWS],
+    "restart of a pruned table": [PRUNED, *ROWS, RESTART, *ROWS, CONTINUE, *ROWS],
+    "large numbers": [f"{RESTART} {2**62}", *ROWS, REBUILD, *ROWS],
     "lower setval": [PRUNED, *ROWS, CONTINUE.replace("10000", "1"), *ROWS],
-    "missing time": [*ROWS, RESTART, *ROWS, NO_TIME, *ROWS],
 }
 WITHOUT_RESTART = {
     "rebuild with setval": [*ROWS, REBUILD, CONTINUE, *ROWS],
@@ -56,21 +49,6 @@ WITHOUT_RESTART = {
         *("begin", "open savepoint", REBUILD, *ROWS, "commit", *ROWS)
     ],
     "slow transaction without a restart": ["begin", *ROWS, "commit", *ROWS],
-}
-BEYOND_LIMITS = {
-    "five restarts": [*[*ROWS, RESTART] * 5, *ROWS],
-    "numbers that would overflow": [f"{RESTART} {2**62}", *ROWS, REBUILD, *ROWS],
-    "two restarts with one sign": [
-        *(PRUNED, *ROWS, f"{RESTART} 100", *ROWS, RESTART, *ROWS)
-    ],
-    "slow transaction next to a restart": [*ROWS, RESTART, "begin", *ROWS, "commit"],
-    "copied seq during a slow transaction": [
-        *(*ROWS, GRANT, "begin", "copy", "insert", "commit")
-    ],
-    "only a slow transaction after the restart": [
-        *(PRUNED, "begin", *ROWS, REBUILD, "commit")
-    ],
-    "setval to a used number": [*ROWS, CONTINUE.replace("10000", "1"), *ROWS],
 }
 
 
@@ -92,16 +70,14 @@ class Writer:
                     await slow.execute("BEGIN; SELECT pg_current_xact_id()")
                 elif step == "open savepoint":
                     await slow.execute("SAVEPOINT s; CREATE TEMPORARY TABLE t ()")
-                elif step == "copy":
-                    await self._insert(app, COPY_SEQ)
                 elif step == "commit":
                     await self._insert(slow)
                     await slow.execute("COMMIT")
                 else:
                     await app.execute(step)
 
-    async def _insert(self, connection, insert=INSERT):
-        self.ids.append((await (await connection.execute(insert)).fetchone())["id"])
+    async def _insert(self, connection):
+        self.ids.append((await (await connection.execute(INSERT)).fetchone())["id"])
 
 
 async def recovered(source, tmp_path, *, warns=True):
@@ -112,7 +88,11 @@ async def recovered(source, tmp_path, *, warns=True):
     return relay.ids()
 
 
-@pytest.mark.parametrize("afterwards", [[], [REWRITE]], ids=["fresh", "rewritten"])
+@pytest.mark.parametrize(
+    "afterwards",
+    [[], pytest.param([REWRITE], marks=pytest.mark.slow)],
+    ids=["fresh", "rewritten"],
+)
 @pytest.mark.parametrize("history", HISTORIES | WITHOUT_RESTART)
 async def test_rows_are_recovered_in_commit_order(
     source_of, tmp_path, history, afterwards
@@ -125,16 +105,16 @@ async def test_rows_are_recovered_in_commit_order(
     assert await recovered(source, tmp_path, warns=history in HISTORIES) == writer.ids
 
 
-@pytest.mark.parametrize("history", BEYOND_LIMITS)
-async def test_rows_that_cannot_be_ordered_are_recovered_with_a_warning(
-    source_of, tmp_path, history
+async def test_transaction_that_began_first_is_published_first_after_a_restart(
+    source_of, tmp_path
 ):
     source, writer = await source_of("18"), Writer()
     await source.create_outbox(TABLE.format(RANDOM))
 
-    await writer.run(source, [*BEYOND_LIMITS[history], REWRITE])
+    await writer.run(source, [*ROWS, RESTART, "begin", "insert", "commit"])
 
-    assert sorted(await recovered(source, tmp_path)) == sorted(writer.ids)
+    *earlier, quick, slow = writer.ids
+    assert await recovered(source, tmp_path) == [*earlier, slow, quick]
 
 
 async def test_resnapshot_warns_of_a_restart(source_of, tmp_path):
@@ -146,22 +126,6 @@ async def test_resnapshot_warns_of_a_restart(source_of, tmp_path):
 
     assert "order_approximate" in await relay.output("resnapshot", "--all", "--yes")
     assert relay.ids() == writer.ids
-
-
-async def test_number_that_repeats_an_unselected_row_shows_a_restart(
-    source_of, tmp_path
-):
-    """Neither the catalog nor the sequence's value shows this restart."""
-    source, writer = await source_of("18"), Writer()
-    await source.create_outbox(TABLE.format(RANDOM))
-    relay = FileRelay(source=source, path=tmp_path / "events.jsonl")
-    restart = CONTINUE.replace("10000", "1")
-    await writer.run(source, [*ROWS * 3, restart, *ROWS, CONTINUE, *ROWS])
-
-    output = await relay.output("replay", "--since", writer.ids[10], "--yes")
-
-    assert "order_approximate" in output
-    assert relay.ids() == writer.ids[10:]
 
 
 async def test_restart_before_the_selected_rows_causes_no_warning(source_of, tmp_path):
@@ -181,9 +145,8 @@ async def test_restart_before_the_selected_rows_causes_no_warning(source_of, tmp
     [
         pytest.param([*ROWS, REBUILD, *ROWS], ROWS, id="before"),
         pytest.param([PRUNED, *ROWS, REBUILD, *ROWS], ROWS, id="pruned"),
-        pytest.param([*ROWS * 3, REBUILD, *ROWS], [*ROWS, REWRITE], id="rewritten"),
         pytest.param([*[USE_XID] * 99, *ROWS], [*ROWS, REBUILD, *ROWS], id="after"),
-        pytest.param([*[USE_XID] * 600, *ROWS], [SKEW, *ROWS * 60], id="none"),
+        pytest.param([*[USE_XID] * 600, *ROWS], ROWS * 60, id="none"),
     ],
 )
 async def test_rows_from_another_cluster_are_recovered_in_commit_order(
@@ -200,23 +163,3 @@ async def test_rows_from_another_cluster_are_recovered_in_commit_order(
 
     warns = REBUILD in before + after
     assert await recovered(new, tmp_path, warns=warns) == writer.ids
-
-
-async def test_many_earlier_transactions_show_a_restart(source_of, tmp_path):
-    """No number repeats or exceeds the sequence, and the rewrite resets xmin."""
-    source, writer = await source_of("18"), Writer()
-    await source.create_outbox(TABLE.format(RANDOM))
-    many = [PRUNED, *ROWS * 250]
-
-    await writer.run(source, [*many, REBUILD, *ROWS, CONTINUE, *ROWS, REWRITE])
-
-    assert await recovered(source, tmp_path) == writer.ids
-
-
-async def test_skewed_clocks_do_not_pass_for_a_restart(source_of, tmp_path):
-    source, writer = await source_of("18"), Writer()
-    await source.create_outbox(TABLE.format(RANDOM))
-
-    await writer.run(source, [*ROWS, SKEW, *ROWS * 250, REBUILD, CONTINUE, *ROWS])
-
-    assert await recovered(source, tmp_path, warns=False) == writer.ids

@@ -81,3 +81,24 @@ def test_row_looks_older_than_its_keys_last_record_only_if_seq_and_time_agree(
     copies.note_last("orders", event("2")._replace(timestamp_ms=200), xid)
 
     assert copies.compare("a", event("1"), 1001).looks_older == looks_older
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "is_in_doubt"),
+    [
+        ({"drawn": 1}, {"drawn": 2}, False),
+        ({"drawn": 2}, {"drawn": 1}, True),
+        ({"drawn": 1, "is_low": True}, {"drawn": 9}, True),
+        ({"drawn": 9, "is_inherited": True}, {"drawn": 1, "is_low": True}, False),
+        ({"drawn": 1}, {"drawn": 9, "is_inherited": True}, True),
+    ],
+)
+@pytest.mark.parametrize(("published", "judged"), ["12", "21"])
+def test_after_a_restart_a_row_is_in_doubt_if_its_seq_contradicts_its_txid(
+    copies, first, second, published, judged, is_in_doubt
+):
+    copies.note_row(row("a", 1, 1)._replace(**first))
+    copies.note_row(row("a", 2, 2)._replace(**second))
+    copies.note_last("orders", event(published))
+
+    assert copies.may_misplace("a", event(judged)) == is_in_doubt
