@@ -182,6 +182,7 @@ def fill_with(partitioner: Partitioner) -> Callable[..., Event | None]:
     return partial(python_fill, partitioner=partitioner)
 
 
+fill: Callable[..., Event | None]
 murmur2, fill = python_murmur2, python_fill
 
 try:
