@@ -57,6 +57,8 @@ async def audit_at_rest(system):
     records = [one for one in await system.broker.records() if not one.is_erased]
     absent = rows - {record.number for record in records}
     compacted = {n for n in rows if history.committed[n].topic == "state"}
+    # Recovery may keep a row whose record we had read before it was compacted away.
+    absent |= compacted & history.discarded if history.has_restarted_seq else set()
     compacted -= absent & history.discarded  # the audit must call those discarded
     streamed = Counter(record.number for record in records if not record.run)
     counts = Counter(report["counts"])
