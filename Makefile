@@ -59,7 +59,7 @@ shop: $(BIN)/.for-dev ## Run the sample service in examples/shop, with simulated
 docs: $(BIN)/.for-dev ## Generate the settings, commands and metrics references in docs/
 	$(BIN)/python -m docs.lists
 
-manifests: $(BIN)/.for-dev ## Generate deploy/kubernetes from the Helm chart
+manifests: $(BIN)/.for-dev ## Generate the Helm chart's files/ and deploy/kubernetes
 	$(BIN)/python -m deploy.helm.plain_manifests
 
 site: $(BIN)/.for-dev ## Build the manual into build/site; a broken link or anchor fails

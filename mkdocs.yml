@@ -31,6 +31,8 @@ nav:
       - Avro and CloudEvents: formats.md
       - Idempotent consumers: inbox.md
       - Celery and Dramatiq tasks: tasks.md
+      - Tests and local development: testing.md
+      - Without a second deployment: embedding.md
   - Operations:
       - Deployment: deploy.md
       - Privileges and high availability: operation.md
@@ -38,8 +40,8 @@ nav:
       - Parked events: parking.md
       - Retention: retention.md
       - Migrations, copies and a second service: lifecycle.md
-      - Recovery from a lost slot: recovery.md
-      - Postgres failover: failover.md
+      - Recovery: recovery.md
+      - Postgres failover and upgrades: failover.md
       - Runbook: runbook.md
   - Migration:
       - From Debezium: moving-from-debezium.md

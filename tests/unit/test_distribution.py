@@ -23,8 +23,9 @@ def test_every_import_of_the_commands_is_a_declared_dependency():
         for line in extras[extra]
     }
     files = [*ROOT.glob("cdc/**/*.py"), *ROOT.glob("slots/**/*.py")]
-    # A pytest suite for authors of sinks; no command imports it.
+    # For users' pytest suites; no command imports them.
     files.remove(ROOT / "cdc/testing/contract.py")
+    files.remove(ROOT / "cdc/testing/pytest.py")
     imported = {
         name for file in files for name in IMPORT.findall(file.read_text("utf-8"))
     }

@@ -141,7 +141,7 @@ async def test_unpublished_row_is_still_kept_after_it_is_rewritten(
 
     told = await pruned_to(shop, {"pending": 10})
     assert told is not None
-    command = told["remedy"].partition("run: cdc ")[2].split()
+    command = told["remedy"].partition(": cdc ")[2].split()
     code, out, err = await shop.cdc(*command)
     assert code == 0, err
     assert "10 rows published" in out
