@@ -20,8 +20,14 @@ groups:
           description: 'The oldest event of the relay at {{ $labels.instance }} has been unacknowledged for {{ $value | humanizeDuration }}. cdc status shows the reason.'
           runbook: docs/runbook.md#walferryeventswait
       - alert: WalferryNoLeader
-        # A target that is down counts as no leader, if its job had a relay in the last day.
-        expr: max by (job) (walferry_leader or (up == 0 and on (job) max_over_time(walferry_leader[1d]))) < 1
+        # A stuck relay leads briefly at each attempt, which does not count. A target that is
+        # down counts as no leader, if its job had a relay in the last day.
+        expr: >-
+          max by (job) (
+            0 * (max_over_time(walferry_state{state="stuck"}[1m]) == 1)
+            or on (job, instance) walferry_leader
+            or (up == 0 and on (job) max_over_time(walferry_leader[1d]))
+          ) < 1
         for: 3m
         labels:
           severity: critical
@@ -172,16 +178,16 @@ groups:
           severity: warning
         annotations:
           summary: 'The relay of slot {{ $labels.slot_name }} needs recovery'
-          description: 'The relay of slot {{ $labels.slot_name }} (database {{ $labels.database }}) at {{ $labels.instance }} has stopped publishing: the slot or server does not match its stored position. Its /status and its log show the range that may be missing and the recovery options.'
+          description: 'The relay of slot {{ $labels.slot_name }} (database {{ $labels.database }}) at {{ $labels.instance }} has stopped publishing: the slot or server does not match its stored position, or it needs another decision. cdc status shows the cause and the command.'
           runbook: docs/runbook.md#walferryslotconsumer
       - alert: WalferrySlotOutage
-        expr: max without (level) (walferry_slot_alarm{alarm="outage"}) == 1
+        expr: walferry_slot_alarm{alarm="outage"} == 1
         for: 10m
         labels:
-          severity: warning
+          severity: '{{ $labels.level }}'
         annotations:
           summary: 'The relay of slot {{ $labels.slot_name }} may have missed events during a slot outage'
-          description: 'The relay of slot {{ $labels.slot_name }} (database {{ $labels.database }}) at {{ $labels.instance }} has recovered from a lost slot. Rows that were both inserted and deleted during the outage were not published; its /status shows the period and the positions.'
+          description: 'The relay of slot {{ $labels.slot_name }} (database {{ $labels.database }}) at {{ $labels.instance }} may not have published rows that were written while it had no slot. cdc status shows the period and the remedy.'
           runbook: docs/runbook.md#walferryslotoutage
       - alert: WalferrySlotParked
         expr: max without (level) (walferry_slot_alarm{alarm="parked"}) == 1
