@@ -3,4 +3,7 @@
 ``catalog`` queries the server through ``postgres``, ``state`` diagnoses the result, and
 ``watch`` repeats both to raise alarms. ``cli`` is the ``slots`` command. Start reading
 at ``state/slot.py``.
+
+This is separate from the relay, because a slot fills the disk fastest while its
+consumer is down.
 """

@@ -3,6 +3,8 @@
 Start with ``outbox.py`` for ``emit()``, ``tasks.py`` for Celery and Dramatiq, and
 ``inbox/`` for consumers. ``connections.py`` runs their queries on the caller's own
 driver, so the package has no dependencies and never imports the relay.
+
+It ships with the relay, because both must agree on the table, the headers and the ids.
 """
 
 from walferry.errors import NoTransaction, PermanentError, TransientError, UsageError

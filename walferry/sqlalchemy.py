@@ -1,6 +1,9 @@
 """The outbox table as SQLAlchemy metadata, for Alembic's autogenerate.
 
 With these helpers, Alembic creates the outbox and leaves walferry's other tables alone.
+
+Models do not map ``txid`` and ``seq``, so that one version of the library works with
+both old and upgraded tables.
 """
 
 from __future__ import annotations

@@ -4,6 +4,8 @@ The audit can run alongside a relay because of the order in which it reads: the 
 position, the parked events, the outbox rows, the sink's records, and last the sink's
 retention. If the relay publishes an event during the audit, the event moves to a place
 that is read later, so it is not missed.
+
+It judges rows, not counts, because rows may be deleted at any time.
 """
 
 from __future__ import annotations

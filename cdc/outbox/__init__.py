@@ -1,6 +1,10 @@
 """Maps outbox rows to events. Start at ``mapping``, then read ``event_builder``.
 
 By default, a payload passes through as the bytes that Postgres printed, unparsed.
+
+The C modules are optional. They hand anything unusual back to Python, so that each
+error is implemented once, and differential tests check that both produce the same
+bytes. A table with an envelope always takes the Python path.
 """
 
 import importlib

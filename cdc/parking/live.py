@@ -1,4 +1,8 @@
-"""Parks or skips events that a sink rejects, without making the relay reconnect."""
+"""Parks or skips events that a sink rejects, without making the relay reconnect.
+
+Other keys continue meanwhile. The event's batch completes only after it is stored, so
+the position never passes an unrecorded event.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,8 @@
 A parked event is a JSON document in a log in which the latest document for each key
 wins. A row that cannot be mapped is stored with all its column values; anything else is
 stored as an event.
+
+A reference to the row would not do, because the row may be deleted.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 Retried events travel in batches of their own between those of the stream. The stored
 position does not advance past later events until the retried ones have been removed
 from the parking store.
+
+Only the relay publishes parked events: commands leave their requests in the parking
+store.
 """
 
 from __future__ import annotations

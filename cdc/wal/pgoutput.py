@@ -5,6 +5,10 @@ Messages of in-progress or prepared transactions are errors, because skipping th
 lose outbox rows. We do not request the former, and the relay refuses to start on a
 ``two_phase`` slot, which sends the latter. A Stream Abort can arrive unrequested, but
 carries no rows. Malformed bytes raise DecodeError with the message type and offset.
+
+pgoutput is the default plugin because every server has it, while recent ones allow
+others only through ``output_plugin_libraries``. From Postgres 15 it also omits empty
+transactions.
 """
 
 from __future__ import annotations

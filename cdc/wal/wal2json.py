@@ -2,8 +2,10 @@
 
 The plugin prints numbers unquoted and exactly. Parsing them as floats would change
 digits, or fail on a numeric that is out of range, so such a row is parsed again with
-its numbers kept as text. The plugin itself turns NaN and infinities into null (see
-ARCHITECTURE.md).
+its numbers kept as text. The plugin itself turns NaN and infinities into null.
+
+It needs a UTF8 database. We ask for type oids, because quoted type names break its
+JSON.
 """
 
 from __future__ import annotations

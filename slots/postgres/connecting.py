@@ -1,4 +1,8 @@
-"""Opens connections to Postgres with our settings and time limits."""
+"""Opens connections to Postgres with our settings and time limits.
+
+Every connection pins its settings, because a role's defaults could change values, hide
+rows or end sessions.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,8 @@
 An open transaction holds back VACUUM, migrations and a pooler's ``PAUSE``. The server
 enforces the limit, because a frozen client cannot. Work that grows with a table is done
 in steps, each of which is a transaction of its own.
+
+Steps shrink when they time out: a fixed size would never finish on a slow server.
 """
 
 from __future__ import annotations

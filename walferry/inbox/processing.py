@@ -1,4 +1,8 @@
-"""The loop behind ``Inbox.process()``: deduplicate, apply, commit, retry, park."""
+"""The loop behind ``Inbox.process()``: deduplicate, apply, commit, retry, park.
+
+A handler cannot commit: while it runs, a holdable cursor with a failing query is open,
+which makes a commit fail on every driver.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The names and definitions of the tables that all inboxes in a schema share."""
+"""The names and definitions of the tables that all inboxes in a schema share.
+
+The inbox is not partitioned by commit time, because replayed records have none.
+"""
 
 from __future__ import annotations
 

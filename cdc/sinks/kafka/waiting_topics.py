@@ -5,6 +5,8 @@ timed out and made the producer fail. Other topics are not delayed.
 
 A topic that has made the producer fail first gets a *trial*: its next events are sent
 with a separate producer, whose failure affects no other topic.
+
+Ending the session instead would resend the events of all other topics.
 """
 
 from __future__ import annotations

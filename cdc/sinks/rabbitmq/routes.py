@@ -17,6 +17,9 @@ that may fail:
 - An exchange that a row names is looked up first, because a message for a missing one
   closes the channel. After a permission error for a routing key, every route is looked
   up first.
+
+Probes are needed because RabbitMQ returns an unroutable message only after later ones
+may have been delivered.
 """
 
 from __future__ import annotations

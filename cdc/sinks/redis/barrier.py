@@ -5,6 +5,10 @@ It waits for as much of that as the Redis server offers.
 A replica that disconnects may have been promoted. In a planned failover the old primary
 accepts writes for a while longer, and then discards them. So the barrier keeps waiting
 for such a replica, until the URL has led to the same primary for a whole timeout.
+
+It precedes the position's write, not each acknowledgement: it takes up to a second,
+which the pump would mistake for a busy broker. Replayed and parked events are not
+resent, so their batches wait for it themselves.
 """
 
 from __future__ import annotations

@@ -7,6 +7,9 @@ the period within which such positions are unique (see ``Sink.history``).
 
 Redis refuses the whole of ``APPEND`` when it is out of memory. The other scripts run
 even then; otherwise the relay could not trim its streams.
+
+After a failed command, ``APPEND`` stores the position that it has reached. Only one
+batch is in flight, or a later one could cover that gap.
 """
 
 from __future__ import annotations

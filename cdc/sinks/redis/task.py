@@ -3,6 +3,9 @@
 The row is a prebuilt AMQP message. A service whose broker is Redis adds a ``redis``
 object to it, with the transport options that determine the Redis keys. This module does
 no I/O.
+
+As settings of the relay, those options could disagree with the service, and fill a list
+that no worker reads.
 """
 
 from __future__ import annotations

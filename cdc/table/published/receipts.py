@@ -14,6 +14,10 @@ receipts of 64 consecutive ``seq`` values:
 * ``name`` is the relay's name, after :data:`NAME_PREFIX`;
 * ``first`` is the block's number;
 * ``tables`` is ``{"rows": [hashes], "min_txid": N, "max_txid": N}``.
+
+Counts or checksums would be smaller, but a deletion hides a copy from the former and
+invalidates the latter. A trigger could prevent copies, but would fail the application's
+inserts once a migration drops ``txid``.
 """
 
 from __future__ import annotations

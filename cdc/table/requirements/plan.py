@@ -1,4 +1,9 @@
-"""The plan that ``cdc init`` shows and executes, and the catalog state behind it."""
+"""The plan that ``cdc init`` shows and executes, and the catalog state behind it.
+
+The command shows, executes and prints the same plan, so the three cannot disagree. It
+reads the plan again after the confirmation, so that concurrent runs do not repeat a
+step.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,10 @@
 
 A row that cannot be compared with a bound is selected, which may duplicate an event but
 never loses one.
+
+Rows are selected by ``xmin``, not between two ``txid`` snapshots. Tables without
+``txid``, updated rows, and bounds by time or id need ``xmin`` anyway, so snapshots
+would be a second mechanism.
 """
 
 from __future__ import annotations

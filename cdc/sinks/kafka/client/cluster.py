@@ -4,6 +4,8 @@ aiokafka's consumer prefetches in the background and retries silently. Here ever
 request is awaited, retries have a time limit, and errors state their cause. This client
 joins no group, commits no offset, and never lets a broker auto-create a topic, which
 might get a single partition.
+
+aiokafka's bootstrap is not used either, because it blocks on one silent broker.
 """
 
 from __future__ import annotations

@@ -4,6 +4,9 @@ Each run of the relay *takes over* a topic before it sends the first event there
 earlier producers of this relay are fenced, and the events that they wrote are read back
 so that they can be skipped. This module calls such a topic *covered*. After that, there
 is no cost per event.
+
+Kafka transactions would add latency, require ``read_committed`` consumers, and stall
+them when a relay dies.
 """
 
 from __future__ import annotations

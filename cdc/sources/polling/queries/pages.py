@@ -1,6 +1,9 @@
 """Divides a poll into pages, each of which one short query can read.
 
 An ordinary poll is a single page. A backlog is first sorted (see ``order``).
+
+It stays one poll: dividing it by transaction id would reorder events, because ids are
+not assigned in commit order.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 Postgres 15 and later send no notice when a table leaves the publication, and no version
 sends one when it returns. Rows committed in between never arrive.
+
+The check reads only catalogs, because ``pg_publication_tables`` locks users' tables. It
+also notices a walsender that has died behind a proxy.
 """
 
 from __future__ import annotations

@@ -18,6 +18,14 @@ These pitfalls shape the module:
 
 ``frame_buffer`` takes the frames from libpq, and ``stream_errors`` interprets errors
 and notices. See "Streaming Replication Protocol" in the Postgres manual.
+
+While only keepalives arrive, the socket wakes us only for as many bytes as a
+transaction with a row has. Reporting a write position ahead of the server's would stop
+the keepalives altogether, but could release commits that wait for a synchronous
+standby.
+
+The stream starts at the slot's own position: Postgres accepts any later one, and
+silently skips what precedes it.
 """
 
 from __future__ import annotations

@@ -23,7 +23,7 @@ CELLS = st.none() | st.text(
 )
 
 
-# A value's text, its type oid, and its wal2json form (see ARCHITECTURE.md).
+# A value's text, its type oid, and its wal2json form.
 Typed = tuple[Cell, int, str]
 NUMBERS = st.from_regex(
     r"-?(0|[1-9][0-9]{0,500})(\.[0-9]{1,400})?(e[+-][0-9]{2,3})?", fullmatch=True
