@@ -60,19 +60,19 @@ class Pruning:
 
     def stalled_s(self) -> float:
         """Return how long the pruning of any table has been stalled; 0 if none is."""
-        return max(map(_lasted_s, self._stalls.values()))
+        return max(one.lasted_s(time.monotonic()) for one in self._stalls.values())
 
     def alarm(self) -> Finding | None:
-        """Return the alarm for the longest stall, if that has lasted long enough."""
-        table, stall = max(self._stalls.items(), key=lambda one: _lasted_s(one[1]))
-        lasted_s = _lasted_s(stall)
-        if lasted_s < max(_SHORTEST_ALARM_S, _ALARM_INTERVALS * self._interval_s):
-            return None
-        text = f"{table} has not been pruned for {show_seconds(lasted_s)}"
-        remedy = stall.remedy or "`cdc prune --dry-run` shows the details"
-        return Finding(
-            Kind.RETENTION_STALLED, Level.WARNING, f"{text}: {stall.reason}", remedy
-        )
+        """Return the alarm for the first table that has been stalled for too long."""
+        now_s = time.monotonic()
+        after_s = max(_SHORTEST_ALARM_S, _ALARM_INTERVALS * self._interval_s)
+        for table, stall in self._stalls.items():
+            if stall.is_alarming(after_s, now_s):
+                lasted = show_seconds(stall.lasted_s(now_s))
+                text = f"{table} has not been pruned for {lasted}: {stall.reason}"
+                remedy = stall.remedy or "`cdc prune --dry-run` shows the details"
+                return Finding(Kind.RETENTION_STALLED, Level.WARNING, text, remedy)
+        return None
 
     async def run(self) -> NoReturn:
         """Prune until cancelled; batches that have committed stay deleted."""
@@ -132,7 +132,3 @@ class Pruning:
                 reason=done.unproven_text(),
                 remedy=REMEDY,
             )
-
-
-def _lasted_s(stall: Stall) -> float:
-    return 0.0 if stall.since_s is None else time.monotonic() - stall.since_s

@@ -13,6 +13,9 @@ _GROWING_ROUNDS: Final = 3
 A few parked or unproven rows stay while later ones are deleted, which is no stall.
 """
 
+_OWN_HORIZON_S: Final = 1800.0
+"""How long our own horizon may hold pruning back, as it does during any batch job."""
+
 
 class Stall:
     """Tracks since when, and why, the old rows of one table have not been deleted.
@@ -25,12 +28,21 @@ class Stall:
     def __init__(self) -> None:
         self.since_s: float | None = None
         self.reason = self.remedy = ""
+        self._grace_s = 0.0
         self._kept: int | None = None
         self._growing_rounds = 0
 
+    def lasted_s(self, now_s: float) -> float:
+        """Return how long pruning has been stalled; 0 while it works."""
+        return 0.0 if self.since_s is None else now_s - self.since_s
+
+    def is_alarming(self, after_s: float, now_s: float) -> bool:
+        """Return whether it has lasted ``after_s``, and too long to end by itself."""
+        return self.lasted_s(now_s) >= max(after_s, self._grace_s)
+
     def failed(self, reason: str, remedy: str, now_s: float) -> None:
         """Record a round that could not do its work."""
-        self.reason, self.remedy = reason, remedy
+        self.reason, self.remedy, self._grace_s = reason, remedy, 0.0
         if self.since_s is None:
             self.since_s = now_s
 
@@ -45,5 +57,7 @@ class Stall:
         is_waiting = done.unacknowledged and not has_deleted
         if is_waiting or self._growing_rounds >= _GROWING_ROUNDS:
             self.failed(*done.obstacle(), now_s)
+            if done.unacknowledged and done.awaited is None:
+                self._grace_s = _OWN_HORIZON_S
         else:
             self.since_s = None

@@ -39,3 +39,14 @@ def test_kept_rows_are_a_stall_only_while_they_pile_up(why):
     assert after({}, *[{why: 1000}] * 9).since_s is None
     assert after(*growing, {why: 5, "deleted": 1}).since_s is None
     assert after(*growing, {why: 1}).since_s is None
+
+
+def test_batch_job_may_hold_pruning_back_for_longer_than_other_causes():
+    batch_job = {"unacknowledged": 5}
+    other_relay = batch_job | {"awaited": ("rows stay for b", "start b")}
+
+    assert not after(batch_job).is_alarming(20, 600)
+    assert after(batch_job).is_alarming(20, 1800)
+    assert after(other_relay).is_alarming(20, 20)
+    assert after(batch_job, None).is_alarming(20, 20)
+    assert not after({}).is_alarming(20, 1800)
