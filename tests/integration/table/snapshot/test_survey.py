@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from cdc.position import Latest, LeftOut
-from cdc.sources.slot.recovery.completeness import Doubt, tables_in_doubt
+from cdc.sources.slot.recovery.completeness import tables_in_doubt
 from cdc.table.snapshot.bounds import Bounds
 from cdc.table.snapshot.reader import open_snapshot
 from slots.postgres import connect
@@ -107,4 +107,4 @@ async def test_sequence_gap_after_the_last_published_row_is_a_possible_loss(sequ
         census, _, doubts = await census_from(sequenced, horizon)
 
         (oid,) = census.tables
-        assert doubts == [Doubt(oid, 6 - len(deleted))] * is_in_doubt, deleted
+        assert doubts == [oid] * is_in_doubt, deleted
