@@ -8,6 +8,7 @@ from cdc.check_result import failure, ok, warning
 from cdc.errors import ColumnMissing, SettingsError
 from cdc.setup.numeric_ids import check_numeric_ids
 from cdc.setup.remedies import setting_at_fault
+from cdc.sinks.registry import sink_kinds
 from cdc.table.catalog.tables import TIME_TYPES, read_tables, require_privileges
 from cdc.table.catalog.time_zones import read_zones
 from cdc.table.requirements.column_types import check_types
@@ -75,7 +76,8 @@ class RowChecks:
                 results += found
                 if self._settings.retention.keep_s:
                     results.append(await self._retention(connection, table))
-            if self._settings.sink == "http":
+            kind = sink_kinds().get(self._settings.sink)
+            if kind is not None and kind.needs_unique_ids:
                 id_columns = self._config.mapping.columns.id
                 results += await check_numeric_ids(connection, tables, id_columns)
         return results

@@ -58,6 +58,7 @@ class SinkKind(Generic[GroupT]):
         table_defaults: settings that ``cdc init --table`` proposes for any table.
         topic_without_type: the template that it proposes for a table without a type
             column, if the default template needs one.
+        needs_unique_ids: its receivers deduplicate by the event id alone.
         sentences: the console message template for each of the sink's log events.
 
     """
@@ -71,4 +72,5 @@ class SinkKind(Generic[GroupT]):
     address_setting: str = ""
     table_defaults: Mapping[str, object] = field(default_factory=dict)
     topic_without_type: str = ""
+    needs_unique_ids: bool = False
     sentences: Mapping[str, str] = field(default_factory=dict)

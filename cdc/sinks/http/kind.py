@@ -29,5 +29,6 @@ KIND: Final = SinkKind(
     settings=HttpSinkSettings,
     naming=_naming,
     location=_location,
+    needs_unique_ids=True,
     sentences={"weak_secret": "Weak secret: {reason}"},
 )

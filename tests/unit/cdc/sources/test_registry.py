@@ -18,6 +18,8 @@ MAY_IMPORT = {
     # Polling's connection and lock work for every role, and through a pooler.
     "sources/destroy.py": {"polling"},
     "sources/pause.py": {"polling"},
+    # Finds out which of the two sources an application's relay was set up with.
+    "embedded/first_start.py": {"polling"},
     # `cdc resnapshot`, and remedies for states that only a slot can be in.
     "cli/repair.py": {"slot"},
     "sources/recover.py": {"slot"},
