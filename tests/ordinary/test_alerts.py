@@ -1,0 +1,121 @@
+"""Whatever stops delivery or retention fires an alert, which the repair resolves."""
+
+import asyncio
+import re
+
+import pytest
+
+from tests.ordinary.consumers import KafkaConsumer
+
+pytestmark = [pytest.mark.postgres, pytest.mark.timeout(600)]
+
+SPEEDUP = 24
+SOURCES = pytest.mark.parametrize("source", ["slot"])
+TO_HTTP = pytest.mark.parametrize("consumer", ["http"], indirect=True)
+
+
+@TO_HTTP
+@pytest.mark.parametrize(
+    "source", ["slot", pytest.param("polling", marks=pytest.mark.slow)]
+)
+async def test_endpoint_is_down(open_shop, consumer, source):
+    shop = await open_shop(consumer, speedup=SPEEDUP, CDC_SOURCE=source)
+
+    async with shop.incident():
+        consumer.is_down = True
+        await shop.pages("WalferryEventsWait")
+        consumer.is_down = False
+
+
+@pytest.mark.slow
+@pytest.mark.kafka
+async def test_kafka_is_down(kafka_proxy, local_kafka, open_shop, topic):
+    consumer = KafkaConsumer(local_kafka.bootstrap_servers, topic)
+    consumer.settings["CDC_KAFKA__BOOTSTRAP_SERVERS"] = kafka_proxy.address
+    shop = await open_shop(consumer, speedup=SPEEDUP)
+
+    async with shop.incident():
+        await kafka_proxy.cut()
+        await shop.pages("WalferryEventsWait")
+        await kafka_proxy.restore()
+
+
+@pytest.mark.slow
+@pytest.mark.kafka
+@SOURCES
+async def test_no_relay_can_lead(open_shop, consumer, source):
+    shop = await open_shop(consumer, speedup=SPEEDUP, CDC_SOURCE=source)
+    database = shop.database
+
+    async with shop.incident():
+        for relay in shop.relays.values():
+            await relay.kill()
+        await shop.pages("WalferryNoLeader")
+        await shop.start_relays()
+    async with shop.incident():
+        await asyncio.to_thread(database.primary.stop)
+        await shop.pages("WalferryNoLeader")
+        await asyncio.to_thread(database.primary.start)
+    async with shop.incident():
+        await database.sql("ALTER ROLE relay PASSWORD 'second'")
+        await database.end_relay_sessions()
+        await shop.pages("WalferryNoLeader")
+        shop.password_file.write_text("second\n")
+
+
+@pytest.mark.slow
+@pytest.mark.kafka
+async def test_retention_is_stalled(open_shop, consumer):
+    shop = await open_shop(consumer, speedup=SPEEDUP)
+    database = shop.database
+
+    async with shop.incident():
+        await database.sql("REVOKE DELETE ON outbox FROM relay")
+        await shop.opens_ticket("WalferryRetentionStalled")
+        await database.sql("GRANT DELETE ON outbox TO relay")
+    async with shop.incident():
+        await database.sql(
+            "SELECT pg_create_logical_replication_slot('forgotten', 'pgoutput')"
+        )
+        await shop.opens_ticket("WalferryRetentionStalled")
+        await database.sql("SELECT pg_drop_replication_slot('forgotten')")
+    async with shop.incident(), shop.application.transaction() as forgotten:
+        await shop.application.change_order(forgotten)
+        await shop.opens_ticket("WalferryRetentionStalled")
+
+
+@pytest.mark.slow
+@pytest.mark.kafka
+async def test_failovers_that_need_an_operator(open_shop, consumer):
+    """Without automatic recovery, and then with a standby that has fallen behind."""
+    shop = await open_shop(consumer, speedup=SPEEDUP)
+    database = shop.database
+
+    await database.add_standby()
+    async with shop.incident():
+        await database.switch_over()
+        await shop.pages("WalferryNoLeader")
+        await shop.run("cdc recover --yes")
+
+    await database.add_standby()
+    async with shop.incident():
+        await asyncio.to_thread(database.standby.stop)
+        await shop.commits_events()
+        await shop.delivers()
+        await database.fail_over()
+        await shop.pages("WalferryNoLeader")
+        await shop.follow("Failover that lost events", shop.reconcile)
+
+
+@pytest.mark.slow
+@pytest.mark.kafka
+async def test_postgres_waits_for_a_standby_that_is_gone(open_shop, consumer):
+    shop = await open_shop(consumer, speedup=SPEEDUP)
+    await shop.add_standby_with_slot()
+
+    async with shop.incident():
+        await shop.database.fail_over()
+        await shop.pages("WalferryEventsWait")
+        advice = await shop.run("cdc check")
+        statements = re.search(r"(ALTER SYSTEM [^;]+);[^;]*(SELECT [^;]+);", advice)
+        await shop.database.sql(*statements.groups())
