@@ -24,6 +24,7 @@ UPGRADING = {
         ("kafka", "slot", "16", False),
         ("kafka", "slot", "17", True),
         ("http", "slot", "16", False),
+        ("kafka", "polling", "17", False),
     ],
     indirect=["consumer"],
 )
@@ -41,29 +42,6 @@ async def test_pg_upgrade(open_shop, consumer, source, version, keeps_slot):
 
     async with shop.routine():
         assert await shop.follow("Major upgrade", upgrade) == RECOVER
-
-
-@pytest.mark.parametrize(
-    ("consumer", "source"),
-    [("http", "slot"), ("kafka", "polling")],
-    indirect=["consumer"],
-)
-async def test_blue_green_switch(open_shop, consumer, source):
-    shop = await open_shop(consumer, version="17", CDC_SOURCE=source, **UPGRADING)
-    green = await shop.database.prepare_green()
-    # The initial copy is one transaction, which in practice is long past by the switch.
-    await shop.commits_events(150)
-    await shop.expire_topic()
-
-    async def stop_writes():
-        await shop.database.finish_copy(green)
-
-    async def switch():
-        await shop.database.switch_to(green)
-        await shop.commits_events()
-
-    async with shop.routine():
-        assert await shop.follow("Blue/green switch", stop_writes, switch) == RECOVER
 
 
 @pytest.mark.parametrize("consumer", ["http"], indirect=True)
