@@ -20,6 +20,8 @@ MAY_IMPORT = {
     "sources/pause.py": {"polling"},
     # Finds out which of the two sources an application's relay was set up with.
     "embedded/first_start.py": {"polling"},
+    # The `relay` fixture always polls, so that tests need no `wal_level = logical`.
+    "testing/pytest.py": {"polling"},
     # `cdc resnapshot`, and remedies for states that only a slot can be in.
     "cli/repair.py": {"slot"},
     "sources/recover.py": {"slot"},
