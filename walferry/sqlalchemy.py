@@ -68,7 +68,7 @@ def outbox_table(
     table = Table(
         name,
         metadata,
-        Column("id", uuid, primary_key=True, server_default=text("gen_random_uuid()")),
+        Column("id", uuid, primary_key=True, server_default=func.gen_random_uuid()),
         Column("aggregatetype", Text, nullable=False),
         Column("aggregateid", Text, nullable=False),
         Column("type", Text, nullable=False),

@@ -82,3 +82,13 @@ async def test_existing_table_is_left_unchanged(database: Source) -> None:
     with known_to_django(database.dsn) as alias:
         call_command("migrate", "walferry", database=alias, verbosity=0)
     assert await layout(database) == before
+
+
+def test_create_all_builds_the_outbox_on_sqlite() -> None:
+    """Early 2.0 releases of SQLAlchemy omit the parentheses around a text() default."""
+    metadata, engine = sqlalchemy.MetaData(), sqlalchemy.create_engine("sqlite://")
+    outbox_table(metadata)
+
+    metadata.create_all(engine)
+    assert sqlalchemy.inspect(engine).get_table_names() == ["outbox"]
+    engine.dispose()
