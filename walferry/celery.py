@@ -15,11 +15,13 @@ from typing import TYPE_CHECKING, Any, Final
 
 from celery import __version__ as celery_version
 from celery.app.amqp import AMQP
+from celery.signals import before_task_publish
 from kombu import Producer, pools
 from kombu.exceptions import OperationalError
 from kombu.transport import TRANSPORT_ALIASES, resolve_transport
 
 from walferry.amqp import MOST_MS, Message, message_row
+from walferry.bypass_guard import warn_of_bypass
 from walferry.callers import is_called_by
 from walferry.celery_redis import redis_route, refuse_broadcast
 from walferry.errors import UsageError
@@ -46,6 +48,8 @@ _CELERY_SENDERS: Final = (
     "celery.bin.call",
     "celery.worker.",
 )
+
+before_task_publish.connect(warn_of_bypass)
 
 
 def check_broker(app: Any) -> None:

@@ -139,7 +139,7 @@ def task_connection(
     """
     if given is False:
         return None
-    connection = _in_scope() if given is None else given
+    connection = in_scope() if given is None else given
     if connection is not None:
         warn_of_test_transaction(connection)
         return connection
@@ -160,7 +160,7 @@ def task_connection(
     return connection
 
 
-def _in_scope() -> Any:
+def in_scope() -> Any:
     """Return the connection of the ``tasks_in()`` block that applies, or None."""
     named = _named.get([])
     connection = named[-1] if named else None
