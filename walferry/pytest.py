@@ -5,6 +5,7 @@ pytest loads it automatically when walferry is installed.
 
 from __future__ import annotations
 
+import sys
 from functools import partial
 from typing import Any
 
@@ -25,6 +26,22 @@ class Outbox:
     def __init__(self, connection: Any) -> None:
         self.events = partial(emitted, connection)
         self.assert_emitted = partial(assert_emitted, connection)
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Make the tests that use the outbox request ``db``, under pytest-django.
+
+    It creates the test database only for tests that it recognizes during collection.
+    A fixture that asked for ``db`` later would get the development database.
+    """
+    plugin, django = map(sys.modules.get, ("pytest_django.plugin", "django.conf"))
+    if not (plugin and item.config.pluginmanager.is_registered(plugin)):
+        return
+    if not (django and django.settings.configured):
+        return
+    fixtures = getattr(item, "fixturenames", [])
+    if "outbox_connection" in fixtures and "db" not in fixtures:
+        fixtures.append("db")
 
 
 @pytest.fixture

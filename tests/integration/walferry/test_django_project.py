@@ -80,6 +80,27 @@ def test_documented_tests_pass_with_pytest_django(database, tmp_path, vendor):
     assert code == 0, output
 
 
+def test_outbox_fixture_alone_gets_a_test_database(database, tmp_path):
+    (tmp_path / "test_shop.py").write_text("""
+from django.db import connection, transaction
+from shop import place
+
+def test_order(outbox):
+    assert connection.connection.info.dbname.startswith("test_")
+    transaction.atomic(place)()
+    outbox.assert_emitted("OrderPlaced")
+""")
+
+    code, output = python(
+        tmp_path,
+        *("-m", "pytest", "-p", "pytest_django.plugin", "-p", "walferry.pytest"),
+        "--nomigrations",
+        SHOP_DATABASE=database.dsn,
+    )
+
+    assert code == 0, output
+
+
 def test_sqlite_migrates_and_dumps_but_refuses_events_outside_tests(tmp_path):
     script = """
 import django, io
