@@ -256,6 +256,8 @@ class StreamLost(CdcError):
 class TableAltered(StreamLost):
     """An outbox table was altered; reading its columns again."""
 
+    section = "an-outbox-table-was-altered"
+
 
 class Paused(CdcError):
     """Paused for an operator's command, which needs the leader lock."""

@@ -29,7 +29,7 @@ from cdc.errors import (
 )
 from cdc.metrics import RelayMetrics
 from cdc.relay.retry import RetryPolicy
-from cdc.relay.supervisor import Supervisor
+from cdc.relay.supervisor import Supervisor, log_fields_of
 from cdc.relay_states import State
 from slots.errors import (
     AuthenticationRefused,
@@ -195,6 +195,12 @@ async def test_remedy_is_shown_while_its_error_is_current() -> None:
     subject.stop()
 
     assert await run is ExitCode.CLEAN
+
+
+def test_altered_table_is_not_logged_as_an_unreachable_server() -> None:
+    assert log_fields_of(TableAltered())["runbook"] == (
+        "docs/runbook.md#an-outbox-table-was-altered"
+    )
 
 
 async def test_startup_timeout_limits_the_wait_for_the_server() -> None:
