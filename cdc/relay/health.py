@@ -123,12 +123,20 @@ def readiness(activity: Activity) -> Readiness:
     state = activity.state
     if state is State.RESNAPSHOT and activity.troubles:
         # Whatever caused the recovery, its remedy does not end this wait.
-        reason = f"{state}: recovery and all new events wait: {activity.troubles[0]}"
-        return Readiness(state, is_ready=False, reason=reason)
+        delay, remedy = _delay(activity.troubles)
+        reason = f"{state}: recovery and all new events wait: {delay}"
+        return Readiness(state, is_ready=False, reason=reason, remedy=remedy)
     if state is not State.STREAMING:
         reason = f"{state}: {activity.reason}".rstrip(": ")
         return Readiness(state, state is State.STANDBY, reason, activity.remedy)
     return _while_streaming(activity)
+
+
+def _delay(troubles: Sequence[str]) -> tuple[str, str]:
+    """Return the first trouble and its remedy, if any. A heartbeat fits no more."""
+    first, *others = troubles
+    more = f" (and {len(others)} more: see /status or the log)" if others else ""
+    return first + more, getattr(first, "remedy", "")
 
 
 def _while_streaming(activity: Activity) -> Readiness:
@@ -136,7 +144,7 @@ def _while_streaming(activity: Activity) -> Readiness:
     is_silent = activity.unacknowledged_s > UNREADY_AFTER_S
     is_full = activity.window_full_s > _FULL_S
     if activity.troubles:
-        reason = activity.troubles[0]
+        reason, remedy = _delay(activity.troubles)
         # Silence alone proves nothing here: perhaps only the waiting keys have events.
         is_ready = not (activity.is_stalled or (is_silent and is_full))
     elif is_silent:

@@ -66,6 +66,19 @@ class Withdrawn(SinkUncertain):
     """
 
 
+class Trouble(str):
+    """A line of ``Sink.troubles`` with a remedy, which ``cdc status`` shows."""
+
+    __slots__ = ("remedy",)
+    remedy: str
+
+    def __new__(cls, text: str, remedy: str = "") -> Self:
+        """Attach the remedy to the text."""
+        trouble = super().__new__(cls, text)
+        trouble.remedy = remedy
+        return trouble
+
+
 class PartialDelivery(asyncio.Future[None]):
     """A delivery that reports progress while some of its events have to wait.
 

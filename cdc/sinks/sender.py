@@ -26,7 +26,7 @@ from cdc.sinks.failures import (
     blames_event,
     is_final,
 )
-from cdc.sinks.interface import PartialDelivery, Sink, Taken, Withdrawn
+from cdc.sinks.interface import PartialDelivery, Sink, Taken, Trouble, Withdrawn
 from cdc.sinks.key_queues import MAX_TOPICS, OUTAGE_KEYS, KeyQueue, KeyQueues, Topic
 from slots.text import counted
 
@@ -427,8 +427,8 @@ class _Session:
             is_first = not delayed
             delayed[queue] = error
             if is_first:
-                trouble, remedy = _trouble(delayed), _remedy(queue, error)
-                _log.warning("delivery_delayed", trouble=trouble, remedy=remedy)
+                trouble = _trouble(delayed)
+                _log.warning("delivery_delayed", trouble=trouble, remedy=trouble.remedy)
                 self._report_progress()
         limit_s = _FIRST_DELAY_S * 2 ** min(queue.failures - 1, 30)
         delay_s = min(limit_s, self._sink.max_delay_s) * random.uniform(0.5, 1)  # noqa: S311
@@ -457,10 +457,11 @@ class _Session:
         self._dispatch()
 
 
-def _trouble(delayed: dict[_Queue, CdcError]) -> str:
+def _trouble(delayed: dict[_Queue, CdcError]) -> Trouble:
     queue, error = next(iter(delayed.items()))
     keys, event = counted(len(delayed), "key"), queue.events[0].event
-    return f"retrying {keys}; event {event.event_id} of topic {event.topic}: {error}"
+    text = f"retrying {keys}; event {event.event_id} of topic {event.topic}: {error}"
+    return Trouble(text, _remedy(queue, error))
 
 
 def _remedy(queue: _Queue, error: CdcError) -> str:

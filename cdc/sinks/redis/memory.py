@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import structlog
 
+from cdc.sinks.interface import Trouble
 from cdc.sinks.redis import scripts
 from cdc.sinks.redis.replies import MEASURING_RULE
 
@@ -126,6 +127,7 @@ class Memory:
             self.trouble = ""
 
     def _pause(self, reason: str, remedy: str) -> None:
-        is_new, self.trouble = not self.trouble, f"{self._connection.where} {reason}"
+        is_new = not self.trouble
+        self.trouble = Trouble(f"{self._connection.where} {reason}", remedy)
         if is_new:
             _log.warning("delivery_delayed", trouble=self.trouble, remedy=remedy)

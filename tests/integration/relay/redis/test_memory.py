@@ -38,7 +38,8 @@ async def test_cache_is_evicted_for_events_but_some_room_remains(shop_on):
         assert "delivery_delayed" not in relay.stderr
 
         await shop.commit(1500, padding=10_000)
-        await status_when(relay, is_paused)
+        status = await status_when(relay, is_paused)
+        assert "raise maxmemory" in status["problems"][0]["remedy"]
         assert await shop.client.xlen(shop.stream) < 1600
         assert await shop.client.set("a worker's write", "x" * 500_000)
         assert await shop.client.set("and its next", "succeeds")
