@@ -192,8 +192,8 @@ def _park(place: ParkedEvents, names: list[str]) -> None:
         )
     run_to_end(place.park(names[0]))
     echo(
-        f"event {names[0]} will be parked when the relay reaches it; start the relay if"
-        " it has stopped"
+        f"event {names[0]} will be parked when the relay reaches it; now start or"
+        " restart the relay"
     )
 
 

@@ -254,8 +254,9 @@ async def test_event_that_fails_in_a_quiet_topic_can_be_parked_as_the_log_says(s
         remedy = logged(relay, "delivery_delayed")[0]["remedy"]
         assert (await relay.status())["problems"][0]["remedy"] == remedy
         (command,) = re.findall(r"cdc (parked park [\w-]+)", remedy)
-        code, _, err = await shop.cdc(*command.split())
+        code, out, err = await shop.cdc(*command.split())
         assert code == 0, err
+        assert "restart" in out
         await relay.stop()
 
     async with shop.process() as relay:
