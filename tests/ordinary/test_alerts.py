@@ -10,7 +10,7 @@ from tests.ordinary.consumers import KafkaConsumer
 pytestmark = [pytest.mark.postgres, pytest.mark.timeout(600)]
 
 SPEEDUP = 24
-SOURCES = pytest.mark.parametrize("source", ["slot"])
+SOURCES = pytest.mark.parametrize("source", ["slot", "polling"])
 TO_HTTP = pytest.mark.parametrize("consumer", ["http"], indirect=True)
 
 

@@ -26,7 +26,7 @@ async def test_switchover_without_the_slot(open_shop, consumer):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("consumer", "source"),
-    [("kafka", "slot"), ("http", "slot")],
+    [("kafka", "slot"), ("http", "slot"), ("kafka", "polling")],
     indirect=["consumer"],
 )
 async def test_several_failovers_without_the_slot(open_shop, consumer, source):
@@ -49,7 +49,7 @@ async def test_several_failovers_without_the_slot(open_shop, consumer, source):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("consumer", ["kafka"], indirect=True)
+@pytest.mark.parametrize("consumer", ["kafka", "http"], indirect=True)
 async def test_failover_after_a_quiet_period(open_shop, consumer):
     shop = await open_shop(consumer, CDC_RETENTION__KEEP_S="1h", **RESNAPSHOT)
     await shop.database.add_standby()
@@ -68,7 +68,7 @@ async def test_failover_after_a_quiet_period(open_shop, consumer):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("consumer", ["kafka"], indirect=True)
+@pytest.mark.parametrize("consumer", ["kafka", "http"], indirect=True)
 async def test_failovers_with_a_synchronized_slot(open_shop, consumer):
     """Postgres holds events back until the old primary is a standby again."""
     shop = await open_shop(consumer, speedup=4, CDC_RETENTION__KEEP_S="15")

@@ -9,7 +9,10 @@ import pytest
 
 from cdc.local.ports import LOOPBACK
 from cdc.local.processes import run
-from tests.ordinary.database import NAME
+from tests.conftest import KAFKA_VERSION
+from tests.ordinary.consumers import KafkaConsumer
+from tests.ordinary.database import NAME, wait
+from tests.servers.kafka_cluster import KafkaCluster
 
 pytestmark = [
     pytest.mark.postgres,
@@ -140,3 +143,41 @@ async def test_long_transaction_with_a_batch_job(open_shop, consumer):
                 await shop.application.change_order(job)
             await asyncio.sleep(1)
         await shop.delivers()
+
+
+async def test_quiet_periods_in_which_the_topic_expires(open_shop, consumer):
+    shop = await open_shop(consumer, CDC_RETENTION__KEEP_S="1h")
+
+    async with shop.routine():
+        await shop.expire_topic()
+        shop.application.has_events = False
+        await asyncio.sleep(shop.paging_s + 5)
+        await shop.application.stop()
+        await asyncio.sleep(shop.paging_s + 5)
+        await shop.expire_topic()
+        await shop.database.restart()
+        shop.application.has_events = True
+        shop.application.start()
+    async with shop.routine():
+        await shop.rolling_update(CDC_RETENTION__KEEP_S="2")
+
+
+@pytest.fixture
+def cluster():
+    with KafkaCluster(KAFKA_VERSION) as running:
+        yield running
+
+
+async def test_rolling_restart_of_the_brokers(cluster, open_shop, topic):
+    consumer = KafkaConsumer(cluster.bootstrap_servers, topic, replicas=3)
+    shop = await open_shop(consumer, speedup=4)
+
+    async def is_in_sync():
+        topics = await consumer.topics._admin.describe_topics()
+        return all(len(one["isr"]) == 3 for it in topics for one in it["partitions"])
+
+    async with shop.routine():
+        for broker in cluster.brokers.values():
+            await asyncio.to_thread(broker.stop)
+            await asyncio.to_thread(broker.start)
+            await wait(is_in_sync, "all replicas are in sync")

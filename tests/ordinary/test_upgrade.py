@@ -44,6 +44,29 @@ async def test_pg_upgrade(open_shop, consumer, source, version, keeps_slot):
         assert await shop.follow("Major upgrade", upgrade) == RECOVER
 
 
+@pytest.mark.parametrize(
+    ("consumer", "source"),
+    [("kafka", "slot"), ("http", "slot"), ("kafka", "polling")],
+    indirect=["consumer"],
+)
+async def test_blue_green_switch(open_shop, consumer, source):
+    shop = await open_shop(consumer, version="17", CDC_SOURCE=source, **UPGRADING)
+    green = await shop.database.prepare_green()
+    # The initial copy is one transaction, which in practice is long past by the switch.
+    await shop.commits_events(150)
+    await shop.expire_topic()
+
+    async def stop_writes():
+        await shop.database.finish_copy(green)
+
+    async def switch():
+        await shop.database.switch_to(green)
+        await shop.commits_events()
+
+    async with shop.routine():
+        assert await shop.follow("Blue/green switch", stop_writes, switch) == RECOVER
+
+
 @pytest.mark.parametrize("consumer", ["http"], indirect=True)
 async def test_pg_upgrade_that_the_slot_would_block(open_shop, consumer):
     """A position in the database is itself a change that the slot has not confirmed."""
