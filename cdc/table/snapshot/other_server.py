@@ -11,6 +11,7 @@ This relies on the time column: a row that is dated before its insert can be mis
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from psycopg import sql
@@ -18,7 +19,8 @@ from psycopg import sql
 from cdc.position import ended_by_ms, read_back_from_ms
 from cdc.table.catalog.row_transactions import ROW_XID, TXID
 from cdc.table.catalog.time_zones import earliest_local
-from cdc.table.snapshot.query import is_published, rows_of
+from cdc.table.snapshot.bounds import Bounds
+from cdc.table.snapshot.query import is_published, rows_of, selected_rows
 
 if TYPE_CHECKING:
     from cdc.position import Position
@@ -32,6 +34,7 @@ _LOWEST: Final = sql.SQL(
     "SELECT pg_catalog.min({xid}) FROM {rows}"
     " WHERE {is_streamed} AND ({was_published}) IS NOT TRUE"
 )
+_WRITTEN_BY: Final = sql.SQL("SELECT {} FROM {} AND txid::xid = {}::xid")
 
 
 async def horizon_here(
@@ -55,21 +58,45 @@ async def horizon_here(
         is_copy: the tables are known to descend from the ones that the relay read.
 
     """
-    horizon = oldest_open
+    horizon, copied = oldest_open, await _last_copied(connection, selection, position)
     for table in selection.tables:
         query = _LOWEST.format(
             xid=ROW_XID,
             rows=rows_of(table),
             is_streamed=is_published(table),
-            was_published=_was_published(table, position, own_from, is_copy=is_copy),
+            was_published=_was_published(
+                table, position, own_from, copied, is_copy=is_copy
+            ),
         )
         ((lowest,),) = await connection.rows(query)
         horizon = min(horizon, lowest or horizon)
     return horizon
 
 
+async def _last_copied(
+    connection: Connection, selection: Selection, position: Position
+) -> int:
+    """Return the xid that wrote the last published event's row here; 0 if unknown."""
+    last, found = position.last_transaction, [0]
+    if last is None or not last.event_id:
+        return 0
+    selection = replace(selection, bounds=Bounds(ids=[last.event_id]))
+    for table in selection.tables:
+        if table.traits.is_sequenced:
+            query = _WRITTEN_BY.format(
+                ROW_XID, selected_rows(table, selection), str(last.xid)
+            )
+            found += [xid for (xid,) in await connection.rows(query)]
+    return max(found)
+
+
 def _was_published(
-    table: OutboxTable, position: Position, own_from: int | None, *, is_copy: bool
+    table: OutboxTable,
+    position: Position,
+    own_from: int | None,
+    copied: int,
+    *,
+    is_copy: bool,
 ) -> sql.Composable:
     horizon, created_by = position.coverage.horizon or 0, table.traits.created_by
     # pg_upgrade keeps the rows with their xids, and creates the catalog after them.
@@ -79,9 +106,10 @@ def _was_published(
         return was_upgraded
     is_old = _is_dated_by(table, ended_by_ms(position, horizon))
     if table.traits.is_sequenced:
-        # A row that was inserted here has this server's txid, whatever its time.
+        # A row that was inserted here has this server's txid, whatever its time. A
+        # copied one can have it by chance, but precedes the last published row.
         is_own = sql.SQL("xmin = txid::xid AND {} >= {}").format(
-            TXID, created_by if own_from is None else own_from
+            TXID, max(copied + 1, created_by if own_from is None else own_from)
         )
         return sql.SQL("{} AND {} < {} AND NOT ({})").format(
             is_old, TXID, horizon, is_own

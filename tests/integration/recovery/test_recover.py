@@ -134,6 +134,18 @@ async def test_backdated_row_on_a_new_cluster_is_not_taken_for_published(moved):
     assert relay.ids() == [backdated]
 
 
+async def test_copy_whose_xid_equals_an_old_txid_repeats_nothing(moved):
+    relay = await moved("copy")
+    source = relay.source
+    txid = await source.value("SELECT min(txid::text::int8) FROM outbox")
+    while await source.value("SELECT pg_current_xact_id()::text::int8") < txid - 1:
+        pass
+    await source.execute("UPDATE outbox SET type = type")  # as the copy would write it
+    assert await source.value("SELECT count(*) FROM outbox WHERE xmin = txid::xid")
+
+    assert (await recover(relay, "--dry-run"))["events"] == 0
+
+
 @pytest.mark.slow
 async def test_rows_from_before_init_stay_unproven_on_a_new_cluster(moved):
     earlier = (
