@@ -127,7 +127,7 @@ async def test_lost_parking_store_stops_everything_until_the_remedy_is_run(shop)
     async with shop.process(with_http=False, **PARK) as relay:
         assert await relay.exited() == 4
     (line,) = [one for one in relay.log if one.get("event") == "giving_up"]
-    await run(shop, line["remedy"].rpartition(": cdc ")[2], **PARK)
+    await shop.follow(line["remedy"], **PARK)
 
     await shop.source.execute(FIX)
     await shop.source.execute("UPDATE outbox SET payload = NULL WHERE id = %s", blocked)
