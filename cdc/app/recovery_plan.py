@@ -53,6 +53,10 @@ def plan_lines(plan: RecoveryPlan) -> list[str]:
     counts = plan.counts
     verb = "skipped" if plan.skips else "published"
     events = f"Up to {counted(counts.published, 'event')} will be {verb}"
+    if Step.RESNAPSHOT in plan.steps or (
+        Step.ACCEPT_GAP in plan.steps and not plan.situation.diagnosis.has_slot
+    ):
+        events += ", plus any that are written meanwhile"
     if counts.present:
         events += f"; the sink already has {counts.present:,} others"
     has_rows = plan.steps != (Step.ACCEPT_LOSSES,) and plan.situation.position
@@ -116,6 +120,13 @@ def _notes(plan: RecoveryPlan) -> Iterator[str]:
     stop = stored.last_stop
     if not plan.steps and stop and stop.term == stored.term and stop.remedy:
         yield f"the relay last stopped because {stop.reason}; {stop.remedy}"
-    for loss in stored.losses.listed if Step.ACCEPT_LOSSES not in plan.steps else ():
-        if loss is not stored.losses.skipped_rows or Step.REPLAY not in plan.steps:
+    losses = stored.losses
+    # A resnapshot records an outage when it begins, and judges it when it ends.
+    is_unfinished = found.diagnosis.cause is MismatchCause.UNFINISHED
+    settled = (
+        losses.outage if is_unfinished and Step.RESNAPSHOT in plan.steps else None,
+        losses.skipped_rows if Step.REPLAY in plan.steps else None,
+    )
+    for loss in losses.listed if Step.ACCEPT_LOSSES not in plan.steps else ():
+        if loss not in settled:
             yield f"{loss.text}; {loss.remedy}"

@@ -46,7 +46,7 @@ class Step(enum.StrEnum):
 _EFFECTS: Final = {
     Step.RESNAPSHOT: "create a new slot, and publish the missing events from the table",
     Step.ADOPT: "continue on this server",
-    Step.ACCEPT_GAP: "continue with the slot, after the gap",
+    Step.ACCEPT_GAP: "continue after the gap, with a new slot if there is none",
     Step.REPLAY: "publish the rows that may have been missed",
     Step.ACCEPT_LOSSES: "clear the alarms for lost events",
 }

@@ -1,0 +1,45 @@
+"""The plan of ``cdc recover`` says only what is true."""
+
+from __future__ import annotations
+
+from cdc.app.recovery_plan import plan_facts, plan_lines
+from cdc.position import Outage
+from cdc.position.diagnosis import Diagnosis, MismatchCause, Step
+from cdc.recovery.progress import Progress
+from cdc.recovery.situation import Situation
+from cdc.sources.recover import RecoveryPlan
+from slots.lsn import Lsn
+from tests.unit.cdc.position.positions import position
+
+OUTAGE = Outage(Lsn(16), Lsn(16), 0, 60_000)
+
+
+def plan(cause: MismatchCause | None, step: Step) -> RecoveryPlan:
+    stored = position().with_losses(outage=OUTAGE)
+    return RecoveryPlan(
+        situation=Situation(
+            diagnosis=Diagnosis(cause=cause), stored=stored, position=stored
+        ),
+        steps=(step,),
+        missing=Progress(),
+        unproven=Progress(),
+        reads_back=True,
+        skips=step is Step.ACCEPT_GAP,
+    )
+
+
+def test_an_interrupted_recovery_does_not_ask_to_accept_its_own_outage() -> None:
+    interrupted = plan(MismatchCause.UNFINISHED, Step.RESNAPSHOT)
+    dropped = plan(MismatchCause.DROPPED, Step.RESNAPSHOT)
+
+    assert plan_facts(interrupted)["notes"] == []
+    assert plan_facts(dropped)["notes"] == [f"{OUTAGE.text}; {OUTAGE.remedy}"]
+
+
+def test_the_count_is_open_ended_until_there_is_a_new_slot() -> None:
+    def is_open_ended(one: RecoveryPlan) -> bool:
+        return any("meanwhile" in line for line in plan_lines(one))
+
+    assert is_open_ended(plan(MismatchCause.DROPPED, Step.RESNAPSHOT))
+    assert is_open_ended(plan(MismatchCause.DROPPED, Step.ACCEPT_GAP))
+    assert not is_open_ended(plan(None, Step.REPLAY))
