@@ -78,8 +78,9 @@ def _happened(plan: RecoveryPlan) -> str:
     if not found.diagnosis.has_unproven:
         return ""
     return found.reason or (
-        f"The outbox has {counted(plan.unproven.rows, 'row')} that the relay never"
-        " read: rows from before `cdc init`, or ones that were skipped or attached."
+        f"The outbox has {counted(plan.unproven.rows, 'row')} that the relay may never"
+        " have published: rows from before its first start, or ones that were skipped"
+        " or attached."
     )
 
 
