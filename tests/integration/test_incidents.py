@@ -37,7 +37,7 @@ TIGHT = {
     "checkpoint_timeout": "1h",
     "fsync": "off",
 }
-COMMAND = re.compile(r"cdc ((?:init|resnapshot|adopt)\b[^;`]*)")
+COMMAND = re.compile(r"cdc ((?:init|recover|resnapshot|adopt)\b[^;`]*)")
 STATEMENTS = re.compile(r"(?:(?:ALTER|CREATE|GRANT|SELECT) [^;]+;\s*)+")
 MOST_ADVICE = 5
 
