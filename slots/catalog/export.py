@@ -69,7 +69,8 @@ async def create_slot_with_snapshot(
     On timeout, raises SlotNotReady with a hint that lists the blocking transactions.
     Both connections remain usable.
     """
-    failover = await failover_flag(connection, wanted=failover)
+    async with connection.within(_ANSWER_LIMIT_S):
+        failover = await failover_flag(connection, wanted=failover)
     form = "CREATE_REPLICATION_SLOT {} LOGICAL {} EXPORT_SNAPSHOT"
     if replication.info.server_version >= _OPTIONS_SINCE:
         more = ", FAILOVER true" if failover else ""

@@ -13,6 +13,7 @@ from slots import catalog
 from slots.catalog import change
 from slots.errors import ServerRefused, ServerUnavailable, SlotNotReady
 from slots.postgres import Target, connect
+from slots.state.failover import FAILOVER_SINCE
 from tests.integration.slots.conftest import MAJORS
 from tests.waiting import eventually
 
@@ -184,8 +185,10 @@ async def test_failover_requires_postgres_17(stage: Stage) -> None:
         assert (await stage.slot("a")).failover
 
 
+@pytest.mark.parametrize("failover", [False, None], ids=["creating", "choosing_flag"])
 async def test_creation_ends_despite_unresponsive_server(
     stage: Stage,
+    failover,
     proxy: Callable[..., Awaitable[Proxy]],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -195,13 +198,20 @@ async def test_creation_ends_despite_unresponsive_server(
     dsn = make_conninfo(stage.target.dsn.get_secret_value(), port=through.port)
     line = await connect(Target(dsn=SecretStr(dsn)), replication=True)
     connection = await connect(Target(dsn=SecretStr(dsn)))
+    is_used = failover is False or connection.info.server_version < FAILOVER_SINCE
     through.stall()
 
     async with asyncio.timeout(10):
         with pytest.raises(ServerUnavailable, match="no answer within"):
             await catalog.create_slot_with_snapshot(
-                line, connection, "orders", plugin="pgoutput", timeout_s=0.5
+                line,
+                connection,
+                "orders",
+                plugin="pgoutput",
+                failover=failover,
+                timeout_s=0.5,
             )
 
-    assert line.closed
     assert connection.closed
+    assert line.closed or not is_used
+    await line.close()

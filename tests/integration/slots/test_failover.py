@@ -71,7 +71,7 @@ async def test_switchover_that_would_lose_slots_is_critical(
     assert await check(slots, primary) == 2
     assert "no slot is a failover slot" in slots.out
 
-    await catalog.create_slot(primary.admin, "plain")
+    await catalog.create_slot(primary.admin, "plain", failover=False)
     assert await check(slots, primary, "plain", "gone") == 2
     assert "plain: is not a failover slot" in slots.out
     assert "ALTER_REPLICATION_SLOT plain (FAILOVER true)" in slots.out
