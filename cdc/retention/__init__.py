@@ -8,5 +8,6 @@ drops whole partitions, ``other_relays`` finds who else reads the table, and
 from cdc.retention.background import Pruning
 from cdc.retention.prune import Retention, prune
 from cdc.retention.result import REMEDY, TablePruned
+from cdc.table.published.rows import unpublished_in
 
-__all__ = ["REMEDY", "Pruning", "Retention", "TablePruned", "prune"]
+__all__ = ["REMEDY", "Pruning", "Retention", "TablePruned", "prune", "unpublished_in"]

@@ -8,6 +8,7 @@ from slots.catalog.change import (
     copy_slot,
     create_slot,
     drop_slot,
+    has_failover_slots,
     read_standbys,
 )
 from slots.catalog.export import Exported, create_slot_with_snapshot
@@ -23,6 +24,7 @@ __all__ = [
     "create_slot_with_snapshot",
     "drop_slot",
     "get_slot",
+    "has_failover_slots",
     "read",
     "read_standbys",
     "read_wal_directory",

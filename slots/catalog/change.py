@@ -160,12 +160,17 @@ async def is_standby(connection: Connection) -> bool:
     return await connection.row("SELECT pg_catalog.pg_is_in_recovery()") == (True,)
 
 
+def has_failover_slots(connection: Connection) -> bool:
+    """Return whether the server supports failover slots."""
+    return connection.info.server_version >= FAILOVER_SINCE
+
+
 async def failover_flag(connection: Connection, *, wanted: bool | None) -> bool:
     """Return whether a new slot gets the failover flag; None lets the server decide.
 
     Raises ServerRefused if it is wanted on a server before 17.
     """
-    if connection.info.server_version >= FAILOVER_SINCE:
+    if has_failover_slots(connection):
         return (
             (await read_standbys(connection)).wants_flag if wanted is None else wanted
         )
