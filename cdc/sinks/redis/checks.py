@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import msgpack
 
@@ -23,6 +23,9 @@ if TYPE_CHECKING:
     from cdc.sinks.redis.keys import Keys
     from cdc.sinks.redis.server import Durability, Server
     from cdc.sinks.redis.settings import RedisSettings
+
+_BATCH_BYTES: Final = 512 << 10
+"""The encoded size of a full batch of ordinary events, with a margin."""
 
 
 async def check_server(
@@ -126,12 +129,18 @@ async def _check_memory(
             " machine runs out of memory",
             "set maxmemory in Redis, with maxmemory-policy noeviction",
         )
-    usage = await measure(connection, settings, server)
+    # The relay pauses short of its limit, as soon as its next batch does not fit.
+    wanted = _BATCH_BYTES + min(settings.max_event_bytes, most // 10)
+    usage = await measure(connection, settings, server, wanted)
+    # If the relay has no limit of its own, that of Redis still applies.
+    room = usage.room if server.evictable_keys else min(usage.room, most - usage.used)
     detail = f"{usage.used * 100 // most} % of maxmemory is used"
     if usage.used < server.used_memory:
         detail += " by data that Redis cannot evict"
     detail += f"; the relay pauses at {settings.max_memory_percent} %"
-    return ok(name, detail) if usage.room > 0 else warning(name, detail, usage.remedy)
+    if room >= wanted:
+        return ok(name, detail)
+    return warning(name, f"{detail}, and its next batch may not fit", usage.remedy)
 
 
 async def _check_commands(

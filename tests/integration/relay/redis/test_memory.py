@@ -7,6 +7,10 @@ from pathlib import Path
 import pytest
 from redis.asyncio import Redis
 
+from cdc.check_result import Status
+from cdc.sinks.redis.checks import check_server
+from cdc.sinks.redis.keys import keys_of
+from cdc.sinks.redis.settings import RedisSettings
 from tests.integration.relay.redis.conftest import status_when
 from tests.waiting import eventually
 
@@ -139,3 +143,23 @@ async def test_nothing_is_trimmed_early_if_trimming_is_off(shop_on):
 
     assert "CDC_REDIS__TRIM" in remedy
     assert (await shop.numbers())[: len(before)] == before
+
+
+@pytest.mark.parametrize("percent", ["80", pytest.param("100", marks=slow)])
+async def test_check_warns_while_delivery_is_paused(shop_on, percent):
+    shop = await shop_on("redis", SMALL)
+    settings = RedisSettings(url=shop.server.url, max_memory_percent=percent)
+
+    async def memory_status():
+        found = await check_server(settings, keys_of("shop"), ())
+        return next(one.status for one in found if one.name == "redis.memory")
+
+    assert await memory_status() is Status.OK
+    await shop.commit(20, padding=1_000_000)
+    async with shop.process(CDC_REDIS__MAX_MEMORY_PERCENT=percent) as relay:
+        await relay.logged(60, event="delivery_delayed")
+        assert await memory_status() is Status.WARNING
+
+        await shop.client.config_set("maxmemory", "64mb")
+        await relay.shows(PUBLISHED, 20)
+    assert await memory_status() is Status.OK
