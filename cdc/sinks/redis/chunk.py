@@ -6,6 +6,7 @@ to the first event that is rejected.
 
 from __future__ import annotations
 
+from collections import Counter
 from functools import cache, cached_property
 from typing import TYPE_CHECKING
 
@@ -38,6 +39,9 @@ class Chunk:
 
     Attributes:
         events: the event of each command; a task may have several commands.
+        topics: counts the batch's events, including those that were appended before.
+        keys: the keys that the commands write.
+        content: the script's argument.
         refusal: the error for the rejected event that ends the chunk; None if no event
             is rejected.
 
@@ -59,6 +63,9 @@ class Chunk:
         self._task_topics: set[str] = set()
         self._bindings: dict[str, list[bytes]] = {"": []}
         self.events: list[Event] = []
+        self.topics: Counter[str] = Counter()
+        self.keys: list[str | bytes] = []
+        self.content = b""
         self.refusal: RecordRefused | None = None
 
     async def fill(self, events: Sequence[Event], appended: bytes | None) -> None:
@@ -83,14 +90,16 @@ class Chunk:
                 self.events.append(event)
         except RecordRefused as exc:
             self.refusal = exc
+        self.topics.update([event.topic for event in events])
+        self._pack()
 
-    def pack(self) -> tuple[list[str | bytes], bytes]:
-        """Return the keys that the commands write, and the script's argument."""
+    def _pack(self) -> None:
         keys = {one[1]: one[0] for one in self._commands if one[0] != "PUBLISH"}
         streams = [key for key, command in keys.items() if command == "XADD"]
         content = self._commands, self._positions, streams, [*self._task_topics]
         # Redis' MessagePack decoder predates the type for binary data.
-        return [*keys], msgpack.packb(content, use_bin_type=False)
+        self.keys, self.content = [*keys], msgpack.packb(content, use_bin_type=False)
+        self._commands.clear()
 
     @cached_property
     def _database(self) -> int:

@@ -27,7 +27,7 @@ _IDLE_S: Final = 1.5
 
 
 class Connection:
-    """Runs one command at a time. It never reconnects: the server may have changed."""
+    """Pipelines concurrent commands. It never reconnects: the server may differ."""
 
     def __init__(
         self, link: client.AbstractConnection, settings: RedisSettings
@@ -35,26 +35,23 @@ class Connection:
         self.where = settings.address.shown
         self._link = link
         self.settings = settings
-        self._lock = asyncio.Lock()
+        # Both locks are fair, so callers read in the order in which they have sent.
+        self._sending, self._reading = asyncio.Lock(), asyncio.Lock()
+        self._sent = self._read = 0
         self._used_at = time.monotonic()
         self._failure: CdcError | None = None
 
     async def ask(self, *command: str | bytes | int) -> Any:
         """Return the reply; raise SinkUnavailable or SinkDenied."""
-        async with self._lock:
-            if not self._link.is_connected:
-                raise self._failure or SinkUnavailable(
-                    f"the connection to {self.where} is closed"
-                )
-            self._used_at, limit_s = time.monotonic(), self.settings.timeout_s
-            try:
-                async with asyncio.timeout(limit_s):
-                    await self._link.send_command(*command)
-                    return await self._link.read_response()
-            except (OSError, exceptions.RedisError) as exc:
-                error = _translated(self.settings, exc, limit_s)
-                self._failure = None if self._link.is_connected else error
-                raise error from None
+        async with self._sending, self._guarded():
+            await self._link.send_command(*command)
+            self._sent = number = self._sent + 1
+        async with self._reading, self._guarded():
+            self._read += 1
+            if self._read != number:  # the next reply is that of a cancelled caller
+                await self._link.disconnect(nowait=True)
+                raise self._closed()
+            return await self._link.read_response()
 
     async def ask_if_allowed(self, *command: str | bytes | int) -> Any:
         """Return the reply; None if the command is unknown or forbidden."""
@@ -79,6 +76,25 @@ class Connection:
                 await asyncio.sleep(self._used_at + _IDLE_S - time.monotonic())
                 if time.monotonic() >= self._used_at + _IDLE_S:
                     await self.ask_if_allowed("PING")
+
+    @asynccontextmanager
+    async def _guarded(self) -> AsyncIterator[None]:
+        """Limit the time of a write or a read, and translate its errors."""
+        if not self._link.is_connected:
+            raise self._closed()
+        self._used_at, limit_s = time.monotonic(), self.settings.timeout_s
+        try:
+            async with asyncio.timeout(limit_s):
+                yield
+        except (OSError, exceptions.RedisError) as exc:
+            error = self._failure or _translated(self.settings, exc, limit_s)
+            self._failure = None if self._link.is_connected else error
+            raise error from None
+
+    def _closed(self) -> CdcError:
+        return self._failure or SinkUnavailable(
+            f"the connection to {self.where} is closed"
+        )
 
 
 @asynccontextmanager

@@ -26,6 +26,8 @@ class Keys(NamedTuple):
             deleted, until the relay reports them.
         barrier: a key with an expiry that is written before each ``WAIT`` or
             ``WAITAOF``, so that they cover all earlier writes.
+        last: a hash with the token of the last complete append, by the relay and by
+            a command that runs beside it.
 
     """
 
@@ -34,6 +36,7 @@ class Keys(NamedTuple):
     sent: str
     deleted: str
     barrier: str
+    last: str
 
 
 def keys_of(relay: str) -> Keys:

@@ -89,11 +89,23 @@ class Memory:
         self._allowance = 0.0
         self.trouble = ""
 
+    def has_allowance(self, size: int) -> bool:
+        """Return whether this many bytes may be sent without a new measurement."""
+        return size <= self._allowance
+
+    def spend(self, size: int) -> None:
+        """Count bytes that are about to be sent."""
+        self._allowance -= size
+
     async def admits(self, size: int) -> bool:
-        """Return whether this many bytes fit, after trimming if necessary."""
-        if size > self._allowance:
+        """Spend this many bytes if they fit, after trimming if necessary.
+
+        Earlier appends must be complete, so that a measurement includes them.
+        """
+        if not self.has_allowance(size):
             server = await self._connection.server()
             usage = await self.make_room(server, size)
+            self._allowance = usage.room / 2
             if size > usage.room:
                 self._pause(
                     f"uses {usage.used / _MIB:.1f} of"
@@ -102,14 +114,15 @@ class Memory:
                     usage.remedy,
                 )
                 return False
-        self._allowance -= size
+        self.spend(size)
         return True
 
     async def make_room(self, server: Server, size: int = 0) -> Usage:
         """Trim until this many bytes fit or nothing can go; return the usage then."""
         while True:
             usage = await measure(self._connection, self._settings, server, size)
-            self._allowance = usage.room / 2
+            # Never raise it here: the measurement may miss appends that are in flight.
+            self._allowance = min(self._allowance, usage.room / 2)
             if size <= usage.room or not await self._trimming.drop_acknowledged():
                 return usage
             server = await self._connection.server()

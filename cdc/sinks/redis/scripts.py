@@ -8,8 +8,8 @@ the period within which such positions are unique (see ``Sink.history``).
 Redis refuses the whole of ``APPEND`` when it is out of memory. The other scripts run
 even then; otherwise the relay could not trim its streams.
 
-After a failed command, ``APPEND`` stores the position that it has reached. Only one
-batch is in flight, or a later one could cover that gap.
+After a failed command, ``APPEND`` stores the position that it has reached. It does
+not store its token then, so the requests that are pipelined behind it do nothing.
 """
 
 from __future__ import annotations
@@ -24,13 +24,17 @@ return redis.call('HMGET', KEYS[1], 'serial', 'history', 'position')
 """
 
 APPEND: Final = """#!lua
-local state, streams, tasks, unreported = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
-local owner, history = ARGV[1], ARGV[2]
+local state, streams, tasks, unreported, last = unpack(KEYS, 1, 5)
+local owner, history, token, after = unpack(ARGV, 1, 4)
 if owner ~= '' and redis.call('HGET', state, 'owner') ~= owner then
     return {'fenced'}
 end
+local writer = owner ~= '' and 'relay' or 'command'
+if after ~= '' and redis.call('HGET', last, writer) ~= after then
+    return {'out of order'}
+end
 
-local content = cmsgpack.unpack(ARGV[3])
+local content = cmsgpack.unpack(ARGV[5])
 local commands, positions, stream_names, task_topics = unpack(content)
 -- Whatever could fail comes first, so that the position is stored after any append.
 local serial = owner ~= '' and redis.call('HINCRBY', state, 'serial', 1) or 0
@@ -62,6 +66,9 @@ for index, command in ipairs(commands) do
 end
 if position ~= '' then
     redis.call('HSET', state, 'history', history, 'position', position)
+end
+if failure == '' then
+    redis.call('HSET', last, writer, token)
 end
 -- A stream that could not be created must not look deleted later.
 for _, name in ipairs(failure ~= '' and stream_names or {}) do

@@ -8,9 +8,8 @@ the stored position always matches the streams.
 
 from __future__ import annotations
 
-import asyncio
 import secrets
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from cdc.errors import SinkUncertain
 from cdc.outbox.event import position_of
@@ -18,25 +17,39 @@ from cdc.sinks.redis import scripts
 from cdc.sinks.redis.chunk import Chunk, refusal_of
 from cdc.sinks.redis.keys import keys_of, state_key
 from cdc.sinks.redis.read_back import ReadBack
-from cdc.sinks.redis.replies import OutOfMemory, error_of
+from cdc.sinks.redis.replies import error_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
-    from typing import Any
 
     from cdc.errors import CdcError
     from cdc.outbox import Event, EventBatch
     from cdc.sinks.redis.barrier import Barrier
     from cdc.sinks.redis.connection import Connection
-    from cdc.sinks.redis.memory import Memory
     from cdc.sinks.redis.receipt import Receipt
 
-_FULL_POLL_S: Final = 0.25
 _UNUSABLE_KEY: Final = ("WRONGTYPE", "exhausted the last possible ID")
 
 
+class Reply(NamedTuple):
+    """The result of the append script.
+
+    Attributes:
+        serial: the number of this append.
+        done: how many commands have succeeded.
+        failure: the error of the next command; empty if there is none.
+        deleted: the streams that had been deleted before this append.
+
+    """
+
+    serial: int
+    done: int
+    failure: bytes
+    deleted: list[bytes]
+
+
 class Session:
-    """One session's appends. The caller runs one :meth:`append` at a time.
+    """One session's appends; :mod:`cdc.sinks.redis.pipeline` schedules them.
 
     Args:
         receipt: the stored one.
@@ -52,14 +65,12 @@ class Session:
         self,
         connection: Connection,
         barrier: Barrier,
-        memory: Memory,
         relay: str,
         receipt: Receipt,
         on_deleted: Callable[[Iterable[str]], None],
     ) -> None:
         self._connection = connection
         self._barrier = barrier
-        self._memory = memory
         self._settings = connection.settings
         self._keys = keys_of(relay)
         self._state = state_key(relay, receipt.state_id)
@@ -113,19 +124,31 @@ class Session:
             raise chunk.refusal
         return chunk
 
-    async def append(
-        self, chunk: Chunk, topics: Iterable[str], before_send: Callable[[], None]
-    ) -> None:
-        """Append a chunk, waiting while Redis is short of memory.
+    async def append(self, chunk: Chunk, token: str, *, after: str) -> Reply | None:
+        """Run the append script; raise OutOfMemory if Redis refuses it.
 
-        Raises the error of the first event that fails or is rejected.
+        If ``after`` is not empty, it must be the ``token`` of the last complete append.
+        Otherwise nothing is written, and the result is None.
         """
-        serial, done, failure = self.receipt.serial, 0, b""
-        if chunk.events:
-            serial, done, failure, deleted = await self._run(chunk, before_send)
-            self._on_deleted(name.decode() for name in deleted)
+        own = self._keys
+        keys = [self._state, own.streams, own.tasks, own.deleted, own.last, *chunk.keys]
+        arguments = self._owner, self._history, token, after, chunk.content
+        outcome, *details = await self._connection.ask(
+            "EVAL", scripts.APPEND, len(keys), *keys, *arguments
+        )
+        if outcome == b"fenced":
+            raise self._fenced()
+        return Reply(*details) if outcome == b"done" else None
+
+    def record(self, chunk: Chunk, reply: Reply | None) -> None:
+        """Record the next chunk's reply, which is None if it had nothing to append.
+
+        Raises the error of the first event that has failed or is rejected.
+        """
+        serial, done, failure, deleted = reply or Reply(self.receipt.serial, 0, b"", [])
+        self._on_deleted(name.decode() for name in deleted)
         if self._owner:
-            self.receipt = self.receipt.after(serial, topics)
+            self.receipt = self.receipt.after(serial, chunk.topics)
         if failure:
             raise self._error_at(chunk.events[done], failure.decode(errors="replace"))
         if chunk.refusal:
@@ -145,26 +168,6 @@ class Session:
             owner = await self._connection.ask("HGET", self._state, "owner")
             if owner != self._owner.encode():
                 raise self._fenced()
-
-    async def _run(self, chunk: Chunk, before_send: Callable[[], None]) -> list[Any]:
-        written, content = chunk.pack()
-        own = self._keys
-        keys = [self._state, own.streams, own.tasks, own.deleted, *written]
-        script = ("EVAL", scripts.APPEND, len(keys), *keys, self._owner, self._history)
-        while True:
-            has_room = await self._memory.admits(len(content))
-            before_send()
-            if has_room:
-                try:
-                    outcome, *details = await self._connection.ask(*script, content)
-                except OutOfMemory:
-                    await self._memory.note_refusal()
-                else:
-                    if outcome == b"fenced":
-                        raise self._fenced()
-                    self._memory.note_append()
-                    return list(details)
-            await asyncio.sleep(_FULL_POLL_S)
 
     async def _touch(self, connection: Connection) -> None:
         keys, serial = (self._state, self._keys.barrier), self.receipt.serial

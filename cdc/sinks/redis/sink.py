@@ -11,10 +11,9 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections import Counter
 from contextlib import AsyncExitStack
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, TypeVar
 
 import structlog
 
@@ -26,6 +25,7 @@ from cdc.sinks.redis.checks import check_durability, check_server
 from cdc.sinks.redis.connection import connect
 from cdc.sinks.redis.keys import keys_of
 from cdc.sinks.redis.memory import Memory
+from cdc.sinks.redis.pipeline import Pipeline
 from cdc.sinks.redis.positions import RedisPositions
 from cdc.sinks.redis.reader import StreamReader
 from cdc.sinks.redis.session import Session
@@ -45,6 +45,8 @@ if TYPE_CHECKING:
     from cdc.sinks.redis.receipt import Receipt
     from cdc.sinks.redis.settings import RedisSettings
     from slots.postgres import Target
+
+T = TypeVar("T")
 
 _MONITOR_S: Final = 1.0
 _MAX_TOPICS: Final = 1000
@@ -76,7 +78,7 @@ def from_settings(
 
 
 class RedisSink(Sink):
-    """Appends one batch at a time, and encodes the next one meanwhile."""
+    """Appends batches in order, with one call of a Lua script for each."""
 
     # One position covers all streams, so events must arrive in position order.
     orders_across_topics = True
@@ -88,7 +90,7 @@ class RedisSink(Sink):
     _memory: Memory
     _stack: AsyncExitStack
     _monitor: asyncio.Task[None]
-    _appending: asyncio.Task[None] | None = None
+    _pipeline: Pipeline
 
     def __init__(
         self, settings: RedisSettings, relay: str, positions: RedisPositions
@@ -96,7 +98,7 @@ class RedisSink(Sink):
         self._settings = settings
         self._relay = relay
         self._taken: dict[str, Taken] = {}
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks: set[asyncio.Task[Any]] = set()
         self._positions = positions
         self.positions = positions
         self.taken = self._taken
@@ -120,16 +122,11 @@ class RedisSink(Sink):
         await self._stack.aclose()
 
     async def publish(self, batch: EventBatch) -> Delivery:
-        """Start appending a batch, as soon as the previous one is appended."""
+        """Start appending a batch, as soon as the pipeline has room."""
         session = self._session
         if session is None:
             raise SinkUncertain("the sink is not connected")
-        chunk = await session.encode(batch)
-        if self._appending is not None:
-            # No batch may be appended after a failed one: its position would mark the
-            # failed events as delivered.
-            await asyncio.shield(self._appending)
-        appending = self._appending = self._spawn(self._append(session, batch, chunk))
+        appending = await self._pipeline.submit(await session.encode(batch))
         await asyncio.sleep(0)  # send it before the next batch is built
         if session.is_streamed(batch):
             return appending
@@ -169,12 +166,14 @@ class RedisSink(Sink):
         trimming = Trimming(connection, settings, keys_of(self._relay))
         memory = Memory(connection, settings, trimming)
         session = Session(
-            connection,
-            barrier,
+            connection, barrier, self._relay, positions.receipt, self._note_lost
+        )
+        self._pipeline = Pipeline(
+            session,
             memory,
-            self._relay,
-            positions.receipt,
-            self._note_lost,
+            spawn=self._spawn,
+            before_send=self._check_lease,
+            on_appended=self._count,
         )
         if self.is_leader:
             found = check_durability(server, barrier.durability, settings)
@@ -201,13 +200,15 @@ class RedisSink(Sink):
         if self._session is not None and self.is_leader:
             # Recovery stores its position after it has closed the sink.
             self._positions.receipt = self._session.durable
-        self._session = self._appending = self._positions.next_receipt = None
+        self._session = self._positions.next_receipt = None
         self.is_leader, self.before_send, self.durability = False, None, ""
 
-    async def _append(self, session: Session, batch: EventBatch, chunk: Chunk) -> None:
-        counts = Counter([event.topic for event in batch.events])
-        await session.append(chunk, counts, self.before_send or (lambda: None))
-        for topic, count in counts.items():
+    def _check_lease(self) -> None:
+        if self.before_send is not None:
+            self.before_send()
+
+    def _count(self, chunk: Chunk) -> None:
+        for topic, count in chunk.topics.items():
             before = self._taken.get(topic)
             if before is not None or len(self._taken) < _MAX_TOPICS:
                 total = before.events + count if before else count
@@ -241,13 +242,13 @@ class RedisSink(Sink):
                 " them again",
             )
 
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+    def _spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         task = asyncio.create_task(work, name="redis")
         self._tasks.add(task)
         task.add_done_callback(self._finished)
         return task
 
-    def _finished(self, task: asyncio.Task[None]) -> None:
+    def _finished(self, task: asyncio.Task[Any]) -> None:
         self._tasks.discard(task)
         if not task.cancelled():
             task.exception()  # nobody may be left to await it
