@@ -50,7 +50,7 @@ async def rabbitmq(session: Session) -> None:
         await relays(
             session,
             broker,
-            _sink(broker, name),
+            sink_to(broker, name),
             name,
             max(session.options.events // 2, count),
         )
@@ -75,7 +75,7 @@ def _name() -> str:
     return f"bench_{uuid.uuid4().hex[:12]}"
 
 
-def _sink(broker: LocalRabbitmq, name: str) -> RabbitmqSink:
+def sink_to(broker: LocalRabbitmq, name: str) -> RabbitmqSink:
     settings = RabbitmqSettings(url=SecretStr(broker.url), exchange=name)
     return RabbitmqSink(settings, name, MemoryPositions())
 
@@ -94,7 +94,7 @@ def _add(table: Table, found: Mapping[str, list[dict[str, float]]], count: int) 
 async def _lap(broker: LocalRabbitmq, command: Command, count: int) -> dict[str, float]:
     """Send all events to a new queue from a separate process."""
     name = _name()
-    sink = _sink(broker, name)
+    sink = sink_to(broker, name)
     await sink.make()
     await sink.make_queue(name)
     with fresh_folder() as folder:

@@ -63,7 +63,7 @@ async def relays(
             course = Course(
                 label=f"{_ROWS} rows",
                 source=source,
-                broker=_Queue(broker.url, sink, name),
+                broker=Queue(broker.url, sink, name),
                 plugin="pgoutput",
                 events=Events.about(count, _ROWS),
             )
@@ -99,7 +99,7 @@ class _Walferry:
         return cdc(["run"], settings)
 
 
-class _Queue:
+class Queue:
     """A queue that is recreated for each race."""
 
     def __init__(self, url: str, sink: RabbitmqSink, name: str) -> None:

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from bench.session import Session
 
 # A rewrite of the append-only file would affect only some of the runs.
-_SETTINGS: Final = {"auto-aof-rewrite-percentage": "0"}
+SETTINGS: Final = {"auto-aof-rewrite-percentage": "0"}
 _TIMEOUT_S: Final = 60.0
 
 
@@ -28,14 +28,14 @@ async def redis(session: Session) -> None:
     """Measure appends to one stream of a server with ``appendfsync everysec``."""
     for package in ("redis", "hiredis"):
         session.report.version(package, version(package))
-    with closing(LocalRedis(_SETTINGS)) as server:
+    with closing(LocalRedis(SETTINGS)) as server:
         await asyncio.to_thread(server.start)
         try:
             async with Redis.from_url(server.url, socket_timeout=_TIMEOUT_S) as client:
                 session.report.version("Redis", (await client.info())["redis_version"])
                 comparison = Comparison(
                     title="Redis",
-                    destination=_Stream(server.url, client),
+                    destination=Stream(server.url, client),
                     settings={"CDC_SINK": "redis", "CDC_REDIS__URL": server.url},
                     bare_name="a bare redis-py pipeline",
                     bare_module="bench.bare_redis",
@@ -47,7 +47,7 @@ async def redis(session: Session) -> None:
             raise RaceFailed(f"Redis: {exc}") from exc
 
 
-class _Stream:
+class Stream:
     """The stream of one race, on a server that is emptied after it."""
 
     partitions = 1
