@@ -22,31 +22,28 @@ markdown_extensions:
       permalink: true
 nav:
   - Overview: index.md
-  - Getting started:
+  - Start:
       - First event: getting-started.md
-      - Use an existing table: existing-table.md
       - Django tutorial: tutorial.md
-  - In your service:
       - Emitting events: emitting.md
-      - Avro and CloudEvents: formats.md
       - Idempotent consumers: inbox.md
       - Celery and Dramatiq tasks: tasks.md
       - Tests and local development: testing.md
       - Without a second deployment: embedding.md
-  - Operations:
+  - Production:
+      - Guarantees: guarantees.md
       - Deployment: deploy.md
-      - Privileges and high availability: operation.md
-      - Status, audit and trace: audit.md
-      - Parked events: parking.md
+      - Kubernetes: kubernetes.md
       - Retention: retention.md
-      - Migrations, copies and a second service: lifecycle.md
-      - Recovery: recovery.md
+      - Operating the relay: operation.md
       - Postgres failover and upgrades: failover.md
+      - Polling without a slot: polling.md
+      - Migrations and several relays: lifecycle.md
+  - When something breaks:
       - Runbook: runbook.md
-  - Migration:
-      - From Debezium: moving-from-debezium.md
-      - From your own poller: moving-from-polling.md
-      - Upgrading walferry: upgrading.md
+      - Recovery: recovery.md
+      - Parked events: parking.md
+      - Status, audit and trace: audit.md
   - Sinks:
       - Kafka: kafka.md
       - RabbitMQ: rabbitmq.md
@@ -54,13 +51,17 @@ nav:
       - HTTP: http.md
       - JSON lines: jsonl.md
       - Custom sinks: own-sink.md
-  - Concepts:
-      - Guarantees: guarantees.md
-      - Polling without a slot: polling.md
-      - Benchmarks: benchmarks.md
+  - Migration:
+      - From an existing table: existing-table.md
+      - From Debezium: moving-from-debezium.md
+      - From your own poller: moving-from-polling.md
   - Reference:
       - Settings: settings.md
       - Commands: commands.md
       - Record format: records.md
+      - Avro and CloudEvents: formats.md
       - Health and metrics: metrics.md
+      - Rare cases: rare-cases.md
+      - Benchmarks: benchmarks.md
+      - Upgrading walferry: upgrading.md
       - Glossary: glossary.md

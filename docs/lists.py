@@ -92,6 +92,8 @@ def _text(field: FieldInfo) -> str:
     if get_origin(field.annotation) is not Literal:
         return field.description
     values = [f"`{value}`" for value in get_args(field.annotation)]
+    if all(value in field.description for value in values):
+        return field.description
     choice = f"One of {', '.join(values)}" if len(values) > 1 else f"Only {values[0]}"
     return f"{field.description}. {choice}"
 
@@ -112,19 +114,22 @@ def _commands(program: str, app: typer.Typer) -> str:
     # An option that many commands share is described once.
     counts = Counter(row for rows in options.values() for row in rows)
     common = [row for row, count in counts.items() if count >= _SHARED_BY]
-    before = _table("option|meaning", _options(program, group))
-    shared = [(*row, _accepted_by(row, options)) for row in common]
-    parts = ["Options before the command:", before]
-    parts += ["Shared options:", _table("option|meaning|commands", shared)]
+    shared = [(f"{row[0]} ({_accepted_by(row, options)})", row[1]) for row in common]
+    parts = ["Options before the command:", _bullets(_options(program, group))]
+    parts += ["Shared options, and the commands that accept them:", _bullets(shared)]
     for name, command in group.commands.items():
         rows = [row for row in options[name] if row not in common]
         parts += [f"### `{program} {name}`", inspect.cleandoc(command.help)]
-        parts += [_table("option|meaning", rows)] if rows else []
+        parts += [_bullets(rows)] if rows else []
         example, _, more = command.epilog.partition("\n\n")
         parts.append(re.sub(r"^Example: (.*)", r"Example: `\1`", example))
         # Behind the marker for preformatted text are the exit codes: see above.
         parts += [more] if more and not more.startswith("\b") else []
     return "\n\n".join(parts)
+
+
+def _bullets(options: Iterable[tuple[str, ...]]) -> str:
+    return "\n".join(f"- {option}: {text}" for option, text in options)
 
 
 def _accepted_by(
@@ -137,9 +142,8 @@ def _accepted_by(
 def _options(name: str, command: Any) -> list[tuple[str, ...]]:
     context = typer.Context(command, info_name=name)
     records = [one.get_help_record(context) for one in command.get_params(context)]
-    # An escaped | inside code renders differently on GitHub and on the site.
     return [
-        (f"`{_PYTHON_TYPE.sub('', option).replace('|', '/')}`", text)
+        (f"`{_PYTHON_TYPE.sub('', option)}`", text)
         for option, text in records
         if option != "--help"
     ]
@@ -158,7 +162,7 @@ def relay_metrics() -> str:
         family: Any = next(iter(collector.collect()))
         labels: Any = collector
         rows.append(_metric(family, labels._labelnames))
-    return _table("metric|type|labels|meaning", rows)
+    return _table("metric and labels|type|meaning", rows)
 
 
 def slot_metrics() -> str:
@@ -166,13 +170,14 @@ def slot_metrics() -> str:
     metrics = SlotMetrics(CollectorRegistry(), limits=Limits())
     metrics.update(reading(idle()), History(), ())
     rows = [_metric(family, family._labelnames) for family in metrics.collect()]
-    return _table("metric|type|labels|meaning", rows)
+    return _table("metric and labels|type|meaning", rows)
 
 
 def _metric(family: Any, labels: Iterable[str]) -> tuple[str, ...]:
     name = family.name + ("_total" if family.type == "counter" else "")
     names = ", ".join(f"`{label}`" for label in labels)
-    return f"`{name}`", family.type, names, family.documentation
+    metric = f"`{name}` ({names})" if names else f"`{name}`"
+    return metric, family.type, family.documentation
 
 
 def _table(head: str, rows: Iterable[Iterable[str]]) -> str:

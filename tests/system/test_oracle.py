@@ -231,12 +231,13 @@ def test_event_lost_in_a_failover_still_explains_compaction_of_earlier_events():
     assert ("deleted unpublished", 2) in violations([1, 3], **lost)
 
 
-def test_every_exemption_of_the_oracle_is_documented_in_guarantees_md():
+def test_every_exemption_of_the_oracle_is_documented():
     """An exemption is a case in which the oracle tolerates a broken guarantee."""
-    page = (ROOT / "docs/guarantees.md").read_text("utf-8")
+    pages = "guarantees", "kafka", "rabbitmq", "redis", "polling", "rare-cases"
+    text = "".join((ROOT / f"docs/{page}.md").read_text("utf-8") for page in pages)
 
     assert set(Exemption) <= set(
-        re.findall(r"^\| \*\*(.+?)\*\* \|", page, re.MULTILINE)
+        re.findall(r"^\| \*\*(.+?)\*\* \|", text, re.MULTILINE)
     )
 
 

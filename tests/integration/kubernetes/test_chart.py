@@ -249,7 +249,7 @@ def test_addresses_commands_and_paths_without_credentials_are_accepted():
 
 
 def test_values_in_the_manual_render():
-    manual = (DEPLOY.parent / "docs" / "deploy.md").read_text("utf-8")
+    manual = (DEPLOY.parent / "docs" / "kubernetes.md").read_text("utf-8")
     examples = re.findall(r"(?ms)^```yaml\n(.*?)^```", manual)
 
     assert examples
