@@ -64,20 +64,21 @@ _METHOD: Final = (
 async def links(session: Session) -> None:
     """Measure each link at each round trip, and compare with its loopback rate."""
     report, count = session.report, session.options.events
-    half, quarter = Events.about(count // 2, _ROWS), Events.about(count // 4, _ROWS)
+    # RabbitMQ is slower, and a resnapshot's outage takes three times its rows.
+    many, few = Events.about(count // 4, _ROWS), Events.about(count // 8, _ROWS)
     table = Table(title="Distant Postgres, RabbitMQ and Redis", head=_HEAD)
     table.notes.append(_METHOD)
     with report.table(table):
         async with Source("18", session.broker.address) as source:
             report.version("Postgres 18", source.release)
             races = _Races(session, source, table)
-            async with races.backlog(half):
-                await races.compare("Postgres, slot", partial(races.slot, half))
-                await _redis(races, half)
-            async with races.backlog(quarter):
-                await _rabbitmq(races, quarter)
-            await races.compare("Postgres, polling", partial(races.polling, half))
-            resnapshot = partial(races.resnapshot, quarter)
+            async with races.backlog(many):
+                await races.compare("Postgres, slot", partial(races.slot, many))
+                await _redis(races, many)
+            async with races.backlog(few):
+                await _rabbitmq(races, few)
+            await races.compare("Postgres, polling", partial(races.polling, many))
+            resnapshot = partial(races.resnapshot, few)
             await races.compare("Postgres, resnapshot", resnapshot)
 
 
