@@ -109,7 +109,9 @@ def _mapping(message: Mapping[Any, Any]) -> Message:
                 "this is a batch of stream entries, and each needs its own transaction:"
                 " remove batch=True from the StreamSub"
             )
-    is_entry = b"id" in message or "cdc.payload" in message
+    # RabbitMQ's headers have the key too, but only an entry begins with it.
+    begins_with_key = next(iter(message), None) == "cdc.key"
+    is_entry = b"id" in message or "cdc.payload" in message or begins_with_key
     return _redis(message) if is_entry else Message(headers=_headers(message))
 
 

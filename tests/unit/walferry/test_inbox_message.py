@@ -251,3 +251,20 @@ def test_redis_entry_is_read_with_or_without_its_stream_and_id(typed: Any) -> No
     )
     for part in (read((typed("17-0"), fields)), read(fields)):
         assert (part.key, part.value, event_id(part)) == (b"4711", b"{}", ID)
+
+
+@pytest.mark.parametrize("typed", [str, str.encode], ids=["text", "bytes"])
+def test_redis_entry_without_a_payload_keeps_its_key(typed: Any) -> None:
+    fields = {typed("cdc.key"): typed("4711"), typed("id"): typed(ID)}
+    with_payload = read(fields | {typed("cdc.payload"): typed("{}")})
+
+    found = read(fields)
+
+    assert (found.key, found.value, event_id(found)) == (b"4711", None, ID)
+    assert found.ordered_by == with_payload.ordered_by
+
+
+def test_rabbitmq_headers_are_not_read_as_a_redis_entry() -> None:
+    found = read({"id": ID, "cdc.key": "4711"})
+
+    assert (found.header("cdc.key"), found.ordered_by) == ("4711", None)
