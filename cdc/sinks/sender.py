@@ -309,7 +309,9 @@ class _Session:
             async with asyncio.timeout_at(started_at + sink.timeout_s):
                 await sink.send(event)
         except TimeoutError:
-            self._failed(queue, TimedOut(f"no response within {sink.timeout_s:g} s"))
+            error = TimedOut(f"no response within {sink.timeout_s:g} s")
+            error.hint = sink.remedy_for(error) or error.hint
+            self._failed(queue, error)
         except (RecordRefused, SinkUncertain, SinkUnavailable) as exc:
             self._failed(queue, exc)
         else:

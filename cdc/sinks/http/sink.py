@@ -10,6 +10,7 @@ import structlog
 from cdc.check_result import failure, ok, warning
 from cdc.errors import RecordRefused, SettingsError, SinkUnavailable
 from cdc.outbox.event import without_detected_headers
+from cdc.sinks.failures import TimedOut
 from cdc.sinks.http import access
 from cdc.sinks.http.client import Client
 from cdc.sinks.http.endpoint import parse_url
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from cdc.check_result import CheckResult
+    from cdc.errors import CdcError
     from cdc.outbox import Event
     from cdc.sinks.http.settings import HttpSinkSettings
     from slots.postgres import Target
@@ -110,6 +112,15 @@ class HttpSink(Sender):
     def setup_sql(self, role: str) -> list[str]:
         """Return the SQL for the tables of positions and parked events."""
         return setup_sql_of(self, role)
+
+    def remedy_for(self, error: CdcError) -> str:
+        """Return the remedy for a request that has timed out."""
+        if not isinstance(error, TimedOut):
+            return ""
+        return (
+            "see the receiver's log; if it needs more time, set"
+            f" CDC_HTTP_SINK__TIMEOUT_S={2 * self.timeout_s:g}"
+        )
 
     async def send(self, event: Event) -> None:
         """Send an event, dropping its optional headers if it is rejected with them.

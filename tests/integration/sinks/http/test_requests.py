@@ -1,6 +1,7 @@
 """What the HTTP sink sends, and how it handles a real server's responses."""
 
 import asyncio
+import re
 import ssl
 import time
 from contextlib import asynccontextmanager, closing, suppress
@@ -322,3 +323,26 @@ async def test_refused_client_certificate_is_named(mutual_tls, tmp_path, name, v
                 await sink.send(event())
 
     assert "CDC_HTTP_SINK__CERTFILE" in caught.value.hint
+
+
+async def test_timeout_suggests_a_longer_limit(receiver):
+    may_respond = asyncio.Event()
+
+    async def respond(_seen):
+        await may_respond.wait()
+
+    receiver.respond = respond
+    async with sink_for(receiver.url, timeout_s=0.3) as sink:
+        await sink.publish(batch_of([event()]))
+
+        def suggested():
+            remedies = " ".join(one.remedy for one in sink.troubles)
+            return re.search(r"CDC_HTTP_SINK__TIMEOUT_S=([\d.]+)", remedies)
+
+        longer = (await eventually(suggested))[1]
+
+    may_respond.set()
+    async with sink_for(receiver.url, timeout_s=longer) as patient:
+        await (await patient.publish(batch_of([event()])))
+    assert patient.timeout_s > sink.timeout_s
+    assert receiver.ids
