@@ -83,8 +83,10 @@ WITH ranges AS MATERIALIZED (
      GROUP BY 1, 2),
 deleted AS (
     DELETE FROM {polls} WHERE name = {name} AND first = ANY (ARRAY(
-        SELECT unnest(blocks) FROM ranges WHERE NOT EXISTS ({rows} OFFSET 0))))
-SELECT CASE WHEN sum(cardinality(blocks)) = {size} THEN max(last) END FROM ranges
+        SELECT unnest(blocks) FROM ranges WHERE NOT EXISTS ({rows} OFFSET 0)))
+    RETURNING 1)
+SELECT CASE WHEN sum(cardinality(blocks)) = {size} THEN max(last) END,
+       EXISTS (TABLE deleted) FROM ranges
 """)
 
 # A snapshot lists no savepoints, so the status of each id is looked up, within a limit.
@@ -171,24 +173,27 @@ class ReceiptStore:
 
     async def sweep(
         self, connection: Connection, tables: Sequence[PolledTable]
-    ) -> AsyncIterator[None]:
-        """Delete, in steps, the blocks of receipts whose transactions have no rows."""
+    ) -> AsyncIterator[bool]:
+        """Delete the blocks of receipts whose transactions have no rows, oldest first.
+
+        Yields between steps whether the last one deleted any.
+        """
         in_range = "txid BETWEEN ranges.low AND ranges.high"
         rows = rows_where((table, in_range) for table in tables)
 
-        async def delete(after: int, size: int) -> int | None:
+        async def delete(after: int, size: int) -> tuple[int | None, bool]:
             query = self._query(_SWEEP, rows=rows, after=after, size=size)
             async with configured(connection, _SWEEP_SETTINGS):
-                ((last,),) = await connection.rows(query)
-            return None if last is None else int(last)
+                ((last, has_deleted),) = await connection.rows(query)
+            return last, has_deleted
 
         steps, after = Steps(_SWEEP_BLOCKS), _LOWEST_BLOCK
         while True:
-            last, _ = await steps.run(connection, partial(delete, after))
+            (last, has_deleted), _ = await steps.run(connection, partial(delete, after))
             if last is None:
                 return
-            after = last
-            yield
+            after = int(last)
+            yield has_deleted
 
     def _insert(self, condition: sql.Composable) -> sql.Composed:
         """Return the INSERT of receipts for the matching rows of the CTE ``step``."""
