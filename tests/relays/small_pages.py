@@ -2,9 +2,12 @@
 
 import runpy
 
-from cdc.sources.polling.queries import outbox, pages, poll_table, survey
+from cdc.sources.polling.queries import outbox, pages, poll_table, transactions
 
-_LIMITS = {"STEP_ROWS": (survey, pages), "ONE_QUERY_ROWS": (outbox, pages, poll_table)}
+_LIMITS = {
+    "STEP_ROWS": (transactions, pages),
+    "ONE_QUERY_ROWS": (outbox, pages, poll_table),
+}
 
 if __name__ == "__main__":
     for name, modules in _LIMITS.items():

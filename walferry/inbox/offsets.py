@@ -122,7 +122,7 @@ class OffsetInbox:
         self._tables = tables.in_schema(schema)._asdict()
         self._epochs: dict[tuple[str, int], int] = {}
         self._offered: dict[tuple[str, int], _Offered] = {}
-        self._unproven: dict[tuple[str, int], _Last] = {}
+        self._unverified: dict[tuple[str, int], _Last] = {}
 
     @overload
     def assign(
@@ -191,18 +191,18 @@ class OffsetInbox:
             last = _Last(*row)
             self._epochs[place] = last.epoch
             self._offered[place] = _Offered()
-            self._unproven.pop(place, None)
+            self._unverified.pop(place, None)
             if last.offset < 0:
                 continue
             # If retention has deleted the last applied record, nothing is skipped.
             starts[given] = max(last.offset, beginnings[given])
             if last.offset >= beginnings[given]:
-                self._unproven[place] = last
+                self._unverified[place] = last
         return starts
 
     def _take(self, message: Message, own_id: str, previous: int) -> Steps[bool]:
         place, offset = self._place(message)
-        last = self._unproven.get(place)
+        last = self._unverified.get(place)
         if last is not None:
             if (offset, own_id) != last[1:]:
                 raise TopicReplaced(
@@ -212,7 +212,7 @@ class OffsetInbox:
                     " topic was recreated or has lost records: to read what is there"
                     f" now, call forget(connection, {message.topic!r}) first"
                 )
-            del self._unproven[place]
+            del self._unverified[place]
             return False
         epoch = self._epochs[place]
         values = (self._consumer, *place, epoch, offset, own_id, previous)

@@ -58,9 +58,11 @@ class BrokerSink(Sink):
         self.max_event_bytes = settings.max_message_bytes
         self.taken: dict[str, Taken] = {}
         self.lost_topics = self._broker.losses.found
-        self._receipts = positions if isinstance(positions, RabbitmqPositions) else None
-        if self._receipts is not None:
-            self._receipts.losses = self._broker.losses.found
+        self._watermarks = (
+            positions if isinstance(positions, RabbitmqPositions) else None
+        )
+        if self._watermarks is not None:
+            self._watermarks.losses = self._broker.losses.found
 
     async def until_lost(self) -> None:
         """Wait until the connection ends, and raise the error that ended it.
@@ -78,19 +80,19 @@ class BrokerSink(Sink):
             ended.cancel()
             await asyncio.gather(ended, return_exceptions=True)
 
-    def _restore_receipt(self) -> None:
+    def _restore_watermark(self) -> None:
         """If this is the leader, load what RabbitMQ confirmed to earlier leaders.
 
         That is needed to notice a queue or stream that has been deleted since; see
         :mod:`cdc.sinks.rabbitmq.losses`.
         """
-        if self._receipts is not None and self.is_leader:
-            self._broker.losses.restore(self._receipts.receipt)
-            self._receipts.next_receipt = self._broker.losses.receipt
+        if self._watermarks is not None and self.is_leader:
+            self._broker.losses.restore(self._watermarks.watermark)
+            self._watermarks.next_watermark = self._broker.losses.watermark
 
     async def _store_losses(self) -> None:
-        if self._receipts is not None and self.is_leader:
-            await self._receipts.store_losses()
+        if self._watermarks is not None and self.is_leader:
+            await self._watermarks.store_losses()
 
     def order_scope(
         self, topic: str, headers: Sequence[tuple[str, bytes | None]]

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from cdc.sinks.rabbitmq.access import Broker
-    from cdc.sinks.rabbitmq.backlog import Message
+    from cdc.sinks.rabbitmq.waiting import Message
 
 
 async def first_rejected(

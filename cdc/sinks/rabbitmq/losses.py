@@ -4,7 +4,7 @@ A publisher cannot see the queues behind an exchange. Its only evidence of a del
 queue is that the broker returns a message on a route that used to lead to one. For a
 stream, the evidence is that the broker has forgotten a publisher's last publishing id,
 as it does when the stream is recreated. The working routes and the last publishing id
-are stored with the position, in a :class:`Receipt`, so that they survive a restart.
+are stored with the position, in a :class:`Watermark`, so that they survive a restart.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ import structlog
 
 from cdc.position.record import LostTopic
 from cdc.sinks.rabbitmq.destination import described, named_exchange
-from cdc.sinks.stores.receipts import ReceiptPositions
+from cdc.sinks.stores.watermarks import WatermarkPositions
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -34,7 +34,7 @@ _log = structlog.get_logger("cdc.sinks.rabbitmq")
 
 
 @dataclass(frozen=True, slots=True)
-class Receipt:
+class Watermark:
     """What RabbitMQ has confirmed, stored to detect a deleted queue or stream later.
 
     Attributes:
@@ -49,8 +49,8 @@ class Receipt:
     last_confirm: tuple[str, int] | None = None
 
 
-class RabbitmqPositions(ReceiptPositions[Receipt]):
-    """Stores the position in Postgres, together with a :class:`Receipt`."""
+class RabbitmqPositions(WatermarkPositions[Watermark]):
+    """Stores the position in Postgres, together with a :class:`Watermark`."""
 
     member = "rabbitmq"
 
@@ -60,7 +60,7 @@ class Losses:
 
     Attributes:
         found: when each loss was noticed, in Unix milliseconds, by its description.
-        last_confirm: see :class:`Receipt`; the stream sink maintains it.
+        last_confirm: see :class:`Watermark`; the stream sink maintains it.
 
     """
 
@@ -70,18 +70,18 @@ class Losses:
         self._destination = destination
         self._routed: dict[str, None] = {}
 
-    def restore(self, receipt: Receipt) -> None:
-        """Merge in a stored receipt, unless it is for another exchange or stream."""
-        if receipt.destination == self._destination:
-            self.routed(receipt.routes)
-            self.last_confirm = self.last_confirm or receipt.last_confirm
+    def restore(self, watermark: Watermark) -> None:
+        """Merge in a stored watermark, unless it is for another exchange or stream."""
+        if watermark.destination == self._destination:
+            self.routed(watermark.routes)
+            self.last_confirm = self.last_confirm or watermark.last_confirm
 
-    async def receipt(self) -> Receipt:
+    async def watermark(self) -> Watermark:
         """Return what RabbitMQ has confirmed so far, to be stored with the position."""
         # Postgres cannot store a NUL character in jsonb.
         storable = (route for route in reversed(self._routed) if "\0" not in route)
         newest = tuple(islice(storable, _MAX_STORED_ROUTES))
-        return Receipt(self._destination, newest[::-1], self.last_confirm)
+        return Watermark(self._destination, newest[::-1], self.last_confirm)
 
     def routed(self, routes: Iterable[str]) -> None:
         """Note routes on which a queue has accepted a message."""

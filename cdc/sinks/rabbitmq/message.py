@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Final, TypeVar
 from cdc.errors import RecordRefused, RecordTooLarge
 from cdc.outbox.event import reference_of
 from cdc.outbox.headers_column import PREBUILT_HEADER
-from cdc.sinks.rabbitmq.backlog import Message
 from cdc.sinks.rabbitmq.destination import destination, parts_of
 from cdc.sinks.rabbitmq.names import MAX_SHORT, check_routing_key
 from cdc.sinks.rabbitmq.prebuilt import COPIES, prebuilt_message, routing_keys
+from cdc.sinks.rabbitmq.waiting import Message
 
 try:
     from cdc.sinks.rabbitmq._frames import encode as encode_plain

@@ -33,8 +33,8 @@ if TYPE_CHECKING:
     from cdc.outbox import Event
     from cdc.sinks import Taken
     from cdc.sinks.rabbitmq.access import Broker
-    from cdc.sinks.rabbitmq.backlog import Message
     from cdc.sinks.rabbitmq.connection import Connection
+    from cdc.sinks.rabbitmq.waiting import Message
 
 MAX_LISTED_KEYS: Final = 20
 """The most delayed routing keys to list in the relay's status and log; there may be one
@@ -168,7 +168,7 @@ class Publisher:
             delivery.done.set_result(None)
         self._send()
         # Non-mandatory messages for a missing exchange are dropped, and count as
-        # delivered. Scanning a large backlog is slow, so do it only if this batch may
+        # delivered. Scanning many messages is slow, so do it only if this batch may
         # have some.
         if self._routes.missing and not all(map(_IS_MANDATORY, messages)):
             self._delivered(self._routes.drop())

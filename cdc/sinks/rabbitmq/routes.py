@@ -7,7 +7,7 @@ that may fail:
 
 - A route's first message after a connect or an idle period is a *probe*: it is sent
   alone, and later messages of its route and its aggregate wait for the broker's
-  response (:mod:`cdc.sinks.rabbitmq.backlog`).
+  response (:mod:`cdc.sinks.rabbitmq.waiting`).
 - If a message is returned or nacked, its route is *held* (paused) and probed with
   backoff. The message is resent, along with the later in-flight messages of its route
   and of their aggregates.
@@ -31,8 +31,8 @@ from math import inf
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
-from cdc.sinks.rabbitmq.backlog import Backlog, Message
 from cdc.sinks.rabbitmq.destination import named_exchange
+from cdc.sinks.rabbitmq.waiting import Message, WaitingMessages
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -112,7 +112,7 @@ class Routes:
         self.unknown: dict[str, list[str]] = {}
         self.missing: set[str] = set()
         self._found: set[str] = set()
-        self._backlog = Backlog(self.held)
+        self._waiting = WaitingMessages(self.held)
 
     @property
     def is_busy(self) -> bool:
@@ -149,7 +149,7 @@ class Routes:
         for key in self.unknown.pop(exchange):
             self._routes[key].retry_at = 0.0
             self.held.pop(key, None)
-            self._backlog.wake(key)
+            self._waiting.wake(key)
 
     def missed(self, exchange: str, reason: str, *, is_missing: bool = False) -> None:
         """Record why the lookup of an exchange failed, and pause its routes."""
@@ -163,7 +163,7 @@ class Routes:
     def drop(self) -> list[Message]:
         """Remove and return the non-mandatory messages of missing exchanges."""
         keys = chain.from_iterable(map(self.unknown.__getitem__, self.missing))
-        return [*chain.from_iterable(map(self._backlog.drop_optional, keys))]
+        return [*chain.from_iterable(map(self._waiting.drop_optional, keys))]
 
     def take(self, now: float) -> list[Message]:
         """Return the messages to send now, in order."""
@@ -173,20 +173,20 @@ class Routes:
             # that are sent one by one cost the broker several times as much.
             return taken
         queue, routes, sent = self._queue, self._routes, self.sent
-        backlog, stale_before = self._backlog, self._stale_before
+        waiting, stale_before = self._waiting, self._stale_before
         self._take_due(taken, now)
         while queue and len(sent) < MAX_UNCONFIRMED:
             message = queue.popleft()
             message.number = self._last_number = self._last_number + 1
             route = routes[message.route]
             if route.proven_at < stale_before or (
-                backlog.messages
+                waiting.messages
                 and (
-                    message.route in backlog.by_route
-                    or message.aggregate in backlog.by_aggregate
+                    message.route in waiting.by_route
+                    or message.aggregate in waiting.by_aggregate
                 )
             ):
-                backlog.add(message)
+                waiting.add(message)
                 self._take_due(taken, now)
             else:
                 taken.append(self._tagged(message, route, now))
@@ -194,13 +194,13 @@ class Routes:
 
     def _take_due(self, taken: list[Message], now: float) -> None:
         while len(self.sent) < MAX_UNCONFIRMED and (
-            message := self._backlog.next(self._is_open)
+            message := self._waiting.next(self._is_open)
         ):
             route = self._routes[message.route]
             taken.append(self._tagged(message, route, now))
-            # A probe stays in the backlog until the broker has confirmed it.
+            # A probe counts as waiting until the broker has confirmed it.
             if route.proven_at >= self._stale_before:
-                self._backlog.remove(message)
+                self._waiting.remove(message)
 
     def _is_open(self, key: str) -> bool:
         route = self._routes[key]
@@ -208,7 +208,7 @@ class Routes:
         return is_proven or not (route.sent or route.retry_at)
 
     def _is_probe(self, message: Message) -> bool:
-        return self._backlog.messages.get(message.number) is message
+        return self._waiting.messages.get(message.number) is message
 
     def _tagged(self, message: Message, route: _Route, now: float) -> Message:
         """Assign a message its delivery tag, and record it as sent."""
@@ -264,7 +264,7 @@ class Routes:
     def resume(self, now: float) -> None:
         """Retry routes whose backoff is over, and require a probe on idle routes."""
         pending = len(self._queue) + len(self.sent)
-        pending += 0 if self.held else len(self._backlog.messages)
+        pending += 0 if self.held else len(self._waiting.messages)
         idle_s = BEHIND_IDLE_S if pending > BEHIND else IDLE_S
         self._stale_before = max(self._stale_before, now - idle_s)
         for key in [*self.held]:
@@ -272,13 +272,13 @@ class Routes:
             if route.retry_at:
                 if route.retry_at <= now:
                     route.retry_at = 0.0
-                    self._backlog.wake(key)
+                    self._waiting.wake(key)
             elif now >= route.serial_until and not self.waiting(key):
                 del self.held[key]
 
     def waiting(self, key: str) -> int:
         """Return how many messages wait for a route, as far as is known."""
-        return self._backlog.counts[key]
+        return self._waiting.counts[key]
 
     def _pop_confirmed(self, tag: int, *, multiple: bool) -> Sequence[Message]:
         if not multiple:
@@ -304,7 +304,7 @@ class Routes:
             route.proven_at = now
             return
         if self._is_probe(message):
-            self._backlog.remove(message)
+            self._waiting.remove(message)
             route.pause_s = FIRST_PAUSE_S
             if now >= route.serial_until:
                 route.proven_at = now
@@ -312,13 +312,13 @@ class Routes:
         elif route.failed_tag and not sent:
             route.failed_tag, route.retry_at = 0, now + route.pause_s
             route.pause_s = min(2 * route.pause_s, LONGEST_PAUSE_S)
-        self._backlog.wake(message.route)
+        self._waiting.wake(message.route)
 
     def _hold(self, key: str, reason: str) -> None:
         is_new = key not in self.held
         self.held[key] = reason
         if is_new:
-            self._backlog.stall(key)
+            self._waiting.stall(key)
 
     def _fail(self, message: Message, reason: str) -> None:
         """Pause a failed message's route, and queue the message to be resent.
@@ -340,7 +340,7 @@ class Routes:
                 if one.aggregate is not None:
                     aggregates.add(one.aggregate)
                 if not one.is_recalled:
-                    self._backlog.add(replace(one, tag=0, is_settled=False))
+                    self._waiting.add(replace(one, tag=0, is_settled=False))
                     one.is_recalled = True
 
     def _forget_idle(self) -> None:

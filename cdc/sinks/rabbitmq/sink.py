@@ -20,7 +20,7 @@ from cdc.sinks.rabbitmq.broker_sink import BrokerSink, without_headers
 from cdc.sinks.rabbitmq.connection import ChannelClosed
 from cdc.sinks.rabbitmq.dry_run import first_rejected
 from cdc.sinks.rabbitmq.fence import Fence, queue_of
-from cdc.sinks.rabbitmq.losses import RabbitmqPositions, Receipt
+from cdc.sinks.rabbitmq.losses import RabbitmqPositions, Watermark
 from cdc.sinks.rabbitmq.message import MessageEncoder
 from cdc.sinks.rabbitmq.names import MAX_SHORT
 from cdc.sinks.rabbitmq.publisher import Publisher
@@ -36,9 +36,9 @@ if TYPE_CHECKING:
     from cdc.outbox import Event, EventBatch
     from cdc.sinks import ParkingPlace, PositionStore
     from cdc.sinks.rabbitmq.access import Broker
-    from cdc.sinks.rabbitmq.backlog import Message
     from cdc.sinks.rabbitmq.connection import Connection
     from cdc.sinks.rabbitmq.settings import RabbitmqSettings
+    from cdc.sinks.rabbitmq.waiting import Message
     from slots.postgres import Target
 
 _MAX_STRIPPED: Final = 100_000
@@ -70,7 +70,7 @@ def from_settings(
             hint=f"use a name of at most {MAX_SHORT - len(queue_of(''))} bytes",
         )
     kept = (
-        RabbitmqPositions(source, schemas, relay, Receipt()),
+        RabbitmqPositions(source, schemas, relay, Watermark()),
         TableParking(source, fallbacks=schemas),
     )
     if settings.stream:
@@ -118,7 +118,7 @@ class RabbitmqSink(BrokerSink):
         self._stripped: dict[str, None] = {}
 
     async def __aenter__(self) -> Self:
-        self._restore_receipt()
+        self._restore_watermark()
         connection = await self._broker.connect()
         try:
             if found := await first_rejected(self._broker, self._suspects):

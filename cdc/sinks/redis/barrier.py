@@ -29,9 +29,9 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
     from cdc.sinks.redis.connection import Connection
-    from cdc.sinks.redis.receipt import Receipt
     from cdc.sinks.redis.server import Server
     from cdc.sinks.redis.settings import RedisSettings
+    from cdc.sinks.redis.watermark import Watermark
 
 FSYNC_DELAY_S: Final = 2.0
 """A write reaches a healthy disk (with ``everysec``) or replica within this time."""
@@ -64,7 +64,7 @@ class Barrier:
         self.durability = Durability("", 0)
         self.trouble = ""
 
-    async def probe(self, stored: Receipt | None = None) -> Server:
+    async def probe(self, stored: Watermark | None = None) -> Server:
         """Detect the server's durability features; raise if it is unusable.
 
         ``stored`` names the replicas that an earlier session has seen.
@@ -91,9 +91,9 @@ class Barrier:
         """Whether a replica has just left, and is still waited for."""
         return self._online < self._replicas
 
-    def with_replicas(self, receipt: Receipt) -> Receipt:
-        """Return the receipt with what the next session's :meth:`probe` needs."""
-        return replace(receipt, run_id=self._run_id, replicas=self._replicas)
+    def with_replicas(self, watermark: Watermark) -> Watermark:
+        """Return the watermark with what the next session's :meth:`probe` needs."""
+        return replace(watermark, run_id=self._run_id, replicas=self._replicas)
 
     async def assess(self, server: Server) -> Durability:
         """Choose what to wait for; raise if the server is no longer the primary."""

@@ -1,6 +1,6 @@
 """Stores the position in Postgres, once Redis has made its events durable.
 
-The position is stored with a *receipt*, which records how many appends Redis has
+The position is stored with a *watermark*, which records how many appends Redis has
 acknowledged. Comparing it with Redis' own count reveals lost writes.
 """
 
@@ -15,8 +15,8 @@ from cdc.position import parse
 from cdc.sinks.redis.barrier import FSYNC_DELAY_S
 from cdc.sinks.redis.connection import connect
 from cdc.sinks.redis.keys import TRIMMED, keys_of, state_key
-from cdc.sinks.redis.receipt import Receipt
-from cdc.sinks.stores.receipts import ReceiptPositions
+from cdc.sinks.redis.watermark import Watermark
+from cdc.sinks.stores.watermarks import WatermarkPositions
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -26,8 +26,8 @@ if TYPE_CHECKING:
     from slots.postgres import Target
 
 
-class RedisPositions(ReceiptPositions[Receipt]):
-    """The position store. The leader's ``next_receipt`` waits for durability.
+class RedisPositions(WatermarkPositions[Watermark]):
+    """The position store. The leader's ``next_watermark`` waits for durability.
 
     Attributes:
         is_takeover: the current write begins a term, and does not move the position.
@@ -37,7 +37,7 @@ class RedisPositions(ReceiptPositions[Receipt]):
     member = "redis"
     is_takeover = False
     # The longest wait for durability, and as much again for a busy machine.
-    pace = replace(ReceiptPositions.pace, write_s=2 * FSYNC_DELAY_S)
+    pace = replace(WatermarkPositions.pace, write_s=2 * FSYNC_DELAY_S)
 
     def __init__(
         self,
@@ -46,7 +46,9 @@ class RedisPositions(ReceiptPositions[Receipt]):
         settings: RedisSettings,
         relay: str,
     ) -> None:
-        super().__init__(source, schemas, relay, Receipt(state_id=secrets.token_hex(4)))
+        super().__init__(
+            source, schemas, relay, Watermark(state_id=secrets.token_hex(4))
+        )
         self._settings = settings
 
     async def newest_published(self) -> str:
@@ -77,4 +79,4 @@ class RedisPositions(ReceiptPositions[Receipt]):
 
     @property
     def _key(self) -> str:
-        return state_key(self._relay, self.receipt.state_id)
+        return state_key(self._relay, self.watermark.state_id)

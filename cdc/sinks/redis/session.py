@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from cdc.outbox import Event, EventBatch
     from cdc.sinks.redis.barrier import Barrier
     from cdc.sinks.redis.connection import Connection
-    from cdc.sinks.redis.receipt import Receipt
+    from cdc.sinks.redis.watermark import Watermark
 
 _UNUSABLE_KEY: Final = ("WRONGTYPE", "exhausted the last possible ID")
 
@@ -52,12 +52,12 @@ class Session:
     """One session's appends; :mod:`cdc.sinks.redis.pipeline` schedules them.
 
     Args:
-        receipt: the stored one.
+        watermark: the stored one.
         on_deleted: called with streams that turn out to have been deleted.
 
     Attributes:
-        receipt: includes the appends that are not durable yet.
-        durable: the receipt as of the last wait for durability.
+        watermark: includes the appends that are not durable yet.
+        durable: the watermark as of the last wait for durability.
 
     """
 
@@ -66,19 +66,19 @@ class Session:
         connection: Connection,
         barrier: Barrier,
         relay: str,
-        receipt: Receipt,
+        watermark: Watermark,
         on_deleted: Callable[[Iterable[str]], None],
     ) -> None:
         self._connection = connection
         self._barrier = barrier
         self._settings = connection.settings
         self._keys = keys_of(relay)
-        self._state = state_key(relay, receipt.state_id)
+        self._state = state_key(relay, watermark.state_id)
         self._on_deleted = on_deleted
         self._owner = self._history = ""
         self._appended = b""
         self._read_back: ReadBack | None = None
-        self.receipt = self.durable = receipt
+        self.watermark = self.durable = watermark
 
     async def claim(self, history: str) -> list[str]:
         """Become the only session that appends; return the topics that lost events."""
@@ -93,9 +93,9 @@ class Session:
         elif position:
             self._read_back = ReadBack(self._connection, position, self._keys.sent)
         serial = int(count or 0)
-        lost = self.receipt.lost_topics(serial)
-        self.durable = self.receipt.rewound(serial)
-        self.receipt = self.durable.after(serial, ())
+        lost = self.watermark.lost_topics(serial)
+        self.durable = self.watermark.rewound(serial)
+        self.watermark = self.durable.after(serial, ())
         return lost
 
     def has(self, event: Event) -> bool:
@@ -145,21 +145,23 @@ class Session:
 
         Raises the error of the first event that has failed or is rejected.
         """
-        serial, done, failure, deleted = reply or Reply(self.receipt.serial, 0, b"", [])
+        serial, done, failure, deleted = reply or Reply(
+            self.watermark.serial, 0, b"", []
+        )
         self._on_deleted(name.decode() for name in deleted)
         if self._owner:
-            self.receipt = self.receipt.after(serial, chunk.topics)
+            self.watermark = self.watermark.after(serial, chunk.topics)
         if failure:
             raise self._error_at(chunk.events[done], failure.decode(errors="replace"))
         if chunk.refusal:
             raise chunk.refusal
 
-    async def make_durable(self) -> Receipt:
-        """Wait until the appends so far are durable; return their receipt."""
-        receipt = self.receipt
-        if not self._owner or receipt.serial > self.durable.serial:
+    async def make_durable(self) -> Watermark:
+        """Wait until the appends so far are durable; return their watermark."""
+        watermark = self.watermark
+        if not self._owner or watermark.serial > self.durable.serial:
             await self._barrier.wait(self._touch)
-        self.durable = self._barrier.with_replicas(receipt)
+        self.durable = self._barrier.with_replicas(watermark)
         return self.durable
 
     async def verify(self) -> None:
@@ -170,7 +172,7 @@ class Session:
                 raise self._fenced()
 
     async def _touch(self, connection: Connection) -> None:
-        keys, serial = (self._state, self._keys.barrier), self.receipt.serial
+        keys, serial = (self._state, self._keys.barrier), self.watermark.serial
         if not await connection.ask(
             "EVAL", scripts.TOUCH, 2, *keys, self._owner, serial
         ):

@@ -42,8 +42,8 @@ if TYPE_CHECKING:
     from cdc.sinks.interface import Delivery
     from cdc.sinks.redis.chunk import Chunk
     from cdc.sinks.redis.connection import Connection
-    from cdc.sinks.redis.receipt import Receipt
     from cdc.sinks.redis.settings import RedisSettings
+    from cdc.sinks.redis.watermark import Watermark
     from slots.postgres import Target
 
 T = TypeVar("T")
@@ -162,11 +162,11 @@ class RedisSink(Sink):
 
     async def _open(self, connection: Connection, barrier: Barrier) -> None:
         positions, settings = self._positions, self._settings
-        server = await barrier.probe(positions.receipt)
+        server = await barrier.probe(positions.watermark)
         trimming = Trimming(connection, settings, keys_of(self._relay))
         memory = Memory(connection, settings, trimming)
         session = Session(
-            connection, barrier, self._relay, positions.receipt, self._note_lost
+            connection, barrier, self._relay, positions.watermark, self._note_lost
         )
         self._pipeline = Pipeline(
             session,
@@ -182,14 +182,14 @@ class RedisSink(Sink):
                     "redis_not_durable", reason=found.detail, remedy=found.remedy
                 )
             lost = await session.claim(self.history)
-            positions.next_receipt = partial(self._next_receipt, session, barrier)
+            positions.next_watermark = partial(self._next_watermark, session, barrier)
             self._note_lost(lost)
             await positions.store_losses()
         self._session, self._barrier, self._memory = session, barrier, memory
         self.durability = str(barrier.durability)
         self._monitor = self._spawn(self._watch(connection, session, trimming))
 
-    async def _next_receipt(self, session: Session, barrier: Barrier) -> Receipt:
+    async def _next_watermark(self, session: Session, barrier: Barrier) -> Watermark:
         # Delivery begins after the takeover, which confirms no event, and so need not
         # wait for a replica that is restarting.
         if self._positions.is_takeover and barrier.is_replica_away:
@@ -199,8 +199,8 @@ class RedisSink(Sink):
     def _reset(self) -> None:
         if self._session is not None and self.is_leader:
             # Recovery stores its position after it has closed the sink.
-            self._positions.receipt = self._session.durable
-        self._session = self._positions.next_receipt = None
+            self._positions.watermark = self._session.durable
+        self._session = self._positions.next_watermark = None
         self.is_leader, self.before_send, self.durability = False, None, ""
 
     def _check_lease(self) -> None:

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 _STREAMS_PER_STEP: Final = 200
 _ENTRIES_PER_CALL: Final = 100_000
-"""A script blocks the server, so a large backlog is removed in several calls."""
+"""A script blocks the server, so many entries are removed in several calls."""
 
 
 class Trimming:

@@ -94,7 +94,7 @@ class StreamSink(BrokerSink):
 
     async def __aenter__(self) -> Self:
         self._forget()
-        self._restore_receipt()
+        self._restore_watermark()
         try:
             self._connection = await self._connect()
             try:

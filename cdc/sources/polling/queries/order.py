@@ -1,6 +1,6 @@
-"""Sorts the transactions of a backlog into the order in which they are published.
+"""Sorts the transactions of a large poll into the order in which they are published.
 
-A *backlog* is the rows that committed between two snapshots, when they are too many for
+A *large poll* has more rows, committed between its two snapshots, than can be read by
 one query. Its transactions are ordered by their last ``seq``, and no index gives that
 order. So they are listed in steps, and sorted in a temporary SQLite database, which
 bounds memory.
@@ -21,14 +21,14 @@ from psycopg import sql
 
 from cdc.errors import StreamLost
 from cdc.sources.polling.queries.partitions import partitions_digest
-from cdc.sources.polling.queries.survey import survey
+from cdc.sources.polling.queries.transactions import list_transactions
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from cdc.sources.polling.queries.outbox import PolledTable
     from cdc.sources.polling.queries.poll import Visibility
-    from cdc.sources.polling.queries.survey import Part
+    from cdc.sources.polling.queries.transactions import Part
     from slots.postgres import Connection
 
 T = TypeVar("T")
@@ -36,7 +36,7 @@ T = TypeVar("T")
 _FETCHED: Final = 5000
 
 _PENDING_STEPS: Final = 2
-"""How many results of :func:`survey` may be waiting to be inserted into SQLite.
+"""How many results of :func:`list_transactions` may wait to be inserted into SQLite.
 
 Two allow for a full step, and the short one that completes its last transaction.
 """
@@ -45,18 +45,18 @@ _PARTS_PER_INSERT: Final = 200
 """Many rows per statement are much faster; SQLite may allow only 999 values."""
 
 _CREATE: Final = """
-CREATE TEMPORARY TABLE backlog (txid INTEGER PRIMARY KEY, events, max_seq, oids TEXT)
+CREATE TEMPORARY TABLE polled (txid INTEGER PRIMARY KEY, events, max_seq, oids TEXT)
 """
 _ADD: Final = """
-INSERT INTO backlog VALUES {} ON CONFLICT (txid) DO UPDATE
+INSERT INTO polled VALUES {} ON CONFLICT (txid) DO UPDATE
    SET events = events + excluded.events, max_seq = max(max_seq, excluded.max_seq),
        oids = oids || ',' || excluded.oids
 """
-_IN_ORDER: Final = "SELECT * FROM backlog ORDER BY max_seq, txid"
+_IN_ORDER: Final = "SELECT * FROM polled ORDER BY max_seq, txid"
 
 
 class Transaction(NamedTuple):
-    """A transaction of a backlog; ``oids`` lists its tables, separated by commas."""
+    """A transaction of a large poll; ``oids`` lists its tables, separated by commas."""
 
     txid: int
     events: int
@@ -65,7 +65,7 @@ class Transaction(NamedTuple):
 
 
 class Order:
-    """Counts a backlog, and then returns its transactions in order.
+    """Counts a large poll, and then returns its transactions in order.
 
     Counting and reading can share one instance, so that the outbox is scanned only
     once. Call :meth:`close` when done; the instance can then be used again.
@@ -89,19 +89,19 @@ class Order:
         earlier. :meth:`fetch` then returns those transactions in order, starting with
         the first.
         """
-        backlog = *tables, prev, now
-        if backlog == self._unread and await self.has_same_partitions():
+        selection = *tables, prev, now
+        if selection == self._unread and await self.has_same_partitions():
             return self._totals
         self.close()
         self._tables, self._sorter = tables, _Sorter()
         self._partitions = await self._read_partitions()
         events = max_seq = 0
-        async for parts in survey(self._connection, tables, prev, now):
+        async for parts in list_transactions(self._connection, tables, prev, now):
             events += sum(part.events for part in parts)
             max_seq = max([max_seq, *(part.max_seq for part in parts)])
             await self._sorter.add(parts)
         await self._sorter.flush()
-        self._unread, self._totals = backlog, (events, max_seq)
+        self._unread, self._totals = selection, (events, max_seq)
         return self._totals
 
     async def fetch(self) -> list[Transaction]:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from psycopg import sql
 
-from cdc.sources.polling.queries.survey import STEP_ROWS, survey
+from cdc.sources.polling.queries.transactions import STEP_ROWS, list_transactions
 from cdc.table.catalog.sequences import read_sequences
 from slots.errors import SlotError
 from slots.postgres.steps import is_timeout
@@ -269,7 +269,7 @@ async def count_in_steps(
 ) -> tuple[int, int]:
     """Like :func:`count_between`, for rows that are too many for one query."""
     count = max_seq = 0
-    async for parts in survey(connection, tables, prev, now):
+    async for parts in list_transactions(connection, tables, prev, now):
         count += sum(part.events for part in parts)
         max_seq = max([max_seq, *(part.max_seq for part in parts)])
     return count, max_seq

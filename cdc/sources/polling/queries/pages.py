@@ -1,6 +1,6 @@
 """Divides a poll into pages, each of which one short query can read.
 
-An ordinary poll is a single page. A backlog is first sorted (see ``order``).
+An ordinary poll is a single page. A large poll is first sorted (see ``order``).
 
 It stays one poll: dividing it by transaction id would reorder events, because ids are
 not assigned in commit order.
@@ -23,7 +23,7 @@ from cdc.sources.polling.queries.outbox import (
     snapshot,
     union_all,
 )
-from cdc.sources.polling.queries.survey import STEP_ROWS, written_by
+from cdc.sources.polling.queries.transactions import STEP_ROWS, written_by
 from slots.postgres.steps import Steps
 
 if TYPE_CHECKING:

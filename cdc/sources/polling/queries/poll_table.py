@@ -297,9 +297,9 @@ class PollTable:
             _, _, events, *_ = row
             if events <= ONE_QUERY_ROWS:
                 return row
-        return await record(**await self._count_backlog(last, outbox, count))
+        return await record(**await self._count_large_poll(last, outbox, count))
 
-    async def _count_backlog(
+    async def _count_large_poll(
         self, last: Poll, outbox: Outbox, count: _Count
     ) -> dict[str, Any]:
         """Count in steps what has committed; return the values for ``_APPEND``."""

@@ -14,7 +14,7 @@ from psycopg import sql
 from cdc.position.record import Receipts
 from cdc.sources.polling.queries.outbox import identifier, rows_where
 from cdc.sources.polling.queries.poll import Visibility
-from cdc.sources.polling.queries.survey import survey
+from cdc.sources.polling.queries.transactions import list_transactions
 from cdc.table.published.receipts import BLOCK, NAME_PREFIX, predates, receipt
 from cdc.table.snapshot.query import Selection, selected_rows
 from slots.postgres.connection import configured
@@ -166,7 +166,7 @@ class ReceiptStore:
         """
         tables = [_with_receipt(table) for table in tables]
         insert = self._insert(predates(receipts))
-        async for parts in survey(
+        async for parts in list_transactions(
             connection, tables, _FROM_ZERO, polled, _BACKFILL_ROWS, write=insert
         ):
             yield sum(part.events for part in parts)

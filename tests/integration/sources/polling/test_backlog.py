@@ -12,7 +12,7 @@ from cdc.sources.polling.queries.outbox import ONE_QUERY_ROWS, count_in_steps, d
 from cdc.sources.polling.queries.pages import Pages
 from cdc.sources.polling.queries.poll import BEFORE_ALL, Poll, Visibility
 from cdc.sources.polling.queries.receipt_store import ReceiptStore
-from cdc.sources.polling.queries.survey import STEP_ROWS
+from cdc.sources.polling.queries.transactions import STEP_ROWS
 from cdc.sources.polling.streaming.reader import PollReader
 from cdc.table.catalog.tables import read_tables
 from slots.postgres import Target
@@ -43,7 +43,7 @@ SELECT max(rows / calls) FROM pg_stat_statements WHERE query LIKE 'COPY%%'
 async def test_reading_a_poll_in_pages_gives_the_same_frames_as_a_single_query(
     source_of, tmp_path, monkeypatch, version
 ):
-    monkeypatch.setattr("cdc.sources.polling.queries.survey.STEP_ROWS", 3)
+    monkeypatch.setattr("cdc.sources.polling.queries.transactions.STEP_ROWS", 3)
     source = await source_of(version)
     await source.execute("CREATE SCHEMA more")
     names = [TableName("public", "outbox"), TableName("more", "outbox")]

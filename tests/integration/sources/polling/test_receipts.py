@@ -5,7 +5,7 @@ import json
 import pytest
 
 from cdc.sources.polling.queries.outbox import ONE_QUERY_ROWS
-from cdc.sources.polling.queries.survey import STEP_ROWS
+from cdc.sources.polling.queries.transactions import STEP_ROWS
 from tests.integration.sources.polling.relays import COPY, insert
 from tests.integration.sources.polling.test_backlog import BULK
 from tests.integration.sources.polling.test_copied_rows import ROWS, change, prune

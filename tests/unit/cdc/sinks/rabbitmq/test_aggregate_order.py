@@ -4,11 +4,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cdc.sinks.rabbitmq.backlog import Message
 from cdc.sinks.rabbitmq.kind import naming_of
 from cdc.sinks.rabbitmq.routes import Routes
 from cdc.sinks.rabbitmq.scope import OrderScopes
 from cdc.sinks.rabbitmq.settings import RabbitmqSettings
+from cdc.sinks.rabbitmq.waiting import Message
 
 NAMES = st.lists(
     st.tuples(st.sampled_from("abcd"), st.sampled_from("XYZ-")), max_size=25

@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 
 from cdc.outbox.topic import SEPARATOR
 from cdc.sinks.rabbitmq import routes as module
-from cdc.sinks.rabbitmq.backlog import Message
 from cdc.sinks.rabbitmq.routes import Routes
+from cdc.sinks.rabbitmq.waiting import Message
 
 
 def message(name: str) -> Message:

@@ -1,4 +1,4 @@
-"""The URL, what a server's INFO means, and the receipt."""
+"""The URL, what a server's INFO means, and the watermark."""
 
 from pathlib import Path
 
@@ -8,9 +8,9 @@ from pydantic import TypeAdapter
 from cdc.errors import RequirementMissing, SinkDenied, SinkUnavailable
 from cdc.sinks.redis.address import Address, Tls, parse_url
 from cdc.sinks.redis.keys import check_key, keys_of, state_key
-from cdc.sinks.redis.receipt import Receipt
 from cdc.sinks.redis.replies import error_of
 from cdc.sinks.redis.server import Durability, Server
+from cdc.sinks.redis.watermark import Watermark
 
 
 def server(**fields):
@@ -105,12 +105,12 @@ def test_only_a_volatile_policy_makes_expiring_keys_evictable(policy, evictable)
     assert (found.used_memory, found.run_id) == (70, "abc")
 
 
-def test_receipt_of_0_3_0_is_read():
+def test_watermark_of_0_3_0_is_read():
     stored = {"state_id": "a", "serial": 1, "topics": {"orders": 1}}
 
-    receipt = TypeAdapter(Receipt).validate_python(stored)
+    watermark = TypeAdapter(Watermark).validate_python(stored)
 
-    assert receipt == Receipt(state_id="a").after(1, ["orders"])
+    assert watermark == Watermark(state_id="a").after(1, ["orders"])
 
 
 @pytest.mark.parametrize(
@@ -196,17 +196,17 @@ def test_rows_cannot_write_to_the_relays_own_redis_keys():
 
 
 def test_topics_of_appends_that_redis_lost_are_reported_once():
-    receipt = Receipt(state_id="a").after(1, ["old", "both"]).after(2, ["both"])
+    watermark = Watermark(state_id="a").after(1, ["old", "both"]).after(2, ["both"])
 
-    assert receipt.lost_topics(2) == []
-    assert receipt.lost_topics(1) == ["both"]
-    assert receipt.lost_topics(0) == ["old", "both"]
-    assert receipt.rewound(1).lost_topics(1) == []
+    assert watermark.lost_topics(2) == []
+    assert watermark.lost_topics(1) == ["both"]
+    assert watermark.lost_topics(0) == ["old", "both"]
+    assert watermark.rewound(1).lost_topics(1) == []
 
 
 def test_record_of_appends_keeps_only_the_most_recent_topics():
-    receipt = Receipt(state_id="a")
+    watermark = Watermark(state_id="a")
     for serial in range(1, 200):
-        receipt = receipt.after(serial, ["busy", str(serial)])
+        watermark = watermark.after(serial, ["busy", str(serial)])
 
-    assert receipt.topics.keys() == {"busy", *map(str, range(151, 200))}
+    assert watermark.topics.keys() == {"busy", *map(str, range(151, 200))}

@@ -64,7 +64,7 @@ def written_by(txids: Iterable[int]) -> sql.Composed:
     return sql.SQL("txid = ANY ({}::xid8[])").format(f"{{{','.join(map(str, txids))}}}")
 
 
-async def survey(
+async def list_transactions(
     connection: Connection,
     tables: Sequence[Table],
     prev: Visibility,

@@ -1,6 +1,6 @@
-"""Stores the position in Postgres together with a receipt from the sink.
+"""Stores the position in Postgres together with a watermark from the sink.
 
-A *receipt* records what the broker has acknowledged. Comparing it with the broker's
+A *watermark* records what the broker has acknowledged. Comparing it with the broker's
 state later, even in another process, reveals lost events.
 """
 
@@ -23,17 +23,17 @@ if TYPE_CHECKING:
     from cdc.sinks import StoredPosition
     from slots.postgres import Target
 
-_Receipt = TypeVar("_Receipt")
+_Watermark = TypeVar("_Watermark")
 
 
-class ReceiptPositions(TablePositions, Generic[_Receipt]):
-    """Adds a receipt and the sink's losses to the position, so one write stores all.
+class WatermarkPositions(TablePositions, Generic[_Watermark]):
+    """Adds a watermark and the sink's losses to the position, so one write stores all.
 
     Attributes:
-        member: the receipt's name in the stored JSON object.
-        receipt: the receipt, a dataclass, that was last read or stored.
-        next_receipt: returns the receipt to store. While it is None, as in a command
-            that publishes nothing, the stored receipt is kept.
+        member: the watermark's name in the stored JSON object.
+        watermark: the watermark, a dataclass, that was last read or stored.
+        next_watermark: returns the one to store. While it is None, as in a command
+            that publishes nothing, the stored watermark is kept.
         losses: when each topic was found to have lost events, in Unix milliseconds.
 
     """
@@ -41,16 +41,16 @@ class ReceiptPositions(TablePositions, Generic[_Receipt]):
     member: ClassVar[str]
 
     def __init__(
-        self, source: Target, schemas: Sequence[str], relay: str, receipt: _Receipt
+        self, source: Target, schemas: Sequence[str], relay: str, watermark: _Watermark
     ) -> None:
         super().__init__(source, fallbacks=schemas)
         self._relay = relay
-        self._format = TypeAdapter(type(receipt))
+        self._format = TypeAdapter(type(watermark))
         self._last: StoredPosition | None = None
         self._stored_losses: dict[str, int] = {}
         self._turn = asyncio.Lock()
-        self.receipt = receipt
-        self.next_receipt: Callable[[], Awaitable[_Receipt]] | None = None
+        self.watermark = watermark
+        self.next_watermark: Callable[[], Awaitable[_Watermark]] | None = None
         self.losses: dict[str, int] = {}
 
     async def read(self, name: str) -> StoredPosition | None:
@@ -58,16 +58,16 @@ class ReceiptPositions(TablePositions, Generic[_Receipt]):
         if name == self._relay:
             self._last = stored
             members = json.loads(stored.document) if stored else None
-            # Another sink's position has no receipt.
+            # Another sink's position has no watermark.
             if isinstance(members, dict):
                 with suppress(ValidationError):
-                    self.receipt = self._format.validate_python(
+                    self.watermark = self._format.validate_python(
                         members.get(self.member)
                     )
         return stored
 
     async def write(self, kept: StoredPosition) -> None:
-        """Wait for the next receipt, and store the position with it."""
+        """Wait for the next watermark, and store the position with it."""
         async with self._turn:
             await (self._store if kept.name == self._relay else super().write)(kept)
 
@@ -82,15 +82,17 @@ class ReceiptPositions(TablePositions, Generic[_Receipt]):
                 await self._store(self._last)
 
     async def _store(self, kept: StoredPosition) -> None:
-        receipt = await self.next_receipt() if self.next_receipt else self.receipt
+        watermark = (
+            await self.next_watermark() if self.next_watermark else self.watermark
+        )
         document, losses = kept.document, dict(self.losses)
         if losses:
-            # The new receipt no longer shows that events were lost, so record the loss
-            # in the same write.
+            # The new watermark no longer shows that events were lost, so record the
+            # loss in the same write.
             with suppress(ValueError):  # the relay reports an unreadable position
                 document = with_lost_topics(parse(document), losses).document()
         members = json.loads(document)
-        members[self.member] = self._format.dump_python(receipt)
+        members[self.member] = self._format.dump_python(watermark)
         self._last = None  # store_losses() must not undo a write of unknown outcome
         await super().write(kept._replace(document=json.dumps(members).encode()))
-        self._last, self.receipt, self._stored_losses = kept, receipt, losses
+        self._last, self.watermark, self._stored_losses = kept, watermark, losses

@@ -63,7 +63,7 @@ class Message:
     is_recalled: bool = False
 
 
-class Backlog:
+class WaitingMessages:
     """The waiting messages of one connection.
 
     Args:

@@ -17,7 +17,7 @@ _MAX_TOPICS: Final = 50
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Receipt:
+class Watermark:
     """How far Redis has acknowledged a relay's appends.
 
     An *append* writes one chunk of events. Appends are numbered consecutively, and
@@ -40,8 +40,8 @@ class Receipt:
     run_id: str = ""
     replicas: int = 0
 
-    def after(self, serial: int, topics: Iterable[str]) -> Receipt:
-        """Return this receipt, extended by append number ``serial`` to these topics."""
+    def after(self, serial: int, topics: Iterable[str]) -> Watermark:
+        """Return the watermark after append number ``serial`` to these topics."""
         known = self.topics | dict.fromkeys(topics, serial)
         if len(known) > _MAX_TOPICS:
             known = dict(sorted(known.items(), key=lambda one: one[1])[-_MAX_TOPICS:])
@@ -56,7 +56,7 @@ class Receipt:
         """
         return [topic for topic, last in self.topics.items() if last > serial]
 
-    def rewound(self, serial: int) -> Receipt:
-        """Return the receipt without the appends whose number is above ``serial``."""
+    def rewound(self, serial: int) -> Watermark:
+        """Return the watermark without the appends whose number is above ``serial``."""
         topics = {topic: min(last, serial) for topic, last in self.topics.items()}
         return replace(self, serial=min(self.serial, serial), topics=topics)
