@@ -1,7 +1,8 @@
-"""Alembic support for the outbox columns ``txid`` and ``seq``, which are not mapped."""
+"""Alembic support for the outbox's columns and indexes that models do not map."""
 
 from __future__ import annotations
 
+import re
 from typing import TYPE_CHECKING, Any, Final
 
 from alembic import util
@@ -10,13 +11,20 @@ from alembic.operations import ops
 
 from walferry.errors import UsageError
 from walferry.outbox import TABLE
-from walferry.sqlalchemy_ddl import OUTBOX_MARK, escaped
-from walferry.upgrade import new_table_statement, offline_statements, upgrade_statements
+from walferry.sqlalchemy_ddl import OUTBOX_MARK, completing_statements, escaped
+from walferry.upgrade import (
+    AGE_COLUMN,
+    age_index_migration,
+    offline_age_index,
+    offline_statements,
+    upgrade_statements,
+)
 
 if TYPE_CHECKING:
     from alembic.autogenerate.api import AutogenContext
 
 _UNMAPPED: Final = ["txid", "seq"]
+_AGE_INDEX: Final = re.compile(r"walferry_outbox_created_at|.*_created_at_idx\d*")
 # Alembic releases without hook priorities run hooks in registration order.
 _LAST: Final[dict[str, Any]] = (
     {"priority": util.DispatchPriority.LAST}
@@ -29,7 +37,8 @@ def upgrade_outbox(op: Any, *tables: str) -> None:
     """Add ``txid``, ``seq`` and their index to outbox tables, without a rewrite.
 
     Commits the migration's transaction, because the index is built concurrently: give
-    it a revision of its own.
+    it a revision of its own. It also calls :func:`index_outbox`, except with ``--sql``,
+    when it cannot tell whether the table has ``created_at``.
 
     Args:
         op: ``alembic.op``.
@@ -49,26 +58,54 @@ def upgrade_outbox(op: Any, *tables: str) -> None:
             statements = upgrade_statements(op.get_bind(), tables)
         for statement in statements:
             op.execute(escaped(statement.removesuffix(";")))
+    if not context.as_sql:
+        index_outbox(op, *tables)
+
+
+def index_outbox(op: Any, *tables: str, column: str = AGE_COLUMN) -> None:
+    """Index the time column of outbox tables, without blocking writers.
+
+    Like :func:`upgrade_outbox`, it commits, and needs a revision of its own. With
+    ``--sql`` it assumes unpartitioned tables that lack the index.
+
+    Args:
+        op: ``alembic.op``.
+        tables: ``public.outbox`` by default.
+        column: the relay's ``CDC_RETENTION__AGE_COLUMN``.
+
+    """
+    tables = tables or (TABLE,)
+    context = op.get_context()
+    if context.dialect.name != "postgresql":
+        return
+    with context.autocommit_block():
+        if context.as_sql:
+            statements = [offline_age_index(table, column) for table in tables]
+        else:
+            statements = age_index_migration(op.get_bind(), tables, column)
+        for statement in statements:
+            op.execute(escaped(statement.removesuffix(";")))
 
 
 def _keep_unmapped(context: AutogenContext, script: Any, _schemas: object) -> Any:
-    """Make autogenerate create the columns with a new table, and never drop them."""
+    """Make autogenerate add what is unmapped to a new table, and never drop it."""
     default = getattr(context.dialect, "default_schema_name", None)
     outboxes = {
-        (table.schema or default, table.name)
+        (table.schema or default, table.name): table
         for table in context.sorted_tables
         if "id" in table.c and OUTBOX_MARK in table.c.id.info
     }
     for change in list(script.ops):
         if not isinstance(change, (ops.CreateTableOp, ops.ModifyTableOps)):
             continue
-        if (change.schema or default, change.table_name) not in outboxes:
+        table = outboxes.get((change.schema or default, change.table_name))
+        if table is None:
             continue
         if isinstance(change, ops.CreateTableOp):
-            sql = escaped(new_table_statement(change.schema, change.table_name))
-            script.ops.append(_CompleteTable(sql))
+            statements = completing_statements(table, change.schema)
+            script.ops.extend(map(_CompleteTable, statements))
         else:
-            change.ops = [one for one in change.ops if not _drops_unmapped(one)]
+            change.ops = [one for one in change.ops if not _drops_unmapped(one, table)]
             if not change.ops:
                 script.ops.remove(change)
 
@@ -79,12 +116,16 @@ class _CompleteTable(ops.ExecuteSQLOp):
         return ops.ModifyTableOps("", [])
 
 
-def _drops_unmapped(change: Any) -> bool:
+def _drops_unmapped(change: Any, table: Any) -> bool:
     if isinstance(change, ops.DropColumnOp):
         return change.column_name in _UNMAPPED
     if isinstance(change, (ops.DropIndexOp, ops.DropConstraintOp)):
         dropped: Any = change.to_diff_tuple()[1]
-        return [column.name for column in dropped.columns] == _UNMAPPED
+        columns = [column.name for column in dropped.columns]
+        if columns == [AGE_COLUMN] and _AGE_INDEX.fullmatch(dropped.name):
+            # An index that the model redefines is dropped, and then created again.
+            return all(index.name != dropped.name for index in table.indexes)
+        return columns == _UNMAPPED
     return False
 
 

@@ -208,11 +208,18 @@ def insert(
 
 
 def create_table(table: str = TABLE) -> str:
-    """Return the statement that creates the outbox table, as ``cdc init`` does."""
+    """Return the statement that creates the outbox table, as ``cdc init`` does.
+
+    It is a single statement, so that drivers can prepare it. It does not index an
+    existing table, which would block writers. The index avoids Postgres' default name
+    if it can, because a later migration of the application may use that.
+    """
     # Imported lazily, because it would double the package's import time.
     from importlib import resources
 
     text = resources.files("walferry").joinpath("outbox.sql").read_text("utf-8")
+    for tag in ("$create", "$name"):
+        text = text.replace(tag, tag + "_" * len(table)) if tag in table else text
     return text.strip().format(table=quoted(table))
 
 

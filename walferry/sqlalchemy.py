@@ -3,7 +3,8 @@
 With these helpers, Alembic creates the outbox and leaves walferry's other tables alone.
 
 Models do not map ``txid`` and ``seq``, so that one version of the library works with
-both old and upgraded tables.
+both old and upgraded tables. Nor do they declare the index on ``created_at``, which
+autogenerate would add to an existing table with a statement that blocks writers.
 """
 
 from __future__ import annotations
@@ -27,8 +28,7 @@ from sqlalchemy.dialects.postgresql import JSONB, UUID
 from sqlalchemy.dialects.postgresql.base import ischema_names
 from sqlalchemy.types import UserDefinedType
 
-from walferry.sqlalchemy_ddl import OUTBOX_MARK, escaped
-from walferry.upgrade import new_table_statement
+from walferry.sqlalchemy_ddl import OUTBOX_MARK, completing_statements, escaped
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -83,15 +83,15 @@ def outbox_table(
         schema=schema,
     )
     table.c.id.info[OUTBOX_MARK] = True
-    event.listen(table, "after_create", _add_order_columns, propagate=True)
+    event.listen(table, "after_create", _add_unmapped, propagate=True)
     return table
 
 
-def _add_order_columns(table: Table, connection: Any, **_options: object) -> None:
+def _add_unmapped(table: Table, connection: Any, **_options: object) -> None:
     if connection.dialect.name != "postgresql":
         return
-    parts = connection.schema_for_object(table), table.name
-    connection.execute(text(escaped(new_table_statement(*parts))))
+    for statement in completing_statements(table, connection.schema_for_object(table)):
+        connection.execute(text(statement))
 
 
 def include_name(

@@ -2,10 +2,26 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import TYPE_CHECKING, Final
+
+from walferry.upgrade import AGE_COLUMN, new_table_statements
+
+if TYPE_CHECKING:
+    from sqlalchemy import Table
 
 OUTBOX_MARK: Final = "walferry.outbox"
 """Set on the id column, because Alembic copies a table's ``info`` into migrations."""
+
+
+def completing_statements(table: Table, schema: str | None) -> list[str]:
+    """Return the escaped SQL that adds the unmapped columns and indexes to a table."""
+    has_own_index = any(
+        index.expressions[0] is table.c.get(AGE_COLUMN)
+        and {"postgresql_where", "postgresql_using"}.isdisjoint(index.dialect_kwargs)
+        for index in table.indexes
+    )
+    added = new_table_statements(schema, table.name, needs_age_index=not has_own_index)
+    return list(map(escaped, added))
 
 
 def escaped(statement: str) -> str:

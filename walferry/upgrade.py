@@ -1,7 +1,8 @@
-"""The statements that add ``txid`` and ``seq`` to outbox tables without a rewrite.
+"""The statements that upgrade outbox tables without a rewrite or a long lock.
 
-The two columns record the order of events for recovery and polling. Rows that exist
-before the upgrade have 0 in both.
+The columns ``txid`` and ``seq`` record the order of events for recovery and polling.
+Rows that exist before the upgrade have 0 in both. The index on the age column is a
+separate step, because no source requires it.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ if TYPE_CHECKING:
 
     from walferry.connections import Steps
 
+AGE_COLUMN: Final = "created_at"
 SHARED_SEQUENCE: Final = "walferry_outbox_seq"
 LOCK_TIMEOUT: Final = "5s"
 """Writers queue behind an ALTER TABLE that waits for its lock."""
@@ -67,30 +69,58 @@ LEFT JOIN pg_class AS s ON s.oid = drawn.relid
 LEFT JOIN pg_namespace AS sn ON sn.oid = s.relnamespace
 WHERE c.oid = {_OID} AND c.relkind IN ('r', 'p')
 """  # noqa: S608 - constants only
+# Any B-tree index that begins with the wanted columns will do. But a parent's CREATE
+# INDEX only attaches a plain one, and otherwise builds another under its lock.
+# Columns are compared by number because pg_get_indexdef() waits for a lock on the
+# table.
+_INDEXES: Final = """(
+    SELECT x.relname, indisvalid, indnatts = cardinality(wanted)
+        AND NOT (indisunique OR indisexclusion OR x.relispartition) AS is_plain
+    FROM (SELECT * FROM pg_index WHERE indrelid = relid OFFSET 0) AS i,
+        LATERAL (SELECT * FROM pg_class WHERE oid = indexrelid OFFSET 0) AS x
+    WHERE indpred IS NULL AND relam = (SELECT oid FROM pg_am WHERE amname = 'btree')
+        AND cardinality(wanted) = (
+            SELECT count(*) FROM pg_attribute WHERE attrelid = relid
+                AND attnum = indkey[array_position(wanted, CAST(attname AS text)) - 1])
+) AS indexes"""
+_LACKS_INDEX: Final = f"""NOT EXISTS (
+    SELECT FROM {_INDEXES} WHERE indisvalid AND (is_plain OR NOT is_partition))
+"""
 # Leaf partitions first, so that the partitioned table's index only has to attach their
-# indexes. Columns are compared by number because pg_get_indexdef() waits for a lock on
-# the table.
+# indexes.
 _UNINDEXED: Final = f"""
-WITH RECURSIVE tree (relid, depth) AS (
-    SELECT {_OID}, 0
-    UNION SELECT inhrelid, depth + 1 FROM pg_inherits JOIN tree ON inhparent = relid
-), indexes AS (
-    SELECT indrelid, indisvalid,
-        (SELECT relname FROM pg_class WHERE oid = indexrelid) AS relname
-    FROM tree, LATERAL (SELECT * FROM pg_index WHERE indrelid = relid OFFSET 0) AS i
-    WHERE indpred IS NULL AND ARRAY[indkey[0], indkey[1]] = ARRAY(
-        SELECT attnum FROM pg_attribute
-        WHERE attrelid = relid AND attname IN ('txid', 'seq') ORDER BY attname DESC)
+WITH RECURSIVE tree (relid, depth, is_partition, wanted) AS (
+    SELECT {_OID}, 0, false, CAST($2 AS text[])
+    UNION SELECT inhrelid, depth + 1, relkind = 'p', wanted
+    FROM pg_inherits JOIN tree ON inhparent = relid,
+        LATERAL (SELECT relkind FROM pg_class WHERE oid = relid OFFSET 0) AS parent
+    WHERE relkind <> 'p' OR {_LACKS_INDEX}
 )
 SELECT format('%I.%I', n.nspname, c.relname), c.relkind = 'p',
-    ARRAY(SELECT format('%I.%I', n.nspname, relname)
-        FROM indexes WHERE indrelid = relid)
+    ARRAY(SELECT format('%I.%I', n.nspname, relname) FROM {_INDEXES} WHERE is_plain)
 FROM tree, LATERAL (SELECT * FROM pg_class WHERE oid = relid OFFSET 0) AS c,
     LATERAL (SELECT nspname FROM pg_namespace WHERE oid = c.relnamespace OFFSET 0) AS n
-WHERE c.relkind IN ('r', 'p')
-    AND NOT EXISTS (SELECT FROM indexes WHERE indrelid = relid AND indisvalid)
+WHERE c.relkind IN ('r', 'p') AND {_LACKS_INDEX}
 ORDER BY depth DESC, 1
 """  # noqa: S608 - constants only
+_HAS_TIME_COLUMN: Final = f"""
+SELECT FROM pg_attribute JOIN pg_type ON pg_type.oid = atttypid
+WHERE attrelid = {_OID} AND attname = CAST($2 AS text) AND typcategory = 'D'
+"""
+_BUILD_LIMIT_MS: Final = 3_600_000
+_SHORTER_LIMITS: Final = f"""
+SELECT name, setting FROM pg_settings
+WHERE CASE WHEN name IN ('statement_timeout', 'lock_timeout', 'transaction_timeout')
+    THEN CAST(setting AS int) BETWEEN 1 AND {_BUILD_LIMIT_MS} END
+"""  # noqa: S608 - constants only
+# A partitioned table cannot be indexed concurrently, and writers queue behind the
+# request for its lock. So the request is short, and repeated.
+_PARENT_LOCK_TIMEOUT: Final = "200ms"
+_RETRIED: Final = """FOR attempts_left IN REVERSE 59..0 LOOP BEGIN
+        {}; EXIT;
+    EXCEPTION WHEN lock_not_available THEN
+        IF attempts_left = 0 THEN RAISE; END IF; PERFORM pg_catalog.pg_sleep(0.8);
+    END; END LOOP"""
 
 
 class _Layout(NamedTuple):
@@ -113,7 +143,7 @@ _DEFAULT_LAYOUT: Final = _Layout(
 
 
 def upgrade_statements(connection: Any, tables: Sequence[str] = (TABLE,)) -> Any:
-    """Return the statements that the tables still need; none if they are up to date.
+    """Return the statements still needed to give the tables ``txid`` and ``seq``.
 
     Only reads the catalog. Run the statements one by one in autocommit mode, as the
     tables' owner. After an interruption, call this again for the remaining ones.
@@ -141,21 +171,80 @@ def planned_statements(
     return run(connection, _plan(tables, {*map(quoted, new)}), autocommit=True)
 
 
+def age_index_statements(connection: Any, tables: Sequence[str], column: str) -> Any:
+    """Return, by table, the statements still needed to index a time column.
+
+    Tables without that column are omitted. See :func:`upgrade_statements`.
+    """
+    return run(connection, _plan_age_index(tables, column), autocommit=True)
+
+
+def age_index_migration(
+    connection: Any, tables: Sequence[str], column: str = AGE_COLUMN
+) -> list[str]:
+    """Return those statements for a session with an application's time limits."""
+
+    def plan() -> Steps[list[str]]:
+        by_table = yield from _plan_age_index(tables, column)
+        statements = [one for some in by_table.values() for one in some]
+        limits = (yield Query(_SHORTER_LIMITS)) if statements else []
+        return [
+            *(f"SET {name} = {_BUILD_LIMIT_MS};" for name, _ in limits),
+            *statements,
+            *(f"SET {name} = {before};" for name, before in limits),
+        ]
+
+    return list(run(connection, plan(), autocommit=True))
+
+
+def offline_age_index(table: str, column: str) -> str:
+    """Return the statement that indexes a time column of an unpartitioned table."""
+    return _index(quoted(table), _identifier(column))
+
+
 def offline_statements(table: str) -> list[str]:
     """Return the statements for one unpartitioned table that has neither column."""
     name = quoted(table)
     columns = _atomically(list(_columns(_Layout(name), shared=None)))
-    return [columns, *_index(name, [], is_partitioned=False)]
+    return [columns, _index(name, "txid, seq")]
 
 
-def new_table_statement(schema: str | None, name: str) -> str:
-    """Return the ALTER TABLE that adds ``txid`` and ``seq`` to a new ORM table."""
-    parts = (part.replace('"', '""') for part in (schema, name) if part)
-    table = ".".join(f'"{part}"' for part in parts)
-    return (
+def new_table_statements(
+    schema: str | None, name: str, *, needs_age_index: bool
+) -> Iterator[str]:
+    """Yield the statements that give a new ORM table what its model does not map."""
+    table = ".".join(_identifier(part) for part in (schema, name) if part)
+    yield (
         f"ALTER TABLE {table} ADD txid xid8 NOT NULL DEFAULT {_TXID},"
         f" ADD seq bigint {_IDENTITY}, ADD UNIQUE (txid, seq)"
     )
+    if needs_age_index:
+        yield f"CREATE INDEX ON {table} ({AGE_COLUMN})"
+
+
+def _plan_age_index(tables: Sequence[str], column: str) -> Steps[dict[str, list[str]]]:
+    given = {quoted(table): table for table in tables}
+    rows = yield Query(_FOR_EACH.format(_HAS_TIME_COLUMN), (list(given), column))
+    names = [name for (name,) in rows]
+    needed = yield from _plan_index(names, [column], _identifier(column))
+    return {given[name]: statements for name, statements in needed.items()}
+
+
+def _plan_index(
+    tables: list[str], columns: list[str], key: str
+) -> Steps[dict[str, list[str]]]:
+    """Return each table's statements for an index; ``key`` is ``columns`` as SQL."""
+    needed: dict[str, list[str]] = {table: [] for table in tables}
+    rows = yield Query(_FOR_EACH.format(_UNINDEXED), (tables, columns))
+    for table, name, is_partitioned, invalid in rows:
+        if is_partitioned:
+            create = _RETRIED.format(f"CREATE INDEX ON {name} ({key})")
+            needed[table].append(_atomically([create], _PARENT_LOCK_TIMEOUT))
+        else:
+            # An interrupted concurrent build leaves an invalid index.
+            drops = [f"DROP INDEX CONCURRENTLY {index};" for index in invalid]
+            needed[table] += [*drops, _index(name, key)]
+    return needed
 
 
 def _plan(tables: Sequence[str], new: Collection[str] = ()) -> Steps[list[str]]:
@@ -172,12 +261,8 @@ def _plan(tables: Sequence[str], new: Collection[str] = ()) -> Steps[list[str]]:
             layouts.append(found[table])
         else:
             raise UsageError(f"table {table} does not exist: create it with 'cdc init'")
-    rows = yield Query(_FOR_EACH.format(_UNINDEXED), (existing,))
-    indexes = [
-        statement
-        for _, name, is_partitioned, invalid in rows
-        for statement in _index(name, invalid, is_partitioned=is_partitioned)
-    ]
+    needed = yield from _plan_index(existing, ["txid", "seq"], "txid, seq")
+    indexes = [one for statements in needed.values() for one in statements]
     changes = list(_changes(layouts))
     return [_atomically(changes), *indexes] if changes else indexes
 
@@ -249,22 +334,22 @@ def _columns(layout: _Layout, shared: str | None) -> Iterator[str]:
         yield f"{alter} {drop}ALTER seq SET DEFAULT {draw}"
 
 
-def _index(table: str, invalid: Sequence[str], *, is_partitioned: bool) -> list[str]:
-    if is_partitioned:
-        return [_atomically([f"CREATE INDEX ON {table} (txid, seq)"])]
-    # An interrupted concurrent build leaves an invalid index.
-    drops = [f"DROP INDEX CONCURRENTLY {index};" for index in invalid]
-    return [*drops, f"CREATE INDEX CONCURRENTLY ON {table} (txid, seq);"]
+def _index(table: str, key: str) -> str:
+    return f"CREATE INDEX CONCURRENTLY ON {table} ({key});"
 
 
-def _atomically(statements: Sequence[str]) -> str:
+def _atomically(statements: Sequence[str], lock_timeout: str = LOCK_TIMEOUT) -> str:
     """Return one statement that runs all of them under the lock timeout."""
-    limit = f"SET LOCAL lock_timeout = '{LOCK_TIMEOUT}'"
+    limit = f"SET LOCAL lock_timeout = '{lock_timeout}'"
     body = "".join(f"    {statement};\n" for statement in (limit, *statements))
     tag = "walferry"
     while f"${tag}$" in body:
         tag += "_"
     return f"DO ${tag}$ BEGIN\n{body}END ${tag}$;"
+
+
+def _identifier(name: str) -> str:
+    return '"' + name.replace('"', '""') + '"'
 
 
 def _literal(text: str) -> str:

@@ -75,8 +75,9 @@ def init(
         bool,
         typer.Option(
             "--upgrade",
-            help="Add the columns txid and seq to the outbox tables, without a"
-            " rewrite. Ordered recovery and polling need them.",
+            help="Add the columns txid and seq, and an index on the age column, to the"
+            " outbox tables, without a rewrite. Ordered recovery and polling need the"
+            " columns.",
         ),
     ] = False,
     print_only: Annotated[
@@ -200,7 +201,7 @@ def _save(
     if not (upgrade or new):
         sink_of(settings)  # report invalid settings before connecting
     plan: Plan = run_to_end(read_plan(settings, upgrade=upgrade))
-    alters = upgrade or any(step.alters for step in plan.tables)
+    alters = any(step.adds_columns for step in plan.tables)
     what = (
         "txid, seq and any other missing objects" if alters else "the missing objects"
     )
@@ -229,7 +230,7 @@ def _show(plan: Plan, settings: Settings, *, upgrade: bool, asks: bool) -> None:
     if altering := [one for step in plan.steps if step.alters for one in step.sql]:
         lines = "\n".join(altering).split("\n")
         echo("Statements on existing tables:", *_indented(lines))
-    if any(step.alters for step in plan.tables):
+    if any(step.adds_columns for step in plan.tables):
         print_warning(
             "new columns change the result of SELECT *, which breaks prepared"
             " statements and INSERT ... SELECT * that use it"

@@ -10,7 +10,11 @@ from cdc.parking.store import required_parking_place
 from cdc.setup.plan import UP_TO_DATE
 from cdc.sinks.stores.parking_table import TableParking
 from cdc.sources.registry import setup_of
-from cdc.table.requirements.init import refuse_unsuitable_tables, table_steps
+from cdc.table.requirements.init import (
+    age_index_steps,
+    refuse_unsuitable_tables,
+    table_steps,
+)
 from cdc.table.requirements.plan import Plan, execute, read_catalog
 from cdc.wiring import relay_of, sink_of
 from slots.errors import SlotError
@@ -59,11 +63,12 @@ def with_queues(sink: Sink) -> Sink:
 
 
 async def upgrade_outbox(settings: Settings, approved: Plan) -> list[str]:
-    """Create the outbox tables, or add ``txid`` and ``seq``; return what was done."""
+    """Create the outbox tables, or upgrade them; return what was done."""
     config = relay_of(settings)
     async with await connect(config.target) as connection:
         catalog = await read_catalog(connection, config.source)
         await refuse_unsuitable_tables(catalog, config.source)
         steps = await table_steps(catalog, config.source, upgrade=True)
+        steps += await age_index_steps(catalog, config.source)
         Plan(steps).require_within(approved)
         return await execute(connection, steps) or [UP_TO_DATE]

@@ -11,6 +11,7 @@ from cdc.sinks.stores.source_table import tables_of
 from cdc.sources.registry import setup_of
 from cdc.table.catalog.statements import comment, identifier
 from cdc.table.catalog.tables import grant
+from cdc.table.requirements.init import age_index_steps
 from cdc.table.requirements.plan import Plan, Step, read_catalog
 from cdc.wiring import relay_of, sink_of
 from slots.errors import SlotError
@@ -78,6 +79,9 @@ async def _printable_plan(settings: Settings) -> Plan:
 async def _plan(settings: Settings, catalog: Catalog | None, *, upgrade: bool) -> Plan:
     role = _role(settings)
     plan = await setup_of(settings).plan(catalog, role, upgrade=upgrade)
+    if catalog is not None and upgrade:
+        indexes = await age_index_steps(catalog, relay_of(settings).source)
+        plan = plan._replace(tables=[*plan.tables, *indexes])
     return plan._replace(
         access=[*plan.access, _outbox_grants(settings, role)],
         sink=await _sink_steps(settings, catalog, role),

@@ -11,8 +11,10 @@ from cdc.setup.remedies import setting_at_fault
 from cdc.sinks.registry import sink_kinds
 from cdc.table.catalog.tables import TIME_TYPES, read_tables, require_privileges
 from cdc.table.catalog.time_zones import read_zones
+from cdc.table.requirements.age_index import age_index_warnings
 from cdc.table.requirements.column_types import check_types
 from cdc.table.requirements.tables import is_table
+from cdc.table.requirements.upgrade import pending_age_indexes
 from cdc.table.snapshot.query import outbox_table
 from cdc.table.snapshot.sample import read_sample
 from cdc.wiring import relay_of
@@ -67,13 +69,21 @@ class RowChecks:
             tables = await read_tables(
                 connection, source.tables, source.publication, row_filters=True
             )
+            indexes = await pending_age_indexes(connection, source)
             for table in filter(is_table, tables):
-                rows, found = await self._sample(connection, table)
+                pending = indexes.get(table.table_name)
+                rows, found = await self._sample(
+                    connection, table, is_indexed=pending == []
+                )
                 self.rows += rows
                 results += check_types(
                     table, self._config.mapping, [row.values for row in rows]
                 )
                 results += found
+                if rows and pending:
+                    results += await age_index_warnings(
+                        connection, table, source.time_column, pending
+                    )
                 if self._settings.retention.keep_s:
                     results.append(await self._retention(connection, table))
             kind = sink_kinds().get(self._settings.sink)
@@ -90,7 +100,7 @@ class RowChecks:
         )
 
     async def _sample(
-        self, connection: Connection, table: Table
+        self, connection: Connection, table: Table, *, is_indexed: bool
     ) -> tuple[list[SampledRow], list[CheckResult]]:
         config, name = self._config, table.table_name
         try:
@@ -100,7 +110,12 @@ class RowChecks:
                 connection, [table.oid or 0], columns=[*columns, "xmin"]
             )
             rows = await read_sample(
-                connection, outbox, config.mapping, rows=_ROWS, limit_s=_SORT_LIMIT_S
+                connection,
+                outbox,
+                config.mapping,
+                rows=_ROWS,
+                limit_s=_SORT_LIMIT_S,
+                is_indexed=is_indexed,
             )
         except ColumnMissing:
             return [], []  # reported as outbox.columns

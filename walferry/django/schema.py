@@ -14,7 +14,7 @@ from walferry.connections import POSTGRES, SQLITE
 from walferry.errors import UsageError
 from walferry.inbox import Inbox, tables
 from walferry.outbox import TABLE, create_table, quoted
-from walferry.upgrade import upgrade_statements
+from walferry.upgrade import age_index_migration, upgrade_statements
 
 # emit() and the relay default to public, so it is preferred wherever it is usable.
 _PLACE: Final = """
@@ -69,21 +69,35 @@ class CreateTables(_OnPostgres):
 class UpgradeOutbox(_OnPostgres):
     """Adds ``txid`` and ``seq``, or only warns if it cannot: they are optional."""
 
+    omission = "txid and seq were not added to the outbox table"
+
+    def needed(self, connection: Any, table: str) -> list[str]:
+        """Return the statements for the table's owner."""
+        return list(upgrade_statements(connection, [table]))
+
     def statements(self, connection: Any) -> list[str]:
         """Return the statements that the outbox table still needs."""
         schema, _, is_owner = _place(connection, "outbox")
         try:
-            needed: list[str] = upgrade_statements(connection, [f"{schema}.outbox"])
+            needed = self.needed(connection, f"{schema}.outbox")
         except UsageError as exc:
             obstacle = str(exc)
         else:
             if is_owner or not needed:
                 return needed
             obstacle = "another role owns it. Run 'cdc init --upgrade' as that role"
-        logging.getLogger("walferry").warning(
-            "txid and seq were not added to the outbox table: %s", obstacle
-        )
+        logging.getLogger("walferry").warning("%s: %s", self.omission, obstacle)
         return []
+
+
+class IndexOutbox(UpgradeOutbox):
+    """Adds the index on ``created_at``, which is optional too."""
+
+    omission = "the index on created_at was not added to the outbox table"
+
+    def needed(self, connection: Any, table: str) -> list[str]:
+        """Return the statements for the table's owner."""
+        return age_index_migration(connection, [table])
 
 
 def create_unmigrated_tables(*, app_config: Any, using: str, **_options: Any) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from importlib import resources
 from typing import TYPE_CHECKING, Final
 
 from psycopg import sql
@@ -11,6 +10,7 @@ from psycopg import sql
 from cdc.outbox import TableName
 from slots.state.failover import WANTS_FAILOVER_FLAG
 from slots.text import alter_system, printable, sql_literal
+from walferry import outbox
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -18,7 +18,6 @@ if TYPE_CHECKING:
 
     from cdc.table.catalog.source_config import SourceConfig
 
-_OUTBOX: Final = resources.files("walferry").joinpath("outbox.sql")
 _COPIED_CHARACTERS: Final = 63 - len("_copy")
 """Leaves room for the suffix within the 63 characters of a slot name."""
 
@@ -68,13 +67,13 @@ def _create_schema(schema: str) -> str:
 
 def fits_default_columns(config: SourceConfig) -> bool:
     """Return whether the default outbox table has every mapped column."""
-    columns = set(re.findall(r"^    (\w+) ", _OUTBOX.read_text("utf-8"), re.MULTILINE))
+    columns = set(re.findall(r"^    ([a-z_]+) ", outbox.create_table(), re.MULTILINE))
     return all(not columns.isdisjoint(group) for group in config.required_columns)
 
 
 def create_table(table: TableName) -> str:
     """Return the statement that creates an outbox table with the default columns."""
-    return _OUTBOX.read_text("utf-8").strip().format(table=statement("{}", table))
+    return outbox.create_table(statement("{}", table))
 
 
 def create_publication(publication: str, tables: Sequence[TableName]) -> str:

@@ -22,7 +22,11 @@ from cdc.table.requirements.tables import (
     is_table,
     table_requirements,
 )
-from cdc.table.requirements.upgrade import pending_upgrade, run_upgrade
+from cdc.table.requirements.upgrade import (
+    pending_age_indexes,
+    pending_upgrade,
+    run_upgrade,
+)
 from slots.errors import PermissionDenied, ServerRefused
 from slots.postgres import statement_limit
 from slots.text import shell_command
@@ -105,8 +109,28 @@ async def _upgrade_steps(
         ]
 
     obstacles = catalog.obstacles_to_altering(tables)
-    step = Step(statements, run, alters=bool(altered), obstacles=obstacles)
+    alters = bool(altered)
+    step = Step(
+        statements, run, alters=alters, adds_columns=alters, obstacles=obstacles
+    )
     return [step] if statements else []
+
+
+async def age_index_steps(catalog: Catalog, config: SourceConfig) -> list[Step]:
+    """Return the steps of ``--upgrade`` that index existing tables by age."""
+    pending = await pending_age_indexes(catalog.connection, config)
+    tables = [table for table in catalog.existing if pending.get(table.table_name)]
+    statements = [one for table in tables for one in pending[table.table_name]]
+
+    async def run(connection: Connection) -> list[str]:
+        await run_upgrade(connection, statements)
+        return [
+            f"table {table.table_name} upgraded: {config.time_column} is indexed"
+            for table in tables
+        ]
+
+    obstacles = catalog.obstacles_to_altering(tables)
+    return [Step(statements, run, alters=True, obstacles=obstacles)] if tables else []
 
 
 async def refuse_unsuitable_tables(catalog: Catalog, config: SourceConfig) -> None:

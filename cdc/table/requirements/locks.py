@@ -20,8 +20,8 @@ if TYPE_CHECKING:
     from slots.postgres import Connection
 
 _OUR_SHARE: Final = 0.75
-_NEW_TABLE_LOCKS: Final = 3
-"""The locks for a table that ``cdc init`` creates: one, plus two for its indexes."""
+_NEW_TABLE_LOCKS: Final = 4
+"""The locks for a table that ``cdc init`` creates: one, plus three for its indexes."""
 
 # Not pg_partition_tree(), which locks what it lists.
 _LOCKS: Final = """

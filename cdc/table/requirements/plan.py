@@ -44,6 +44,7 @@ class Step:
             the object exists, or if the step is only for a DBA.
         creates: the new object, such as ``table public.outbox``.
         alters: the step changes or publishes a table that already exists.
+        adds_columns: it may add columns to such a table.
         obstacles: what the catalog says will make ``run`` fail, each with its remedy.
         warnings: what may make this step or the relay fail, each with its remedy.
 
@@ -53,6 +54,7 @@ class Step:
     run: Callable[[Connection], Awaitable[list[str]]] | None = None
     creates: str = ""
     alters: bool = False
+    adds_columns: bool = False
     obstacles: Sequence[str] = ()
     warnings: Sequence[str] = ()
 
@@ -61,7 +63,7 @@ class Plan(NamedTuple):
     """The steps of ``cdc init``, in the order in which a DBA runs them.
 
     Attributes:
-        tables: create the outbox tables, and add ``txid`` and ``seq``.
+        tables: create the outbox tables, or upgrade them.
         objects: create the publication or the poll table.
         start: set the point from which events are published.
         access: grant the relay's role its privileges.

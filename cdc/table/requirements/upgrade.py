@@ -1,7 +1,8 @@
-"""Adds the columns ``txid`` and ``seq``, which record the order of events."""
+"""Adds the columns ``txid`` and ``seq``, and the index on the age column."""
 
 from __future__ import annotations
 
+from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING
 
 from psycopg import errors as pg_errors
@@ -11,10 +12,10 @@ from cdc.table.catalog.lookup import index_lookups
 from slots.errors import PermissionDenied, SlotError
 from slots.postgres import SCAN_LIMIT_S, statement_limit
 from walferry.errors import UsageError
-from walferry.upgrade import planned_statements
+from walferry.upgrade import age_index_statements, planned_statements
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Sequence
+    from collections.abc import AsyncIterator, Collection, Sequence
 
     from cdc.outbox import TableName
     from cdc.table.catalog.source_config import SourceConfig
@@ -29,13 +30,7 @@ async def pending_upgrade(
     ``new`` lists the tables that do not exist yet, but will be created first.
     """
     try:
-        # The library bypasses our cursor, so only a transaction gives its queries the
-        # timeouts of a pooled connection.
-        async with (
-            index_lookups(connection),
-            connection.within(None),
-            connection.transaction(),
-        ):
+        async with _planning(connection):
             return list(
                 await planned_statements(
                     connection, [*map(str, config.tables)], [*map(str, new)]
@@ -47,8 +42,30 @@ async def pending_upgrade(
         ) from exc
 
 
+async def pending_age_indexes(
+    connection: Connection, config: SourceConfig
+) -> dict[TableName, list[str]]:
+    """Return the index statements still needed by each table with an age column."""
+    tables = {str(table): table for table in config.tables}
+    async with _planning(connection):
+        needed = await age_index_statements(connection, [*tables], config.time_column)
+    return {tables[name]: statements for name, statements in needed.items()}
+
+
+@asynccontextmanager
+async def _planning(connection: Connection) -> AsyncIterator[None]:
+    # The library bypasses our cursor, so only a transaction gives its queries the
+    # timeouts of a pooled connection.
+    async with (
+        index_lookups(connection),
+        connection.within(None),
+        connection.transaction(),
+    ):
+        yield
+
+
 async def is_upgraded(connection: Connection, config: SourceConfig) -> bool:
-    """Return whether the tables are known to need no upgrade."""
+    """Return whether the tables are known to have ``txid`` and ``seq``."""
     try:
         return not await pending_upgrade(connection, config)
     except (RequirementMissing, SlotError):
@@ -56,7 +73,7 @@ async def is_upgraded(connection: Connection, config: SourceConfig) -> bool:
 
 
 async def run_upgrade(connection: Connection, statements: Sequence[str]) -> None:
-    """Run the statements of :func:`pending_upgrade`."""
+    """Run the statements of :func:`pending_upgrade` or :func:`pending_age_indexes`."""
     try:
         # A concurrent index build waits for open transactions and blocks no writer.
         # The statements that do block writers set a short lock timeout themselves.

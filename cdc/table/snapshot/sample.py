@@ -10,6 +10,7 @@ from psycopg import sql
 
 from cdc.errors import MappingError
 from cdc.table.catalog.row_transactions import ROW_XID
+from cdc.table.snapshot.query import is_published, rows_of
 from slots.errors import QueryInterrupted
 from slots.postgres import statement_limit
 
@@ -24,6 +25,14 @@ KEPT_BYTES: Final = 1000
 
 _MAX_BYTES: Final = 16 << 20
 _DECLARE: Final = "DECLARE walferry_sample NO SCROLL CURSOR FOR {} LIMIT {}"
+# The index yields neither NULLS LAST nor the order within a bulk load, whose rows all
+# have the same time. So it only selects the rows to sort.
+_NEWEST: Final = sql.SQL("""(
+    (SELECT xmin, ctid, {columns} FROM {rows} AND {time} IS NOT NULL
+      ORDER BY {time} DESC LIMIT {limit})
+     UNION ALL
+    (SELECT xmin, ctid, {columns} FROM {rows} AND {time} IS NULL
+      ORDER BY {time} DESC LIMIT {limit})) AS newest""")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -53,17 +62,27 @@ async def read_sample(
     *,
     rows: int,
     limit_s: float,
+    is_indexed: bool = False,
 ) -> list[SampledRow]:
-    """Return rows, newest first, or arbitrary rows if sorting exceeds ``limit_s``."""
+    """Return rows, newest first, or arbitrary rows if sorting exceeds ``limit_s``.
+
+    The table is scanned, unless its time column ``is_indexed``.
+    """
     mapper = mapping.bind(table.relation, table.name)
     names = [column.name for column in table.relation.columns]
-    select = sql.SQL("SELECT {}, {} FROM {} {} WHERE {}").format(
-        ROW_XID,
-        sql.SQL(", ").join(map(sql.Identifier, names)),
-        sql.SQL("" if table.is_partitioned else "ONLY"),
-        sql.Identifier(table.name.schema, table.name.name),
-        sql.SQL(table.row_filter or "true"),
+    select = sql.SQL("SELECT {}, {} FROM ").format(
+        ROW_XID, sql.SQL(", ").join(map(sql.Identifier, names))
     )
+    every = newest = sql.SQL("{} WHERE {}").format(rows_of(table), is_published(table))
+    if is_indexed and table.time_column:
+        newest = _NEWEST.format(
+            columns=sql.SQL(", ").join(
+                map(sql.Identifier, {*names, table.time_column})
+            ),
+            rows=every,
+            time=sql.Identifier(table.time_column),
+            limit=3 * rows,
+        )
     # Prefer the time column: an UPDATE, such as by another outbox poller, gives an old
     # row a new transaction id.
     by_time = (
@@ -90,9 +109,9 @@ async def read_sample(
         return sample
 
     try:
-        return await read(select + order)
+        return await read(select + newest + order)
     except QueryInterrupted:
-        return await read(select)
+        return await read(select + every)
 
 
 async def _fetch(connection: Connection) -> list[Values]:

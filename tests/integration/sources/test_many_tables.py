@@ -168,7 +168,7 @@ async def test_init_and_check_warn_of_a_small_lock_table(
     for command in ["init", "--yes"], ["check"]:
         code, out, err = await relay.cdc(*command, **listed)
         assert code == 0, out + err
-        assert "153 locks" in out + err
+        assert "204 locks" in out + err
 
     await source.execute(re.search("ALTER SYSTEM SET max_locks[^;]*", out)[0])
     await source.disconnect()

@@ -32,11 +32,9 @@ def wanted(
 def test_publication_precedes_slot_and_names_are_quoted() -> None:
     table, odd_table, publication, slot = init_statements(wanted())
 
-    assert table.startswith('CREATE TABLE IF NOT EXISTS "public"."outbox" (')
-    assert odd_table.startswith(
-        'CREATE SCHEMA IF NOT EXISTS "We.ird ""Sch"""; '
-        'CREATE TABLE IF NOT EXISTS "We.ird ""Sch"""."Out,box*" ('
-    )
+    assert 'CREATE TABLE IF NOT EXISTS "public"."outbox" (' in table
+    assert odd_table.startswith('CREATE SCHEMA IF NOT EXISTS "We.ird ""Sch"""; ')
+    assert 'CREATE TABLE IF NOT EXISTS "We.ird ""Sch"""."Out,box*" (' in odd_table
     assert publication == (
         'CREATE PUBLICATION "Pub""1" FOR TABLE "public"."outbox",'
         ' "We.ird ""Sch"""."Out,box*"'
@@ -47,8 +45,10 @@ def test_publication_precedes_slot_and_names_are_quoted() -> None:
 
 
 def test_default_table_has_expected_columns() -> None:
-    body = statements.create_table(ODD).partition("(\n")[2].splitlines()[:-2]
-    columns = tuple((line.split()[0],) for line in body)
+    body = (
+        statements.create_table(ODD).partition("(\n")[2].partition(",\n    UNIQUE")[0]
+    )
+    columns = tuple((line.split()[0],) for line in body.splitlines())
 
     assert columns[-3:] == (("created_at",), ("txid",), ("seq",))
     assert statements.fits_default_columns(wanted(groups=columns))
