@@ -139,8 +139,7 @@ class Reconciliation:
             open_snapshot(connection, None) as snapshot,
         ):
             self._xmax, self._now_ms = snapshot.xmax, snapshot.at_ms
-            total = await snapshot.count(source, mapping, bounds)
-            selection = await snapshot.select(source, mapping, bounds)
+            selection, total = await snapshot.locate(source, mapping, bounds)
             self._sql_column = sql.Identifier(selection.time_column).as_string()
             reader = RowReader(connection, selection, mapping, outcomes)
             for number, table in enumerate(selection.tables):

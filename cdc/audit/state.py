@@ -36,11 +36,13 @@ _DIGEST: Final = sql.SQL("""
 pg_catalog.encode(pg_catalog.sha256(pg_catalog.convert_to(
     ROW({})::text, pg_catalog.getdatabaseencoding())), 'hex')
 """)
-# The subquery and the CASE keep the server from hashing every row.
+# The subquery and the CASE keep the server from hashing every row. The index on txid
+# saves a scan; if it misses the newest row, a restart only makes the audit repeat more.
 _NEWEST_ROW: Final = sql.SQL("""
 SELECT walferry_xid, {digest}
   FROM (SELECT {xid} AS walferry_xid, {columns} FROM {rows} AND {xid} < {below}
-         ORDER BY walferry_xid DESC LIMIT 1) AS newest
+         ORDER BY {newest} DESC LIMIT 100) AS newest
+ ORDER BY walferry_xid DESC LIMIT 1
 """)
 _SAME_ROW: Final = sql.SQL("""
 SELECT {xid}, {digest} FROM {rows}
@@ -157,6 +159,7 @@ async def _find(
             composed = query.format(
                 xid=ROW_XID,
                 columns=columns,
+                newest=sql.SQL("txid" if table.traits.is_sequenced else "walferry_xid"),
                 digest=_DIGEST.format(columns),
                 rows=selected_rows(table, selection),
                 **values,

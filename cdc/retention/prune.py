@@ -26,7 +26,7 @@ from cdc.retention.partitions import LOCK_LIMIT_S, drop_partition, may_be_droppe
 from cdc.retention.result import TablePruned
 from cdc.retention.rows import (
     COUNT_ALL,
-    COUNT_KEPT,
+    COUNT_BY_INDEX,
     DELETE_IN_BLOCKS,
     DELETE_OLDEST,
     Route,
@@ -39,6 +39,7 @@ from cdc.table.catalog.tables import TIME_TYPES, read_tables, require_privileges
 from cdc.table.catalog.time_zones import read_zones
 from cdc.table.catalog.xid_sql import SNAPSHOT_XMAX
 from cdc.table.published.rows import is_unproven
+from cdc.table.requirements.age_index import LARGE_ROWS
 from slots.errors import QueryInterrupted, ServerUnavailable
 from slots.postgres.connection import configured
 from slots.postgres.steps import SHORT_TRANSACTIONS, Steps, is_timeout
@@ -62,7 +63,9 @@ That leaves most of the server's time to the application and the relay.
 """
 
 _LIMITS: Final = SHORT_TRANSACTIONS | {"lock_timeout": f"{LOCK_LIMIT_S * 1000:g}ms"}
-_BIG_TABLE_ROWS: Final = 100_000
+_BY_INDEX: Final = {"enable_seqscan": "off", "enable_bitmapscan": "off"}
+"""The planner's statistics still count the old rows that earlier rounds deleted."""
+
 _MAX_PAUSE_S: Final = 1.0
 _BLOCKS: Final = 64
 """Blocks per batch without an index: half a megabyte, read in a millisecond or two."""
@@ -175,9 +178,11 @@ class _TablePruner:
         for rows in await self._rows(retention, position):
             if await self._drop(rows, dry_run=dry_run):
                 continue
+            if await self._try_by_index(rows, dry_run=dry_run):
+                continue
             if dry_run:
                 self._done.deleted += await self._count_by_blocks(rows)
-            elif not (await self._has_index(rows) and await self._try_by_index(rows)):
+            else:
                 await self._delete_by_blocks(rows)
         if self._done.ageless:
             stay = counted(
@@ -301,7 +306,7 @@ class _TablePruner:
         partition, column = rows.partition, rows.time_column
         parameters = [partition.oid, column]
         ((has_index,),) = await self._connection.rows(_HAS_INDEX, parameters)
-        if not has_index and column and partition.row_estimate > _BIG_TABLE_ROWS:
+        if not has_index and column and partition.row_estimate > LARGE_ROWS:
             index = statement(
                 "CREATE INDEX CONCURRENTLY ON {} ({})",
                 partition.table_name,
@@ -312,19 +317,28 @@ class _TablePruner:
             )
         return bool(has_index)
 
-    async def _try_by_index(self, rows: Rows) -> bool:
-        """Prune using the index on the age column; return False on a statement timeout.
+    async def _try_by_index(self, rows: Rows, *, dry_run: bool) -> bool:
+        """Prune using the index on the age column; return whether that succeeded.
 
         Each batch has to skip all older rows that must stay, which can take too long.
         The index cannot split that work, since millions of rows may have the same age.
-        The caller then scans the table by blocks instead.
+        The caller then scans the table by blocks instead, which also gets past locked
+        rows that the role may not skip.
         """
+        if not await self._has_index(rows):
+            return False
         try:
-            await self._delete_by_index(rows)
+            async with configured(self._connection, _BY_INDEX):
+                if not (dry_run or await self._delete_by_index(rows)):
+                    return False
+                counting = rows.query(COUNT_BY_INDEX)
+                ((deletable, *kept),) = await self._connection.rows(counting)
         except QueryInterrupted as exc:
             if not is_timeout(exc):
                 raise
             return False
+        self._done.deleted += deletable if dry_run else 0
+        self._done.add_kept(*kept)
         return True
 
     async def _count_by_blocks(self, rows: Rows) -> int:
@@ -339,8 +353,8 @@ class _TablePruner:
             self._done.add_kept(*kept)
         return deletable
 
-    async def _delete_by_index(self, rows: Rows) -> None:
-        """Delete rows in batches, oldest first, using the index on the age column.
+    async def _delete_by_index(self, rows: Rows) -> bool:
+        """Delete rows in batches, oldest first; return False at a locked row.
 
         Each batch begins at the age where the last one ended: index entries of deleted
         rows stay until a vacuum, and would be walked over again and again.
@@ -349,13 +363,12 @@ class _TablePruner:
         while not is_over:
             row = await self._batch(rows, DELETE_OLDEST, since=since)
             if row is None:
-                break  # a row is locked, so we cannot get past this batch
+                return False
             deleted, found, last = row
             since = last or since
             # If others have changed every row of the batch, try again next round.
             is_over = found < rows.limit or deleted == 0
-        ((*kept,),) = await self._connection.rows(rows.query(COUNT_KEPT))
-        self._done.add_kept(*kept)
+        return True
 
     async def _delete_by_blocks(self, rows: Rows) -> None:
         """Scan the table once, a few blocks at a time, up to its current end."""

@@ -26,7 +26,8 @@ if TYPE_CHECKING:
     from cdc.table.catalog.partitions import Partition
 
 # Values are inlined as literals. With parameters, the driver would mistake a % in a
-# name for a placeholder.
+# name for a placeholder. IS TRUE keeps the planner from reading all old rows through
+# the index, where their addresses or blocks are given.
 DELETE_OLDEST: Final = sql.SQL("""
 WITH {held}, going AS MATERIALIZED (
     SELECT ctid AS place, {age} AS at FROM {table}
@@ -35,7 +36,7 @@ WITH {held}, going AS MATERIALIZED (
 gone AS (
     DELETE FROM {table}
      WHERE {is_here} AND ctid = ANY (ARRAY(SELECT place FROM going))
-       AND {is_over} AND {is_published}
+       AND {is_over} IS TRUE AND {is_published}
     RETURNING 1)
 SELECT (SELECT pg_catalog.count(*) FROM gone), pg_catalog.count(*),
        pg_catalog.max(at)::text
@@ -44,14 +45,15 @@ SELECT (SELECT pg_catalog.count(*) FROM gone), pg_catalog.count(*),
 """Returns how many rows were deleted and how many found, and the last one's age."""
 
 # Judging a row may take an index lookup, so it is done only if the row is old enough.
-_SEEN: Final = """
+_JUDGED: Final = """
     SELECT {age} AS at, {is_shown} AS is_shown,
            CASE WHEN {is_over} IS NOT TRUE THEN 'young'
                 WHEN {is_published} THEN 'published'
                 WHEN {is_held} THEN 'held'
                 WHEN {is_unproven} THEN 'unproven'
                 ELSE 'unacknowledged' END AS verdict
-      FROM {table} WHERE {is_here} AND {blocks}"""
+      FROM {table} WHERE {is_here}"""
+_SEEN: Final = _JUDGED + " AND {blocks}"
 _KEPT: Final = """
        pg_catalog.count(*) FILTER (WHERE verdict = 'unacknowledged'),
        pg_catalog.count(*) FILTER (WHERE verdict = 'unproven'),
@@ -63,12 +65,12 @@ _KEPT: Final = """
 DELETE_IN_BLOCKS: Final = sql.SQL(f"""
 WITH {{held}}, going AS MATERIALIZED (
     SELECT ctid AS place FROM {{table}}
-     WHERE {{is_here}} AND {{blocks}} AND {{is_over}} AND {{is_published}}
+     WHERE {{is_here}} AND {{blocks}} AND {{is_over}} IS TRUE AND {{is_published}}
      LIMIT {{limit}} {{locking}}),
 gone AS (
     DELETE FROM {{table}}
      WHERE {{is_here}} AND ctid = ANY (ARRAY(SELECT place FROM going))
-       AND {{is_over}} AND {{is_published}}
+       AND {{is_over}} IS TRUE AND {{is_published}}
     RETURNING 1),
 seen AS MATERIALIZED ({_SEEN}
        AND ((SELECT pg_catalog.count(*) FROM going) < {{limit}}
@@ -82,25 +84,22 @@ SELECT (SELECT pg_catalog.count(*) FROM gone),
 Those are counted only in the last batch for these blocks.
 """
 
-COUNT_KEPT: Final = sql.SQL("""
-WITH {held}
-SELECT pg_catalog.count(*) FILTER (WHERE NOT {is_unproven} AND NOT {is_held}),
-       pg_catalog.count(*) FILTER (WHERE {is_unproven}),
-       pg_catalog.count(*) FILTER (WHERE {is_held}),
-       (SELECT pg_catalog.count(*) FROM {table} WHERE {is_here} AND {age} IS NULL),
-       (SELECT pg_catalog.min({age})::timestamptz FROM {table}
-         WHERE {is_here} AND {is_shown})
-  FROM {table} WHERE {is_here} AND {is_over} AND NOT {is_published}
-""")
-"""Returns how many old rows are not acknowledged, not proven published, parked or
-skipped, or without an age, and the time of the oldest row."""
-
 COUNT_ALL: Final = sql.SQL(f"""
 WITH {{held}}
 SELECT pg_catalog.count(*) FILTER (WHERE verdict = 'published'), {_KEPT}
   FROM ({_SEEN} OFFSET 0) AS seen
 """)  # noqa: S608 - made of constants
 """Returns how many rows would be deleted, and what would be kept."""
+
+COUNT_BY_INDEX: Final = sql.SQL(f"""
+WITH {{held}}
+SELECT pg_catalog.count(*) FILTER (WHERE verdict = 'published'), {_KEPT}
+  FROM (({_JUDGED} AND {{age}} < {{cutoff}} OFFSET 0)
+        UNION ALL ({_JUDGED} AND {{age}} IS NULL OFFSET 0)
+        UNION ALL ({_JUDGED} AND {{age}} >= {{cutoff}} AND {{is_shown}}
+                    ORDER BY 1 LIMIT 1)) AS seen
+""")  # noqa: S608 - made of constants
+"""Like :data:`COUNT_ALL`, but reads only the oldest of the rows that are too young."""
 
 HAS_UNPUBLISHED: Final = sql.SQL("""
 WITH {held}
@@ -170,14 +169,14 @@ class Rows:
         is_sent = sql.SQL("({} AND {})").format(is_in_filter, is_ours)
         is_in_gap, is_held = self.is_unproven, self._is_held()
         table, is_here = self._source()
+        cutoff = sql.SQL("{}::{}").format(self.cutoff(self.zones), time_type)
         return template.format(
             table=table,
             is_here=is_here,
             age=age,
             type=time_type,
-            is_over=sql.SQL("({} < {}::{} AND {})").format(
-                age, self.cutoff(self.zones), time_type, is_sent
-            ),
+            cutoff=cutoff,
+            is_over=sql.SQL("({} < {} AND {})").format(age, cutoff, is_sent),
             # Whether the time fits in a Python datetime.
             is_shown=sql.SQL(
                 "{0} >= '0001-01-02'::{1} AND {0} < '9999-12-31'::{1}"
@@ -185,7 +184,7 @@ class Rows:
             is_published=sql.SQL("({} < {} AND {} AND NOT {} AND NOT {})").format(
                 ROW_XID, self.horizon, is_sent, is_in_gap, is_held
             ),
-            is_unproven=sql.SQL("({} AND NOT {})").format(is_in_gap, is_held),
+            is_unproven=is_in_gap,
             is_held=is_held,
             held=self._held_ids,
             is_ours=is_ours,

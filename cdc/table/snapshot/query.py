@@ -170,8 +170,8 @@ class Selection:
         tracks_commits: whether ``track_commit_timestamp`` is on.
         since: the place of the first event; None unless the lower bound is an event.
         until: the place of the last event; None unless the upper bound is an event.
-        starts: by table oid, the ``ctid`` before which no row is selected, if a survey
-            has found it; None if no row is selected at all.
+        extents: by table oid, a condition that every selected row is known to meet,
+            and with which the server finds them without a scan.
         restored_seq: rows up to this ``seq`` are known to come from another cluster.
 
     """
@@ -182,15 +182,15 @@ class Selection:
     tracks_commits: bool
     since: EventPlace | None
     until: EventPlace | None
-    starts: Mapping[int, str | None] = field(default_factory=dict)
+    extents: Mapping[int, sql.Composable] = field(default_factory=dict)
     restored_seq: int = 0
 
 
 def selected_rows(table: OutboxTable, selection: Selection) -> sql.Composed:
     """Return what follows FROM in a query for the selected rows."""
     conditions = [*_published(table), *_bounds(table, selection)]
-    if (oid := table.relation.oid or 0) in selection.starts:
-        conditions.append(sql.SQL("ctid >= {}::tid").format(selection.starts[oid]))
+    if (oid := table.relation.oid or 0) in selection.extents:
+        conditions.append(selection.extents[oid])
     return sql.SQL("{} WHERE {}").format(rows_of(table), _all(conditions))
 
 
@@ -457,7 +457,7 @@ def _time_condition(
         )
         local = (earliest_local if operator == ">=" else latest_local)(moment, zones)
         column, kind = table.time_column, sql.SQL(table.types[table.time_column])
-        test = sql.SQL("{} {} {}::{}")
+        test = sql.SQL("({0} {1} {2}::{3} OR {0} IS NULL)")
         tests.append(test.format(sql.Identifier(column), compare, local, kind))
     if not tests:
         raise RequirementMissing(
@@ -466,4 +466,6 @@ def _time_condition(
             hint="use an event id or an LSN as the bound; for the future: ALTER SYSTEM"
             " SET track_commit_timestamp = on, and a restart of Postgres",
         )
+    if not selection.tracks_commits:
+        return tests[0]  # an index cannot serve COALESCE
     return sql.SQL("COALESCE({}, true)").format(_list(tests))

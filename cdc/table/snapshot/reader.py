@@ -63,8 +63,9 @@ _NO_SNAPSHOT: Final = (
     pg_errors.InvalidParameterValue.sqlstate,
     pg_errors.UndefinedObject.sqlstate,
 )
-# Without TID scans, each row would be fetched by a scan of the whole table.
-_PLANNER: Final = "SET LOCAL enable_tidscan = on"
+# Without TID scans, each row would be fetched by a scan of the whole table. A cursor's
+# plan favors its first rows by default, and so a scan over a bitmap of an index.
+_PLANNER: Final = "SET LOCAL enable_tidscan = on; SET LOCAL cursor_tuple_fraction = 1"
 _COUNT: Final = sql.SQL("SELECT pg_catalog.count(*) FROM {}")
 _SNAPSHOT: Final = """
 SELECT pg_catalog.pg_snapshot_xmin(s)::text, pg_catalog.pg_snapshot_xmax(s)::text,
@@ -128,7 +129,14 @@ class Snapshot:
         self, config: SourceConfig, mapping: EventMapping, bounds: Bounds
     ) -> Survey:
         """Summarize the rows inside the bounds."""
-        return (await self._summarize(config, mapping, bounds, None)).survey
+        return (await self.census(config, mapping, bounds, recent_xid=None)).survey
+
+    async def locate(
+        self, config: SourceConfig, mapping: EventMapping, bounds: Bounds
+    ) -> tuple[Selection, int]:
+        """Count the rows inside the bounds, and select them without a second scan."""
+        census = await self._summarize(config, mapping, bounds, None)
+        return census.selection, census.survey.rows
 
     async def census(
         self,
@@ -136,13 +144,21 @@ class Snapshot:
         mapping: EventMapping,
         bounds: Bounds,
         *,
-        recent_xid: int,
+        recent_xid: int | None,
     ) -> Census:
         """Survey the rows inside the bounds, and summarize the others in the same scan.
 
         Rows written by ``recent_xid`` or a later transaction are grouped separately.
+        If it is None, only the rows inside the bounds are read.
         """
-        return await self._summarize(config, mapping, bounds, recent_xid)
+        census = await self._summarize(config, mapping, bounds, recent_xid)
+        restarted = [
+            summary.table.name
+            for summary in census.tables.values()
+            if sum(group.rows for group in summary.selected) > 1
+            and await self._has_restarted(summary.table, census.survey.first_xid)
+        ]
+        return census._replace(survey=census.survey._replace(restarted=restarted))
 
     async def _summarize(
         self,
@@ -163,14 +179,7 @@ class Snapshot:
             at_ms=self.at_ms,
             xmax=self.xmax,
         )
-        restarted = [
-            summary.table.name
-            for summary in tables.values()
-            if sum(group.rows for group in summary.selected) > 1
-            and await self._has_restarted(summary.table, survey.first_xid)
-        ]
-        survey = survey._replace(restarted=restarted)
-        return Census(survey, replace(selection, starts=survey.starts), tables)
+        return Census(survey, replace(selection, extents=survey.extents), tables)
 
     async def _has_restarted(self, table: OutboxTable, first_xid: int = 0) -> bool:
         with self._explained(table, None):
@@ -218,9 +227,8 @@ class Snapshot:
         selection = await self.select(config, mapping, bounds)
         if survey is not None:
             selection = replace(
-                selection, starts=survey.starts, restored_seq=survey.restored_seq
+                selection, extents=survey.extents, restored_seq=survey.restored_seq
             )
-        await self._connection.run(_PLANNER, limit_s=_ANSWER_LIMIT_S)
         all_sequenced = survey is not None and not survey.disorder
         for table in selection.tables:
             mapper = mapping.bind(table.relation, table.name)
@@ -366,6 +374,7 @@ async def _begin(connection: Connection, name: str | None) -> Snapshot:
                     " ended, or was used again",
                     sqlstate=exc.sqlstate,
                 ) from exc
+        await connection.run(_PLANNER)
         (row,) = await connection.rows(_SNAPSHOT)
     return Snapshot(connection, row)
 

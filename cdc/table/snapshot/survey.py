@@ -1,7 +1,7 @@
 """Summarizes an outbox's rows before they are published, with one scan per table.
 
 The outbox may be far larger than the selection. The summary therefore answers all that
-needs a full scan, and tells later queries where in the table the selected rows begin.
+needs a full scan, and tells later queries where in the table the selected rows are.
 
 A survey summarizes only the selected rows. A census also summarizes all other rows.
 """
@@ -27,6 +27,7 @@ _GROUPS: Final = sql.SQL("""
 SELECT {is_published}, {is_in_bounds}, {is_recent},
        pg_catalog.count(*), pg_catalog.count(*) FILTER (WHERE {is_unsequenced}),
        {oldest_s}, pg_catalog.min({txid}), pg_catalog.min(ctid)::text,
+       pg_catalog.max(ctid)::text, {first_time},
        pg_catalog.min({seq}), pg_catalog.max({seq}), pg_catalog.max({xid}), {latest},
        pg_catalog.max({seq}) FILTER (WHERE {txid} > {written_by})
   FROM {rows} GROUP BY 1, 2, 3
@@ -36,6 +37,10 @@ _OLDEST_S: Final = sql.SQL("""
 extract(epoch FROM LEAST(pg_catalog.now(), GREATEST('epoch',
     LEAST(pg_catalog.min(GREATEST({column}, 'epoch')), '9999-12-31')::timestamptz
     - {margin}::interval)))::int8""")
+_FIRST_TIME: Final = sql.SQL(
+    "CASE WHEN pg_catalog.count({0}) = pg_catalog.count(*)"
+    " THEN pg_catalog.min({0})::text END"
+)
 _TXID: Final = sql.SQL(
     "CASE WHEN txid <= '9223372036854775807' THEN txid::text::int8 ELSE 0 END"
 )
@@ -61,6 +66,8 @@ class Group(NamedTuple):
         oldest_s: a lower bound on their creation times; Unix time, 0 if unknown.
         first_txid: the lowest ``txid``; 0 if unknown.
         first_ctid: the lowest physical address.
+        last_ctid: the highest one.
+        first_time: the lowest value of the time column; None if a row has none.
         last_xid: the newest transaction that wrote one of them. Only in a census.
         latest: their latest creation time, as text. Only in a census.
         restored_seq: the highest ``seq`` of a row whose ``txid`` is newer than the row.
@@ -75,6 +82,8 @@ class Group(NamedTuple):
     oldest_s: int
     first_txid: int
     first_ctid: str
+    last_ctid: str
+    first_time: str | None
     first_seq: int | None
     last_seq: int | None
     last_xid: int
@@ -100,10 +109,30 @@ class TableSummary:
         return [group for group in self.groups if group.is_selected]
 
     @property
-    def start(self) -> str | None:
-        """The address of the first selected row; None if there is none."""
-        addresses = (group.first_ctid for group in self.selected)
-        return min(addresses, key=_block_and_offset, default=None)
+    def extent(self) -> sql.Composable:
+        """A condition that all selected rows meet, and that needs no scan.
+
+        It lets the planner choose between addresses and the two indexes. Addresses need
+        no index, but new rows are scattered once VACUUM has freed space.
+        """
+        if not self.selected:
+            return sql.SQL("false")
+        table, groups = self.table, self.selected
+        # The scan's lock keeps rows from moving.
+        first = min((group.first_ctid for group in groups), key=_block_and_offset)
+        last = max((group.last_ctid for group in groups), key=_block_and_offset)
+        parts = [sql.SQL("ctid BETWEEN {}::tid AND {}::tid").format(first, last)]
+        if txid := min(group.first_txid for group in groups):
+            parts.append(sql.SQL("txid >= {}::xid8").format(str(txid)))
+        times = [group.first_time for group in groups]
+        if table.time_column and all(times):
+            kind = sql.SQL(table.types[table.time_column])
+            values = sql.SQL(", ").join(
+                sql.SQL("{}::{}").format(t, kind) for t in times
+            )
+            column = sql.Identifier(table.time_column)
+            parts.append(sql.SQL("{} >= LEAST({})").format(column, values))
+        return sql.SQL(" AND ").join(parts)
 
     @property
     def left_out(self) -> LeftOut:
@@ -141,7 +170,7 @@ class Survey(NamedTuple):
         disorder: why ``txid`` and ``seq`` cannot order them; empty if they can.
         ambiguities: a message for each bounding time column whose zone is unknown.
         first_xid: a lower bound on their ``txid``; 0 if unknown.
-        starts: see :class:`cdc.table.snapshot.query.Selection`.
+        extents: see :class:`cdc.table.snapshot.query.Selection`.
         restored_seq: rows up to this ``seq`` are known to come from another cluster.
         restarted: the tables whose ``seq`` has restarted within these rows.
 
@@ -152,7 +181,7 @@ class Survey(NamedTuple):
     disorder: str
     ambiguities: list[str]
     first_xid: int = 0
-    starts: Mapping[int, str | None] = {}
+    extents: Mapping[int, sql.Composable] = {}
     restored_seq: int = 0
     restarted: Sequence[TableName] = ()
 
@@ -184,7 +213,9 @@ def groups_query(
     Otherwise only the selected rows are read, for which an index may suffice.
     """
     oldest_s: sql.Composable = sql.SQL("0")
+    first_time: sql.Composable = _NULL
     if table.time_column in table.traits.readable:
+        first_time = _FIRST_TIME.format(sql.Identifier(table.time_column))
         oldest_s = _OLDEST_S.format(
             column=sql.Identifier(table.time_column),
             margin="14 h" if table.zones.possible else "0",
@@ -192,6 +223,7 @@ def groups_query(
     is_sequenced = table.traits.is_sequenced
     parts: dict[str, sql.Composable] = {
         "oldest_s": oldest_s,
+        "first_time": first_time,
         "written_by": ROW_XID,
         "is_unsequenced": _IS_UNSEQUENCED if is_sequenced else _TRUE,
         "txid": _TXID if is_sequenced else sql.SQL("0"),
@@ -238,12 +270,8 @@ def survey_of(
         disorder="; ".join(disorder),
         ambiguities=[*filter(None, zones)],
         first_xid=min([xmax, *(group.first_txid for group in selected)]),
-        # The scan's lock keeps rows from moving, but not a partition from being added.
-        starts={
-            summary.table.relation.oid or 0: summary.start
-            for summary in summaries
-            if not summary.table.is_partitioned
-        },
+        # A partition that is attached after the scan gets a gap of its own.
+        extents={one.table.relation.oid or 0: one.extent for one in summaries},
         restored_seq=max(_numbers(restored), default=0),
     )
 

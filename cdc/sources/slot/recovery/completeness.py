@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 from psycopg import sql
 
+from cdc.position.gaps import NO_END
 from cdc.recovery.other_server import has_last_row
 from cdc.table.snapshot.query import rows_of
 
@@ -33,8 +34,14 @@ SELECT (SELECT last_value FROM pg_catalog.pg_sequences
                = pg_catalog.pg_get_serial_sequence({name}, 'seq'))
        - COALESCE(pg_catalog.max(seq) FILTER (WHERE seq = {before}), 0)
        = pg_catalog.count(DISTINCT seq) FILTER (WHERE seq > {before})
-  FROM {rows} WHERE seq >= {before}
+  FROM {rows} WHERE seq >= {before} AND txid >= {first_txid}::xid8
 """)
+# seq has no index of its own. The range consists of the recent rows and of those that
+# were written alongside them, which precede them closely by txid. A row that this
+# misses counts as a hole.
+_EARLIER_TXID: Final = sql.SQL(
+    "SELECT txid FROM {} WHERE txid < {}::xid8 ORDER BY txid DESC OFFSET 1000 LIMIT 1"
+)
 _HAD_DELETES: Final = """
 SELECT COALESCE(pg_catalog.bool_or(
            pg_catalog.pg_stat_get_tuples_deleted(c.oid) > 0), false)
@@ -107,9 +114,12 @@ async def _is_contiguous(connection: Connection, summary: TableSummary) -> bool:
     table = summary.table
     if not table.traits.is_sequenced:
         return False
+    recent = min((g.first_txid for g in summary.groups if g.is_recent), default=NO_END)
+    earlier = await connection.row(_EARLIER_TXID.format(rows_of(table), str(recent)))
     query = _IS_CONTIGUOUS.format(
         name=sql.Identifier(table.name.schema, table.name.name).as_string(connection),
         rows=rows_of(table),
         before=summary.first_recent_seq - 1,
+        first_txid=str(earlier[0]) if earlier else "0",
     )
     return await connection.row(query) == (True,)

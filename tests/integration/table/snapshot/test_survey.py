@@ -61,7 +61,7 @@ async def test_table_scan_counts_selected_and_omitted_rows_separately(sequenced)
     assert census.left_out == {oid: LeftOut(old + 1, latest)}
     assert (selected, doubts) == (["new", "new"], [])
     assert census.survey[:5] == (2, 1_609_459_200_000, "", [], new)
-    assert not summary.start.startswith("(0,")
+    assert not any(one.first_ctid.startswith("(0,") for one in summary.selected)
     assert not summary.is_interleaved
 
 
