@@ -39,6 +39,7 @@ from cdc.relay.leadership import stored_position
 from cdc.relay.pump import Pump
 from cdc.sinks import Sender, remedies_of
 from cdc.sinks.custom import OwnSink
+from cdc.table.snapshot.bounds import Bounds, Unproven
 from cdc.table.snapshot.inserts import Insert, read_inserts
 from cdc.table.snapshot.reader import open_snapshot
 from slots.postgres import connect
@@ -54,7 +55,6 @@ if TYPE_CHECKING:
     from cdc.recovery.triage import Handover
     from cdc.relay.leadership import RelayConfig
     from cdc.sinks import Sink
-    from cdc.table.snapshot.bounds import Bounds
     from cdc.table.snapshot.reader import Piece, Snapshot
     from cdc.table.snapshot.survey import Survey
     from slots.lsn import Lsn
@@ -253,7 +253,8 @@ class RowPublisher:
         handover: Handover,
         retries: Collection[Outcome],
     ) -> NewerValues:
-        gaps = set().union(*(bounds.gaps or handover.gaps or {}).values())
+        rows = bounds.unproven or Unproven()
+        gaps = set().union(*(rows.gaps or handover.gaps or {}).values())
         skipped = self.store.log.skipped if Outcome.SKIPPED in retries else {}
         transactions = Transactions(
             known,
@@ -261,14 +262,14 @@ class RowPublisher:
             gaps=gaps,
             horizon=bounds.horizon,
             skipped=skipped.values(),
-            pending_from=handover.passed if bounds.gaps else "",
+            pending_from=handover.passed if rows.gaps else "",
         )
         copies = Copies(
             known,
             gaps,
             horizon=bounds.horizon,
-            selects_gaps=bounds.gaps is not None,
-            selects_unpolled=bool(bounds.position and bounds.position.polling.poll),
+            selects_gaps=bounds.unproven is not None,
+            selects_unpolled=bool(rows.position and rows.position.polling.poll),
         )
         return NewerValues(
             known,
@@ -445,7 +446,7 @@ class RowPublisher:
     async def _reread(self, bounds: Bounds) -> AsyncGenerator[Piece, None]:
         # A key's newest row may be outside the selected xid ranges, or be published but
         # not yet confirmed.
-        bounds = replace(bounds, gaps=None, polled=None)
+        bounds = replace(bounds, unproven=None)
         async with (
             await connect(self.config.target) as connection,
             open_snapshot(connection, None) as snapshot,

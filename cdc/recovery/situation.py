@@ -11,7 +11,7 @@ from cdc.recovery.progress import Progress
 from cdc.recovery.publisher import RowPublisher
 from cdc.recovery.triage import Handover
 from cdc.table.published.rows import unpublished_in
-from cdc.table.snapshot.bounds import Bounds
+from cdc.table.snapshot.bounds import Bounds, Unproven
 from cdc.table.snapshot.reader import open_snapshot
 from slots.postgres import connect
 
@@ -76,5 +76,5 @@ async def count_unproven(
         gaps = await unpublished_in(connection, position, tables)
     if not gaps and position.polling.receipts is None:
         return Progress(), lost
-    bounds = Bounds(gaps=gaps, position=position)
+    bounds = Bounds(unproven=Unproven(gaps=gaps, position=position))
     return await count_missing(config, sink, position, bounds), lost

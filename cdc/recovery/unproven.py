@@ -16,7 +16,7 @@ from cdc.recovery.disk_set import DiskSet
 from cdc.recovery.triage import Handover
 from cdc.table.catalog.history import is_written_to
 from cdc.table.published.rows import unpublished_in
-from cdc.table.snapshot.bounds import Bounds
+from cdc.table.snapshot.bounds import Bounds, Unproven
 from cdc.table.snapshot.reader import open_snapshot
 
 if TYPE_CHECKING:
@@ -42,12 +42,12 @@ async def publish_unproven(
     tables: Collection[int],
     *,
     backlog: BacklogReader | None = None,
-    polled: Callable[[], Awaitable[Bounds]] | None = None,
+    polled: Callable[[], Awaitable[Unproven]] | None = None,
 ) -> tuple[Position, Progress]:
     """Publish the unproven rows of all tables; return the position to store.
 
     Rows that the source has yet to deliver are omitted: those in a slot's ``backlog``,
-    or those outside the bounds that ``polled`` returns.
+    or those that the result of ``polled`` excludes.
     """
     # This comes first: a transaction that has yet to end may attach a partition.
     ((xmin,),) = await connection.rows(_OLDEST_OPEN)
@@ -56,8 +56,8 @@ async def publish_unproven(
     # that is still open.
     widened = position.with_coverage(covered=run.accounted(position).coverage.covered)
     gaps = await unpublished_in(connection, widened, tables)
-    bounds = replace(
-        await polled() if polled else Bounds(),
+    rows = replace(
+        await polled() if polled else Unproven(),
         gaps=gaps,
         skipped={entry.event_id for entry in run.store.log.skipped.values()},
         position=without_horizon(widened),
@@ -65,7 +65,7 @@ async def publish_unproven(
     # Check before taking the snapshot: any later write is in the stream.
     written = [oid for oid in tables if await is_written_to(connection, oid)]
     async with open_snapshot(connection, None) as snapshot:
-        progress = await publish_before_backlog(run, snapshot, bounds, widened, backlog)
+        progress = await publish_before_backlog(run, snapshot, rows, widened, backlog)
     proven = with_gaps_published(
         position, tables, written=written, xmin=xmin, next_xid=snapshot.xmax
     )
@@ -75,18 +75,18 @@ async def publish_unproven(
 async def publish_before_backlog(
     run: RowPublisher,
     snapshot: Snapshot,
-    bounds: Bounds,
+    rows: Unproven,
     position: Position,
     backlog: BacklogReader | None,
 ) -> Progress:
     """Publish those rows that neither the sink holds nor the stream will deliver."""
     with DiskSet() as pending:
-        if backlog is not None and (bounds.gaps or bounds.skipped):
+        if backlog is not None and (rows.gaps or rows.skipped):
             await backlog(pending)
         return await run.publish(
             snapshot,
-            bounds,
+            Bounds(unproven=rows),
             Handover(position, position.end_lsn),
-            retries=[Outcome.SKIPPED] if bounds.skipped else [],
+            retries=[Outcome.SKIPPED] if rows.skipped else [],
             backlog=pending,
         )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Final, TypeAlias
 
@@ -61,6 +61,30 @@ class Since:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Unproven:
+    """The rows that may never have been published, as the relay and its source see it.
+
+    Attributes:
+        gaps: the xid ranges of such rows, by the oid of their table or partition.
+        skipped: the ids of further rows.
+        position: the stored position, to add the rows that polling has not read.
+        with_copies: if false, those rows are omitted instead, unless they can have been
+            inserted during a gap.
+        polled: only rows whose ``txid`` is visible in this ``pg_snapshot``.
+        queued: transactions whose rows in no gap are waiting to be published, and so
+            are not taken for copies.
+
+    """
+
+    gaps: Mapping[int, tuple[Gap, ...]] = field(default_factory=dict)
+    skipped: Collection[str] = ()
+    position: Position | None = None
+    with_copies: bool = True
+    polled: str | None = None
+    queued: Collection[int] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Bounds:
     """A filter on outbox rows; the default selects all of them.
 
@@ -70,17 +94,8 @@ class Bounds:
             ``horizon``.
         until: only rows up to and including this time or event.
         key: only rows with this key, in Postgres' text format.
-        gaps: only rows whose inserting transaction is in one of these gaps (xid ranges
-            that may be unpublished), keyed by the oid of their table or partition.
-        position: the relay's stored position. Rows that the relay has not polled also
-            pass the ``gaps`` filter.
-        with_copies: if false, those rows are omitted instead, unless they can have been
-            inserted during a gap.
-        skipped: ids of further rows that pass the ``gaps`` filter.
         ids: only rows with these ids; an empty string stands for NULL.
-        polled: only rows whose ``txid`` is visible in this ``pg_snapshot``.
-        queued: transactions whose rows in no gap are waiting to be published, and so
-            are not taken for copies.
+        unproven: only the rows that the source may have missed.
         txid: only rows with this value in the column ``txid``.
         any_zone: if the zone of a time column is unknown, allow for every zone, not
             just for UTC and the server's defaults.
@@ -91,13 +106,8 @@ class Bounds:
     since: Since | None = None
     until: Since | None = None
     key: str | None = None
-    gaps: Mapping[int, tuple[Gap, ...]] | None = None
-    position: Position | None = None
-    with_copies: bool = True
-    skipped: Collection[str] = ()
     ids: Collection[str] | None = None
-    polled: str | None = None
-    queued: Collection[int] = ()
+    unproven: Unproven | None = None
     txid: int | None = None
     any_zone: bool = False
 

@@ -131,7 +131,7 @@ async def read_inserts(
         )
         if not (has_copies or restarted):
             continue
-        traits = table.traits
+        traits, unproven = table.traits, selection.bounds.unproven
         query = _INSERTS.format(
             id=sql.Identifier(table.id_column),
             key=_KEY.format(sql.Identifier(table.key_column)),
@@ -143,7 +143,7 @@ async def read_inserts(
             may_be_copy=_MAY_BE_COPY,
             xid=ROW_XID,
             created_ms=_created_ms(table, mapping),
-            in_a_gap=in_a_gap(table, selection.bounds.gaps or {}),
+            in_a_gap=in_a_gap(table, unproven.gaps if unproven else {}),
             is_selected=sql.SQL("({} AND {})").format(
                 is_published(table), is_in_bounds(table, selection)
             ),

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from cdc.position import Gap, Position
     from cdc.table.catalog.source_config import SourceConfig
     from cdc.table.catalog.tables import Table
-    from cdc.table.snapshot.bounds import Bounds, EventId, Since
+    from cdc.table.snapshot.bounds import Bounds, EventId, Since, Unproven
 
 BEFORE_POLLING: Final = 2
 """The transaction id of a row that predates ``txid`` and is in no gap, if an update has
@@ -230,22 +230,22 @@ def rows_query(
     )
     return (_SORTED_ROWS if table.is_partitioned else _ROWS_BY_ADDRESS).format(
         columns=_list(sql.Identifier(one.name) for one in table.relation.columns),
-        xid=_inserted_by(table, selection.bounds),
+        xid=_inserted_by(table, selection.bounds.unproven),
         selected=selected_rows(table, selection),
         order=_list(order),
         table=rows_of(table),
     )
 
 
-def _inserted_by(table: OutboxTable, bounds: Bounds) -> sql.Composable:
+def _inserted_by(table: OutboxTable, rows: Unproven | None) -> sql.Composable:
     """Return a row's transaction id, or BEFORE_POLLING."""
-    if bounds.position is None or not table.traits.is_sequenced:
+    if rows is None or rows.position is None or not table.traits.is_sequenced:
         return table.traits.inserted_by
     return sql.SQL(
         "CASE WHEN (txid, seq) = ('0', 0) AND {} AND NOT {} THEN {} ELSE {} END"
     ).format(
-        is_unpolled(bounds.position, table.id_column),
-        in_a_gap(table, bounds.gaps or {}),
+        is_unpolled(rows.position, table.id_column),
+        in_a_gap(table, rows.gaps),
         BEFORE_POLLING,
         table.traits.inserted_by,
     )
@@ -316,14 +316,12 @@ def _bounds(table: OutboxTable, selection: Selection) -> Iterator[sql.Composable
     bounds = selection.bounds
     if bounds.horizon is not None:
         yield sql.SQL("{} >= {}").format(ROW_XID, bounds.horizon)
-    if bounds.gaps is not None:
-        yield sql.SQL("({} OR {})").format(
-            _is_unproven(table, bounds, bounds.gaps),
-            _of_ids(table, bounds.skipped),
-        )
+    if bounds.unproven is not None:
+        yield from _unproven(table, bounds.unproven)
     if bounds.ids is not None:
         yield _of_ids(table, bounds.ids)
-    yield from _by_txid(bounds)
+    if bounds.txid is not None:
+        yield sql.SQL("txid = {}::xid8").format(str(bounds.txid))
     if bounds.key is not None:
         yield _of_key(table, bounds.key)
     if bounds.since is not None:
@@ -332,26 +330,21 @@ def _bounds(table: OutboxTable, selection: Selection) -> Iterator[sql.Composable
         yield _side(table, selection, bounds.until, selection.until, "<=")
 
 
-def _is_unproven(
-    table: OutboxTable, bounds: Bounds, gaps: Mapping[int, tuple[Gap, ...]]
-) -> sql.Composed:
-    if bounds.with_copies or bounds.position is None:
-        return in_a_gap(table, gaps, bounds.position, bounds.queued)
-    # A row that is dated after its gap has only copied the txid of that gap.
-    without_txid = replace(table, traits=table.traits._replace(is_sequenced=False))
-    return sql.SQL("({} AND ({} OR NOT {}))").format(
-        in_a_gap(table, gaps),
-        in_a_gap(without_txid, gaps),
-        in_a_gap(table, {}, bounds.position, bounds.queued),
-    )
-
-
-def _by_txid(bounds: Bounds) -> Iterator[sql.Composable]:
-    if bounds.polled is not None:
+def _unproven(table: OutboxTable, rows: Unproven) -> Iterator[sql.Composable]:
+    if rows.with_copies or rows.position is None:
+        missed = in_a_gap(table, rows.gaps, rows.position, rows.queued)
+    else:
+        # A row that is dated after its gap has only copied the txid of that gap.
+        without_txid = replace(table, traits=table.traits._replace(is_sequenced=False))
+        missed = sql.SQL("({} AND ({} OR NOT {}))").format(
+            in_a_gap(table, rows.gaps),
+            in_a_gap(without_txid, rows.gaps),
+            in_a_gap(table, {}, rows.position, rows.queued),
+        )
+    yield sql.SQL("({} OR {})").format(missed, _of_ids(table, rows.skipped))
+    if rows.polled is not None:
         visible = "pg_catalog.pg_visible_in_snapshot(txid, {}::pg_snapshot)"
-        yield sql.SQL(visible).format(bounds.polled)
-    if bounds.txid is not None:
-        yield sql.SQL("txid = {}::xid8").format(str(bounds.txid))
+        yield sql.SQL(visible).format(rows.polled)
 
 
 def in_a_gap(

@@ -28,7 +28,7 @@ from cdc.sources.polling.verification.lease import PollLease, lead
 from cdc.sources.polling.verification.receipt_upkeep import backfilled
 from cdc.sources.polling.verification.restored_rows import refuse_restored_rows
 from cdc.table.published.rows import unpublished_in
-from cdc.table.snapshot.bounds import Bounds
+from cdc.table.snapshot.bounds import Bounds, Unproven
 from cdc.table.snapshot.reader import open_snapshot
 from slots.postgres import SCAN_LIMIT_S, statement_limit
 
@@ -163,7 +163,8 @@ async def _with_gaps_receipted(
     connection, config = state.connection, state.config
     if gaps := await unpublished_in(connection, position, state.outbox.oids.values()):
         passed = await _passed(state, position.end_lsn, newest, with_copies=False)
-        bounds = replace(passed, gaps=gaps, position=without_horizon(position))
+        rows = replace(passed, gaps=gaps, position=without_horizon(position))
+        bounds = Bounds(unproven=rows)
         async with open_snapshot(connection, None) as view:
             selection = await view.select(config.source, config.mapping, bounds)
         async with statement_limit(connection, SCAN_LIMIT_S):
@@ -183,21 +184,25 @@ async def _plan(state: PollState, position: Position, newest: Poll) -> _Plan:
         if not queued and not gaps:
             return _Plan()
         count = partial(view.count, config.source, config.mapping)
+        rows = Unproven(
+            gaps=gaps, position=without_horizon(position), polled=str(since)
+        )
 
-        async def has_copies(bounds: Bounds) -> bool:
-            return await count(bounds) > await count(replace(bounds, with_copies=False))
+        async def has_copies(horizon: int | None) -> bool:
+            every = Bounds(horizon=horizon, unproven=rows)
+            others = replace(every, unproven=replace(rows, with_copies=False))
+            return await count(every) > await count(others)
 
-        rows = Bounds(gaps=gaps, position=without_horizon(position), polled=str(since))
-        drains = await has_copies(replace(rows, horizon=since.xmin))
-        return _Plan(drains or (bool(gaps) and await has_copies(rows)), drains)
+        drains = await has_copies(since.xmin)
+        return _Plan(drains or (bool(gaps) and await has_copies(None)), drains)
 
 
 async def _passed(
     state: PollState, number: int, newest: Poll, *, with_copies: bool = True
-) -> Bounds:
-    """Return bounds that select the transactions before event number ``number``.
+) -> Unproven:
+    """Return a filter for the transactions before event number ``number``.
 
-    The bounds also select a later transaction if it has rows in a partition that was
+    The filter also selects a later transaction if it has rows in a partition that was
     attached after its poll, because the relay will never publish those rows. Such a
     transaction is listed in ``queued`` too, as the relay has yet to publish its other
     rows.
@@ -210,7 +215,7 @@ async def _passed(
             omitted |= left & partly
     xmax = newest.now.xmax
     visible = Visibility(min(queued, default=xmax), xmax, tuple(sorted(queued)))
-    return Bounds(polled=str(visible), queued=omitted, with_copies=with_copies)
+    return Unproven(polled=str(visible), queued=omitted, with_copies=with_copies)
 
 
 async def _left_to_relay(

@@ -21,7 +21,7 @@ from cdc.sources.slot.verification.history_check import START_TO_VERIFY, check_h
 from cdc.sources.slot.verification.lease import lead
 from cdc.sources.slot.verification.requirements import require
 from cdc.table.published.rows import unpublished_in
-from cdc.table.snapshot.bounds import Bounds
+from cdc.table.snapshot.bounds import Bounds, Unproven
 from cdc.table.snapshot.reader import open_snapshot
 from cdc.wal import xids
 from slots.lsn import Lsn
@@ -198,7 +198,8 @@ async def _note_newest_rows(
     topics = set()
     ranges = set().union(*gaps.values())
     skipped = {entry.event_id for entry in run.store.log.skipped.values()}
-    async with aclosing(run.pieces(snapshot, Bounds(gaps=gaps))) as pieces:
+    bounds = Bounds(unproven=Unproven(gaps=gaps))
+    async with aclosing(run.pieces(snapshot, bounds)) as pieces:
         async for piece in pieces:
             for event, xid in zip(piece, piece.xids, strict=True):
                 is_pending = known.take((piece.table, event.event_id, event.key))

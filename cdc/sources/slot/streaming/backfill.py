@@ -21,7 +21,7 @@ from cdc.sources.slot.verification.added_tables import (
 )
 from cdc.sources.slot.verification.history_check import check_history
 from cdc.table.catalog.partitions import read_partitions
-from cdc.table.snapshot.bounds import Bounds
+from cdc.table.snapshot.bounds import Unproven
 from cdc.table.snapshot.reader import open_snapshot
 from slots.errors import PermissionDenied
 
@@ -108,7 +108,7 @@ class Backfill:
                     "publishing the rows of added tables",
                 )
                 await publish_before_backlog(
-                    run, snapshot, Bounds(gaps=since_init), position, backlog
+                    run, snapshot, Unproven(gaps=since_init), position, backlog
                 )
                 position = position.with_coverage(
                     covered=(*position.coverage.covered, *added.coverage.covered),
