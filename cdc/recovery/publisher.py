@@ -271,12 +271,16 @@ class RowPublisher:
             selects_gaps=bounds.unproven is not None,
             selects_unpolled=bool(rows.position and rows.position.polling.poll),
         )
+        # A single row is not checked for a restart of seq.
+        is_ordered = survey.rows > 1 and not (
+            survey.may_have_copies or survey.approximation
+        )
         return NewerValues(
             known,
             transactions,
             copies,
-            inserts=lambda: self._inserts(bounds),
-            reread=None if survey.disorder else lambda: self._reread(bounds),
+            inserts=None if is_ordered else lambda: self._inserts(bounds),
+            reread=None if survey.disorder else lambda: self._reread(bounds, survey),
         )
 
     async def send(self, pieces: AsyncGenerator[Piece, None], triage: Triage) -> None:
@@ -443,14 +447,22 @@ class RowPublisher:
         async with self.sink.positions as positions:
             return await stored_position(positions, self.config.name)
 
-    async def _reread(self, bounds: Bounds) -> AsyncGenerator[Piece, None]:
+    async def _reread(
+        self, bounds: Bounds, survey: Survey
+    ) -> AsyncGenerator[Piece, None]:
         # A key's newest row may be outside the selected xid ranges, or be published but
         # not yet confirmed.
+        first_txid = 0 if bounds.unproven else survey.first_xid
         bounds = replace(bounds, unproven=None)
+        source, mapping = self.config.source, self.config.mapping
         async with (
             await connect(self.config.target) as connection,
             open_snapshot(connection, None) as snapshot,
-            aclosing(self.pieces(snapshot, bounds)) as pieces,
+            aclosing(
+                snapshot.events(
+                    source, mapping, bounds, run_id=self.run_id, first_txid=first_txid
+                )
+            ) as pieces,
         ):
             async for piece in pieces:
                 yield piece

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from psycopg import sql
 
 from cdc.table.catalog.row_transactions import ROW_XID, TXID
-from cdc.table.snapshot.order import BY_TXID, same_transaction
+from cdc.table.snapshot.order import BY_TXID, MAY_BE_COPY, same_transaction
 from cdc.table.snapshot.query import (
     in_a_gap,
     is_in_bounds,
@@ -34,7 +34,6 @@ if TYPE_CHECKING:
     from cdc.table.snapshot.query import OutboxTable, Selection
     from slots.postgres import Connection
 
-_MAY_BE_COPY: Final = sql.SQL("(xmin <> txid::xid AND seq > 0)")
 _HAS_CANDIDATES: Final = sql.SQL("SELECT FROM {} WHERE {} LIMIT 1")
 # A txid of 0 or 1 stands for an unknown transaction, whose rows are never divided.
 _INSERTS: Final = sql.SQL("""
@@ -121,7 +120,7 @@ async def read_inserts(
             continue
         rows = rows_of(table)
         # A possible copy is compared with older rows too, by their seq.
-        has_copies = await connection.rows(_HAS_CANDIDATES.format(rows, _MAY_BE_COPY))
+        has_copies = await connection.rows(_HAS_CANDIDATES.format(rows, MAY_BE_COPY))
         first_xid: int | None = 0
         if not has_copies:
             query = _FIRST_TXID.format(TXID, selected_rows(table, selection))
@@ -140,7 +139,7 @@ async def read_inserts(
             txid=TXID,
             created_by=traits.created_by,
             inserted_by=traits.inserted_by,
-            may_be_copy=_MAY_BE_COPY,
+            may_be_copy=MAY_BE_COPY,
             xid=ROW_XID,
             created_ms=_created_ms(table, mapping),
             in_a_gap=in_a_gap(table, unproven.gaps if unproven else {}),

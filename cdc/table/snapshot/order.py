@@ -41,6 +41,7 @@ _TRANSACTION: Final = sql.SQL("txid, txid::text::int8 > {} OR seq <= {}")
 _LAST_INSERT: Final = sql.SQL("pg_catalog.max(seq) OVER (PARTITION BY {}), seq")
 BY_TXID: Final = sql.SQL("{} <= {}, txid, seq").format(TXID, ROW_XID)
 """The sort keys after a restart of ``seq``. Rows from another cluster come first."""
+MAY_BE_COPY: Final = sql.SQL("(xmin <> txid::xid AND seq > 0)")
 _TRAITS: Final = sql.SQL("""
 SELECT ARRAY(SELECT a.attname::text FROM pg_catalog.pg_attribute a
               WHERE a.attrelid = %(oid)s::oid AND a.attnum > 0 AND NOT a.attisdropped

@@ -15,6 +15,7 @@ from psycopg import sql
 
 from cdc.position import Latest, LeftOut
 from cdc.table.catalog.row_transactions import ROW_XID, latest_time
+from cdc.table.snapshot.order import MAY_BE_COPY
 from cdc.table.snapshot.query import is_in_bounds, is_published, rows_of, selected_rows
 
 if TYPE_CHECKING:
@@ -29,7 +30,8 @@ SELECT {is_published}, {is_in_bounds}, {is_recent},
        {oldest_s}, pg_catalog.min({txid}), pg_catalog.min(ctid)::text,
        pg_catalog.max(ctid)::text, {first_time},
        pg_catalog.min({seq}), pg_catalog.max({seq}), pg_catalog.max({xid}), {latest},
-       pg_catalog.max({seq}) FILTER (WHERE {txid} > {written_by})
+       pg_catalog.max({seq}) FILTER (WHERE {txid} > {written_by}),
+       pg_catalog.bool_or({may_be_copy})
   FROM {rows} GROUP BY 1, 2, 3
 """)
 # The value is clamped before it is converted, which could otherwise overflow.
@@ -71,6 +73,7 @@ class Group(NamedTuple):
         last_xid: the newest transaction that wrote one of them. Only in a census.
         latest: their latest creation time, as text. Only in a census.
         restored_seq: the highest ``seq`` of a row whose ``txid`` is newer than the row.
+        may_have_copies: a row's ``txid`` may be copied. Only a census rules it out.
 
     """
 
@@ -89,6 +92,7 @@ class Group(NamedTuple):
     last_xid: int
     latest: str | None
     restored_seq: int | None = None
+    may_have_copies: bool = True
 
     @property
     def is_selected(self) -> bool:
@@ -173,6 +177,7 @@ class Survey(NamedTuple):
         extents: see :class:`cdc.table.snapshot.query.Selection`.
         restored_seq: rows up to this ``seq`` are known to come from another cluster.
         restarted: the tables whose ``seq`` has restarted within these rows.
+        may_have_copies: false if no row of any table can have a copied ``txid``.
 
     """
 
@@ -184,6 +189,7 @@ class Survey(NamedTuple):
     extents: Mapping[int, sql.Composable] = {}
     restored_seq: int = 0
     restarted: Sequence[TableName] = ()
+    may_have_copies: bool = True
 
     @property
     def approximation(self) -> str:
@@ -235,6 +241,7 @@ def groups_query(
             is_in_bounds=_TRUE,
             is_recent=_TRUE,
             xid=0,
+            may_be_copy=_TRUE,
             latest=latest_time(None),
             rows=selected_rows(table, selection),
             **parts,
@@ -244,6 +251,7 @@ def groups_query(
         is_in_bounds=sql.SQL("({}) IS TRUE").format(is_in_bounds(table, selection)),
         is_recent=sql.SQL("{} >= {}").format(ROW_XID, recent_xid),
         xid=ROW_XID,
+        may_be_copy=MAY_BE_COPY if is_sequenced else False,
         latest=latest_time(table.time_column),
         rows=rows_of(table),
         **parts,
@@ -262,7 +270,7 @@ def survey_of(
     ]
     if sum(bool(summary.selected) for summary in summaries) > 1:
         disorder.append("the tables are published one after the other")
-    restored = (one.restored_seq for summary in summaries for one in summary.groups)
+    groups = [group for summary in summaries for group in summary.groups]
     zones = [summary.table.zones.ambiguity for summary in summaries if has_times]
     return Survey(
         rows=sum(group.rows for group in selected),
@@ -272,7 +280,8 @@ def survey_of(
         first_xid=min([xmax, *(group.first_txid for group in selected)]),
         # A partition that is attached after the scan gets a gap of its own.
         extents={one.table.relation.oid or 0: one.extent for one in summaries},
-        restored_seq=max(_numbers(restored), default=0),
+        restored_seq=max(_numbers(one.restored_seq for one in groups), default=0),
+        may_have_copies=any(group.may_have_copies for group in groups),
     )
 
 
