@@ -7,8 +7,7 @@ Python's built-in 64-bit hash, which is only stable within one process.
 
 from __future__ import annotations
 
-import sqlite3
-from contextlib import closing, contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from itertools import groupby
 from operator import itemgetter
@@ -16,10 +15,11 @@ from typing import TYPE_CHECKING, Any, Final
 
 from cdc.audit.absence import CLOCK_MARGIN_MS, LastOfKey
 from cdc.audit.compare import NO_HEADERS, Copy, Dating, Row
-from cdc.errors import RequirementMissing
+from cdc.recovery.disk_set import temporary_database
 from cdc.wal import xids
 
 if TYPE_CHECKING:
+    import sqlite3
     from collections.abc import Iterable, Iterator
 
     from cdc.audit.rows import TableRow
@@ -282,24 +282,14 @@ class Ledger:
 @contextmanager
 def open_ledger() -> Iterator[Ledger]:
     """Open an empty ledger."""
-    with temporary_database() as database:
+    with audit_database() as database:
         yield Ledger(database)
 
 
-@contextmanager
-def temporary_database() -> Iterator[sqlite3.Connection]:
-    """Open a database in an unlinked file, which even SIGKILL cannot leak."""
-    try:
-        with closing(sqlite3.connect("")) as database:
-            database.execute("PRAGMA journal_mode = OFF")
-            database.execute("PRAGMA cache_size = -4096")
-            yield database
-    except sqlite3.OperationalError as exc:
-        raise RequirementMissing(
-            f"the audit's temporary database failed: {exc}",
-            hint="set TMPDIR to a writable directory with 500 bytes free per row, or"
-            " audit fewer rows with --since",
-        ) from exc
+def audit_database() -> AbstractContextManager[sqlite3.Connection]:
+    """Open a temporary database for one audit."""
+    needs = "a directory with 500 bytes free per row, or audit fewer rows with --since"
+    return temporary_database(4096, needs)
 
 
 def xid_of(headers: dict[str, bytes | None]) -> int | None:

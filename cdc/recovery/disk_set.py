@@ -37,17 +37,16 @@ class DiskSet:
         return self._is_used
 
     def __enter__(self) -> Self:
-        self._database = sqlite3.connect("")
+        self._opened = temporary_database(_CACHE_KIB, "a directory with more space")
+        self._database = self._opened.__enter__()
         self._database.executescript(
-            "PRAGMA synchronous = OFF; PRAGMA journal_mode = OFF;"
-            f" PRAGMA cache_size = -{_CACHE_KIB};"
-            " CREATE TABLE known (digest BLOB PRIMARY KEY, n INTEGER) WITHOUT ROWID;"
+            "CREATE TABLE known (digest BLOB PRIMARY KEY, n INTEGER) WITHOUT ROWID;"
             " CREATE TABLE notes (digest BLOB PRIMARY KEY, note TEXT) WITHOUT ROWID"
         )
         return self
 
-    def __exit__(self, *exc: object) -> None:
-        self._database.close()
+    def __exit__(self, *exc: Any) -> None:  # noqa: PYI036 - passed on
+        self._opened.__exit__(*exc)
 
     def add(self, members: Iterable[Member]) -> None:
         """Increment the count of each member."""
@@ -60,29 +59,26 @@ class DiskSet:
         if not self._buffer:
             return
         self._buffer.sort()
-        with _disk_needed():
-            self._database.executemany(
-                "INSERT INTO known VALUES (?, 1)"
-                " ON CONFLICT (digest) DO UPDATE SET n = n + 1",
-                zip(self._buffer),
-            )
+        self._database.executemany(
+            "INSERT INTO known VALUES (?, 1)"
+            " ON CONFLICT (digest) DO UPDATE SET n = n + 1",
+            zip(self._buffer),
+        )
         self._buffer.clear()
 
     def count(self, member: Member) -> int:
         """Return the count of a member."""
         self._flush()
-        with _disk_needed():
-            query = "SELECT n FROM known WHERE digest = ?"
-            row = self._database.execute(query, (_digest(member),)).fetchone()
+        query = "SELECT n FROM known WHERE digest = ?"
+        row = self._database.execute(query, (_digest(member),)).fetchone()
         return int(row[0]) if row else 0
 
     def set(self, member: Member, count: int) -> None:
         """Replace the count of a member."""
         self._flush()
         self._is_used = True
-        with _disk_needed():
-            query = "REPLACE INTO known VALUES (?, ?)"
-            self._database.execute(query, (_digest(member), count))
+        query = "REPLACE INTO known VALUES (?, ?)"
+        self._database.execute(query, (_digest(member), count))
 
     def take(self, member: Member) -> bool:
         """Remove one occurrence; return whether there was one."""
@@ -93,15 +89,13 @@ class DiskSet:
 
     def put(self, member: Member, note: list[Any]) -> None:
         """Store a list of JSON values with a member, apart from its count."""
-        with _disk_needed():
-            query = "REPLACE INTO notes VALUES (?, ?)"
-            self._database.execute(query, (_digest(member), json.dumps(note)))
+        query = "REPLACE INTO notes VALUES (?, ?)"
+        self._database.execute(query, (_digest(member), json.dumps(note)))
 
     def get(self, member: Member) -> list[Any]:
         """Return the list that :meth:`put` has stored, or else an empty one."""
-        with _disk_needed():
-            query = "SELECT note FROM notes WHERE digest = ?"
-            row = self._database.execute(query, (_digest(member),)).fetchone()
+        query = "SELECT note FROM notes WHERE digest = ?"
+        row = self._database.execute(query, (_digest(member),)).fetchone()
         return list(json.loads(row[0])) if row else []
 
 
@@ -110,11 +104,17 @@ def _digest(member: Member) -> bytes:
 
 
 @contextlib.contextmanager
-def _disk_needed() -> Iterator[None]:
+def temporary_database(cache_kib: int, needs: str) -> Iterator[sqlite3.Connection]:
+    """Open a database in an unlinked file, which even SIGKILL cannot leak.
+
+    If the disk is full, the block raises RequirementMissing, with ``needs`` as a hint.
+    """
     try:
-        yield
-    except sqlite3.Error as exc:
+        with contextlib.closing(sqlite3.connect("")) as database:
+            database.execute("PRAGMA journal_mode = OFF")
+            database.execute(f"PRAGMA cache_size = -{cache_kib}")
+            yield database
+    except sqlite3.OperationalError as exc:
         raise RequirementMissing(
-            f"the ids of published events do not fit into a temporary file: {exc}",
-            hint="free space there, or name another directory in SQLITE_TMPDIR",
+            f"a temporary database failed: {exc}", hint=f"set SQLITE_TMPDIR to {needs}"
         ) from exc

@@ -14,7 +14,7 @@ from contextlib import aclosing, suppress
 from difflib import get_close_matches
 from typing import TYPE_CHECKING, Any, Final
 
-from cdc.audit.ledger import temporary_database
+from cdc.audit.ledger import audit_database
 from cdc.audit.rows import RowReader
 from cdc.audit.shadow.differences import Shape, differences, shape_of
 from cdc.audit.shadow.report import ShadowReport
@@ -104,7 +104,7 @@ async def shadow_audit(
             hint="give --since a time, an age (6h) or an event's id",
         )
     report = ShadowReport(limit=limit)
-    with temporary_database() as database:
+    with audit_database() as database:
         comparison = _Comparison(database, reader, report, ignored_headers, on_progress)
         await comparison.read_rows(config, Bounds(since=since, any_zone=True))
         async with remedies_of(sink), reader:

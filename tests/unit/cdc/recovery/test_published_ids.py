@@ -222,7 +222,7 @@ def test_full_disk_error_names_the_setting_for_temporary_files(monkeypatch):
     soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (1 << 18, hard))
     try:
-        with DiskSet() as known, pytest.raises(RequirementMissing) as raised:
+        with pytest.raises(RequirementMissing) as raised, DiskSet() as known:
             known.add((number,) for number in range(100_000))
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
