@@ -12,6 +12,7 @@ if TYPE_CHECKING:
 NO_HEADERS: Final = 0
 
 _UUID: Final = re.compile(r"[0-9a-f]{8}(-?[0-9a-f]{4}){3}-?[0-9a-f]{12}", re.IGNORECASE)
+"""Wider than recovery's ``is_unique``: here a match adds findings, and omits no row."""
 
 
 class Verdict(enum.StrEnum):
@@ -127,25 +128,27 @@ def judge(
     """
     if len(copies) == 1 and copies[0][:3] == row[:3]:
         return Verdict.VERIFIED, copies
-    is_unique = len(rows) == 1 and _UUID.fullmatch(row.event_id) is not None
+    is_sole_uuid = len(rows) == 1 and _UUID.fullmatch(row.event_id) is not None
     matches = [one for one in copies if one[:3] == row[:3]]
     unmatched = [
         one
         for one in copies
-        if (is_unique or one.topic == row.topic)
+        if (is_sole_uuid or one.topic == row.topic)
         and all(one[:3] != other[:3] for other in rows)
     ]
     bare = [one for one in unmatched if one[1:3] == (row.content, NO_HEADERS)]
-    own = [one for one in unmatched if is_unique or (one.position or "") >= own_since]
+    own = [
+        one for one in unmatched if is_sole_uuid or (one.position or "") >= own_since
+    ]
     if altered := [one for one in own if one.xid == row.xid and one not in bare]:
         return Verdict.DIFFERENT, altered
     if matches or bare:
         streamed = [one for one in matches + bare if one.position]
-        expected = 1 if is_unique else len({one.position for one in streamed})
+        expected = 1 if is_sole_uuid else len({one.position for one in streamed})
         if len(streamed) > expected:
             return Verdict.DUPLICATED, streamed
         return (Verdict.VERIFIED, matches) if matches else (Verdict.HEADERLESS, bare)
-    if unmatched and (is_unique or row.if_absent == Verdict.MISSING):
+    if unmatched and (is_sole_uuid or row.if_absent == Verdict.MISSING):
         return Verdict.CHANGED, unmatched
     verdict = Verdict(row.if_absent)
     return explain(row) if verdict is Verdict.MISSING else verdict, ()

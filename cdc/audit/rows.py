@@ -85,7 +85,7 @@ class TableRow(NamedTuple):
         if_absent: its verdict if the sink has no record of it.
         may_be_updated: the time of its INSERT is unknown, and ``xid`` may be that of an
             UPDATE.
-        is_unselected: the polling source has moved past the row without selecting it.
+        is_unpolled: the polling source has moved past the row without selecting it.
         insert_xid: the 32-bit transaction id that orders it among the events of its
             key; None if an UPDATE may have overwritten the only evidence of that order.
         dating: whether ``time_ms`` also holds for its INSERT.
@@ -99,7 +99,7 @@ class TableRow(NamedTuple):
     time_ms: int | None
     if_absent: str
     may_be_updated: bool
-    is_unselected: bool
+    is_unpolled: bool
     insert_xid: int | None
     dating: int
 

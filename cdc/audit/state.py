@@ -2,8 +2,9 @@
 
 It holds the relay's *horizon*: the transaction id below which every event has been
 published. A restarted server may be a restored volume that assigns some of those ids
-again, and the relay need not notice that. So the file also holds an *anchor*: the
-newest row below the horizon. A server that has that row has the same history up to it.
+again, and the relay need not notice that. So the file also holds a *sentinel row*,
+under ``anchor``: the newest below the horizon. A server that has this row has the same
+history up to it.
 """
 
 from __future__ import annotations
@@ -50,7 +51,7 @@ SELECT {xid}, {digest} FROM {rows}
 """)
 
 
-class Anchor(NamedTuple):
+class SentinelRow(NamedTuple):
     """A row, identified by the transaction that wrote it and a digest of its values."""
 
     xid: int
@@ -75,7 +76,7 @@ class AuditState:
     history: str
     horizon: int
     server_started_us: int | None
-    anchor: Anchor | None
+    anchor: SentinelRow | None
 
 
 def read_state(path: Path, relay: str) -> AuditState | None:
@@ -88,7 +89,7 @@ def read_state(path: Path, relay: str) -> AuditState | None:
         anchor = None
         if stored.get("anchor") is not None:
             xid, digest = stored["anchor"]
-            anchor = Anchor(int(xid), bytes.fromhex(digest).hex())
+            anchor = SentinelRow(int(xid), bytes.fromhex(digest).hex())
         state = AuditState(
             relay=stored["relay"],
             history=stored["history"],
@@ -146,7 +147,7 @@ def _history(position: Position) -> str:
 
 async def _find(
     config: RelayConfig, query: sql.SQL, **values: int | str
-) -> list[Anchor]:
+) -> list[SentinelRow]:
     """Run a query on each outbox table, and return the rows that it finds."""
     async with (
         await connect(config.target) as connection,
@@ -165,7 +166,7 @@ async def _find(
                 **values,
             )
             found += await connection.rows(composed)
-    return [Anchor(int(xid), digest) for xid, digest in found]
+    return [SentinelRow(int(xid), digest) for xid, digest in found]
 
 
 def _columns(table: OutboxTable) -> sql.Composed:

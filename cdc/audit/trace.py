@@ -110,7 +110,7 @@ class TracedEvent:
     xid: int | None = None
     insert_xid: int | None = None
     written_ms: int | None = None
-    is_unselected: bool = False
+    is_unpolled: bool = False
     may_be_rewritten: bool = False
     earliest_ms: int = 0
     column_ms: int | None = None
@@ -311,7 +311,7 @@ class Trace:
             await search.read(
                 [topic], event.partition_key, start, lambda: bool(event.records)
             )
-        if event.is_unselected and not event.records:
+        if event.is_unpolled and not event.records:
             event.state = NOT_FOUND
             event.reason = (
                 "polling passed the row without selecting it, because its txid is 0 or"
@@ -442,7 +442,7 @@ def _of_row(
         xid=row.xid,
         insert_xid=row.insert_xid,
         written_ms=row.time_ms,
-        is_unselected=row.is_unselected and verdict is Verdict.UNPROVEN,
+        is_unpolled=row.is_unpolled and verdict is Verdict.UNPROVEN,
         # Without a time, a row's age comes from its UUIDv7 id, if it has one. An UPDATE
         # does not change that.
         may_be_rewritten=row.dating == Dating.REWRITE

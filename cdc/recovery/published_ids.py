@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 from cdc.errors import SinkDenied
 from cdc.parking.outcomes import is_unique
 from cdc.recovery.bloom_filter import BloomFilter
-from cdc.recovery.compaction.newer_values import Verdict
+from cdc.recovery.compaction.newer_values import Decision
 from cdc.recovery.read_back import read_back
 from cdc.sinks import RecordReader
 from cdc.wal import xids
@@ -83,12 +83,12 @@ class PublishedIds:
         """
         return self._is_compacted.get(event.topic, True) or event.event_id in self._ids
 
-    async def judge(self, row: Candidate) -> Verdict:
+    async def judge(self, row: Candidate) -> Decision:
         """Decide whether to publish a row."""
         event, topic, known = row.event, row.event.topic, self._known
         marks = self._marks(event, row.xid)
         if not marks:
-            return Verdict.SEND
+            return Decision.SEND
         if topic not in self._is_compacted:
             try:
                 await self._learn(topic)
@@ -101,7 +101,7 @@ class PublishedIds:
         is_there = any(map(known.count if len(marks) == 1 else known.take, marks))
         if self._is_compacted[topic]:
             return self._newer.judge(row, marks[0], is_there=is_there)
-        return Verdict.OMIT if is_there else Verdict.SEND
+        return Decision.OMIT if is_there else Decision.SEND
 
     async def _learn(self, topic: str) -> None:
         reader, since_ms = self._reader, self._since_ms

@@ -34,7 +34,7 @@ from cdc.parking.order import Keys, ParkedHead
 from cdc.parking.policy import BEHIND
 from cdc.parking.rejections import Rejections
 from cdc.recovery.candidate import Candidate
-from cdc.recovery.compaction.newer_values import ORDER_UNKNOWN, Verdict
+from cdc.recovery.compaction.newer_values import ORDER_UNKNOWN, Decision
 from cdc.wal import xids
 
 if TYPE_CHECKING:
@@ -188,9 +188,9 @@ class Triage:
         entry = row.entry
         if not row.event.topic or (entry and entry.outcome is Outcome.PARKED):
             return False
-        verdict = await published.judge(row)
-        if verdict is not Verdict.OMIT:
-            row.is_undecided = verdict is Verdict.UNDECIDED
+        decision = await published.judge(row)
+        if decision is not Decision.OMIT:
+            row.is_undecided = decision is Decision.UNDECIDED
             return False
         self.present += 1
         self.recovered += [entry] if entry else []

@@ -30,7 +30,7 @@ ORDER_UNKNOWN: Final = "the compacted topic may hold a newer value for its key"
 """The reason for skipping an undecided row. It is stored, and must not change."""
 
 
-class Verdict(Enum):
+class Decision(Enum):
     """What recovery does with a row."""
 
     SEND = auto()
@@ -110,7 +110,7 @@ class NewerValues:
                     if event.topic == topic:
                         self._rank(event, marks_of(event, xid), looks_replayed)
 
-    def judge(self, row: Candidate, mark: Member, *, is_there: bool) -> Verdict:
+    def judge(self, row: Candidate, mark: Member, *, is_there: bool) -> Decision:
         """Decide whether to send a row, omit it, or leave it to an operator.
 
         ``is_there`` tells whether the topic already has the row's record, and ``mark``
@@ -119,33 +119,33 @@ class NewerValues:
         event, entry = row.event, row.entry
         if entry is not None and entry.reason == ORDER_UNKNOWN:
             is_settled = is_there or self._transactions.has_later_position(event, entry)
-            return Verdict.OMIT if is_settled else Verdict.UNDECIDED
-        verdict = by_txid = self._if_inserted_by(row, row.xid, mark)
+            return Decision.OMIT if is_settled else Decision.UNDECIDED
+        decision = by_txid = self._if_inserted_by(row, row.xid, mark)
         if entry is None and (copy := self._copies.compare(row.table, event, row.xid)):
             by_xmin = self._if_inserted_by(row, copy.copied_by, mark)
-            verdict = verdict_on_copy(copy, by_txid, by_xmin)
-        if is_there and verdict is Verdict.UNDECIDED and by_txid is Verdict.SEND:
-            verdict = by_txid
+            decision = decision_on_copy(copy, by_txid, by_xmin)
+        if is_there and decision is Decision.UNDECIDED and by_txid is Decision.SEND:
+            decision = by_txid
         # Once an older value has been resent, the newer ones have to follow it again.
         resent = "resent", event.topic, event.key
         if is_there and not self._known.count(resent):
-            return Verdict.OMIT
-        if verdict is not Verdict.SEND:
-            return verdict
+            return Decision.OMIT
+        if decision is not Decision.SEND:
+            return decision
         self._known.set(resent, 1)
         self._copies.note_last(event.topic, event)
-        return Verdict.SEND
+        return Decision.SEND
 
-    def _if_inserted_by(self, row: Candidate, xid: int, mark: Member) -> Verdict:
-        """Return the verdict on a row, assuming that ``xid`` has inserted it."""
+    def _if_inserted_by(self, row: Candidate, xid: int, mark: Member) -> Decision:
+        """Return the decision on a row, assuming that ``xid`` has inserted it."""
         event, entry = row.event, row.entry
         if self._transactions.has_later_record(event, xid, entry):
-            return Verdict.OMIT
+            return Decision.OMIT
         if entry is None and self._copies.may_misplace(row.table, event):
-            return Verdict.UNDECIDED
+            return Decision.UNDECIDED
         survivor = self._known.count(("survivor", event.topic, event.key))
         is_outranked = 0 < self._known.count(("rank", *mark)) <= survivor
-        return Verdict.OMIT if is_outranked else Verdict.SEND
+        return Decision.OMIT if is_outranked else Decision.SEND
 
     def _rank(
         self, event: Event, marks: list[Member], looks_replayed: Callable[[Event], bool]
@@ -159,24 +159,26 @@ class NewerValues:
             known.set(("survivor", event.topic, event.key), known.count(rows) - 1)
 
 
-def verdict_on_copy(copy: Comparison, by_txid: Verdict, by_xmin: Verdict) -> Verdict:
+def decision_on_copy(
+    copy: Comparison, by_txid: Decision, by_xmin: Decision
+) -> Decision:
     """Decide about a row whose ``txid`` may have been copied from another row.
 
-    ``by_txid`` is the verdict if the transaction in its ``txid`` column inserted the
-    row, and ``by_xmin`` the verdict if the one in its ``xmin`` did.
+    ``by_txid`` is the decision if the transaction in its ``txid`` column inserted the
+    row, and ``by_xmin`` the decision if the one in its ``xmin`` did.
     """
     if copy.looks_older and copy.origin is Origin.REWRITTEN:
-        verdict = Verdict.OMIT
+        decision = Decision.OMIT
     else:
-        verdict = _by_columns(copy, by_txid, by_xmin)
+        decision = _by_columns(copy, by_txid, by_xmin)
     # If two rows share a txid and seq, this one's columns may have been copied from the
     # other, and then do not show when it was inserted.
-    if verdict is Verdict.OMIT and copy.has_twin and not copy.began_earlier:
-        return Verdict.UNDECIDED
-    return verdict
+    if decision is Decision.OMIT and copy.has_twin and not copy.began_earlier:
+        return Decision.UNDECIDED
+    return decision
 
 
-def _by_columns(copy: Comparison, by_txid: Verdict, by_xmin: Verdict) -> Verdict:
+def _by_columns(copy: Comparison, by_txid: Decision, by_xmin: Decision) -> Decision:
     """Judge a row whose ``txid`` may be copied by its seq and its time column.
 
     Sequences can be reset, times can be postdated, and transactions can commit out of
@@ -184,31 +186,35 @@ def _by_columns(copy: Comparison, by_txid: Verdict, by_xmin: Verdict) -> Verdict
     """
     origin, has_higher_seq, later_ms, began_earlier, is_overlapped, *_ = copy
     if has_higher_seq and later_ms >= 0 and not (began_earlier or is_overlapped):
-        return Verdict.SEND
+        return Decision.SEND
     if origin is Origin.DATED_GAP:
         return by_txid
     if has_higher_seq:
-        return Verdict.UNDECIDED if is_overlapped else _if_agreed(Verdict.SEND, by_txid)
+        return (
+            Decision.UNDECIDED if is_overlapped else _if_agreed(Decision.SEND, by_txid)
+        )
     looks_newer = later_ms > 0 and not began_earlier
     if has_higher_seq is None and looks_newer:
-        return Verdict.SEND
+        return Decision.SEND
     if has_higher_seq is None or looks_newer:
         return _if_inconclusive(copy, by_txid, by_xmin)
     return _if_earlier(origin, by_txid)
 
 
-def _if_earlier(origin: Origin, by_txid: Verdict) -> Verdict:
+def _if_earlier(origin: Origin, by_txid: Decision) -> Decision:
     """Judge a row that seems older than the last record of its key.
 
     Its ``seq`` is lower than that of the record's row, and its timestamp and ``xmin``
     do not suggest that it is newer.
     """
     if origin in (Origin.GAP_OF_COPIES, Origin.REWRITTEN):
-        return _if_agreed(Verdict.OMIT, by_txid)
-    return Verdict.OMIT if origin is Origin.UNPOLLED else by_txid
+        return _if_agreed(Decision.OMIT, by_txid)
+    return Decision.OMIT if origin is Origin.UNPOLLED else by_txid
 
 
-def _if_inconclusive(copy: Comparison, by_txid: Verdict, by_xmin: Verdict) -> Verdict:
+def _if_inconclusive(
+    copy: Comparison, by_txid: Decision, by_xmin: Decision
+) -> Decision:
     """Judge a row whose columns do not show if it is newer than its key's last record.
 
     Either the row has a lower ``seq`` than the record's row but a later timestamp, or
@@ -217,21 +223,21 @@ def _if_inconclusive(copy: Comparison, by_txid: Verdict, by_xmin: Verdict) -> Ve
 
     The row may still be a newer one with a copied ``txid``: its ``seq`` may have been
     copied too, its transaction may have overlapped the record's, or the record may have
-    been polled late. So the verdict depends on why recovery selected the row.
+    been polled late. So the decision depends on why recovery selected the row.
     """
     origin, has_lower_seq = copy.origin, copy.has_higher_seq is False
     if origin is Origin.UNDATED_GAP:
         return by_txid
     if origin is Origin.UNPOLLED:
-        return Verdict.UNDECIDED
-    if by_txid is Verdict.SEND:
+        return Decision.UNDECIDED
+    if by_txid is Decision.SEND:
         is_contradicted = has_lower_seq and origin is not Origin.OTHER
-        return Verdict.UNDECIDED if is_contradicted else Verdict.SEND
+        return Decision.UNDECIDED if is_contradicted else Decision.SEND
     if origin is Origin.GAP_OF_COPIES:
-        return Verdict.UNDECIDED
+        return Decision.UNDECIDED
     was_renumbered = copy.has_successor and not has_lower_seq
-    return Verdict.OMIT if was_renumbered else _if_agreed(by_txid, by_xmin)
+    return Decision.OMIT if was_renumbered else _if_agreed(by_txid, by_xmin)
 
 
-def _if_agreed(one: Verdict, other: Verdict) -> Verdict:
-    return one if one is other else Verdict.UNDECIDED
+def _if_agreed(one: Decision, other: Decision) -> Decision:
+    return one if one is other else Decision.UNDECIDED

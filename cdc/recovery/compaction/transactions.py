@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from cdc.recovery.disk_set import DiskSet
     from cdc.sinks import Record
     from cdc.table.snapshot.reader import Snapshot
-    from cdc.table.snapshot.survey import Census
+    from cdc.table.snapshot.survey import FullSurvey
     from slots.postgres import Connection
 
 _UNKNOWN: Final = 1
@@ -159,7 +159,7 @@ def _reaches(record_xid: int, xid: int) -> bool:
 async def followed_by(
     connection: Connection,
     snapshot: Snapshot,
-    census: Census,
+    full: FullSurvey,
     position: Position,
     *,
     gaps: Mapping[int, tuple[Gap, ...]],
@@ -172,7 +172,7 @@ async def followed_by(
     Returns 0, which proves nothing, if the resnapshot may include an old row that only
     looks recent because an UPDATE has given it a new ``xmin``.
     """
-    selection = census.selection
+    selection = full.selection
     is_exact = [table.traits.is_sequenced for table in selection.tables] == [True]
     first = snapshot.xmin
     for table in selection.tables:
@@ -185,7 +185,7 @@ async def followed_by(
         ((has_updated,),) = await connection.rows(query)
         if has_updated:
             return 0
-        overlaps = is_exact and census.tables[table.relation.oid or 0].is_interleaved
+        overlaps = is_exact and full.tables[table.relation.oid or 0].is_interleaved
         query = (_FIRST_OVERLAPPING if overlaps else _FIRST_XID).format(
             xid=table.traits.inserted_by,
             table=sql.Identifier(table.name.schema, table.name.name),

@@ -33,7 +33,7 @@ from cdc.table.snapshot.query import (
 from cdc.table.snapshot.restarted_seq import has_restarted
 from cdc.table.snapshot.row_cursor import PIECE_BYTES, pieces
 from cdc.table.snapshot.survey import (
-    Census,
+    FullSurvey,
     Group,
     TableSummary,
     groups_query,
@@ -129,36 +129,36 @@ class Snapshot:
         self, config: SourceConfig, mapping: EventMapping, bounds: Bounds
     ) -> Survey:
         """Summarize the rows inside the bounds."""
-        return (await self.census(config, mapping, bounds, recent_xid=None)).survey
+        return (await self.full_survey(config, mapping, bounds, recent_xid=None)).survey
 
     async def locate(
         self, config: SourceConfig, mapping: EventMapping, bounds: Bounds
     ) -> tuple[Selection, int]:
         """Count the rows inside the bounds, and select them without a second scan."""
-        census = await self._summarize(config, mapping, bounds, None)
-        return census.selection, census.survey.rows
+        full = await self._summarize(config, mapping, bounds, None)
+        return full.selection, full.survey.rows
 
-    async def census(
+    async def full_survey(
         self,
         config: SourceConfig,
         mapping: EventMapping,
         bounds: Bounds,
         *,
         recent_xid: int | None,
-    ) -> Census:
+    ) -> FullSurvey:
         """Survey the rows inside the bounds, and summarize the others in the same scan.
 
         Rows written by ``recent_xid`` or a later transaction are grouped separately.
         If it is None, only the rows inside the bounds are read.
         """
-        census = await self._summarize(config, mapping, bounds, recent_xid)
+        full = await self._summarize(config, mapping, bounds, recent_xid)
         restarted = [
             summary.table.name
-            for summary in census.tables.values()
+            for summary in full.tables.values()
             if sum(group.rows for group in summary.selected) > 1
-            and await self._has_restarted(summary.table, census.survey.first_xid)
+            and await self._has_restarted(summary.table, full.survey.first_xid)
         ]
-        return census._replace(survey=census.survey._replace(restarted=restarted))
+        return full._replace(survey=full.survey._replace(restarted=restarted))
 
     async def _summarize(
         self,
@@ -166,7 +166,7 @@ class Snapshot:
         mapping: EventMapping,
         bounds: Bounds,
         recent_xid: int | None,
-    ) -> Census:
+    ) -> FullSurvey:
         selection, tables = await self.select(config, mapping, bounds), {}
         for table in selection.tables:
             query = groups_query(table, selection, recent_xid)
@@ -179,7 +179,7 @@ class Snapshot:
             at_ms=self.at_ms,
             xmax=self.xmax,
         )
-        return Census(survey, replace(selection, extents=survey.extents), tables)
+        return FullSurvey(survey, replace(selection, extents=survey.extents), tables)
 
     async def _has_restarted(self, table: OutboxTable, first_xid: int = 0) -> bool:
         with self._explained(table, None):

@@ -3,7 +3,7 @@
 The outbox may be far larger than the selection. The summary therefore answers all that
 needs a full scan, and tells later queries where in the table the selected rows are.
 
-A survey summarizes only the selected rows. A census also summarizes all other rows.
+A survey summarizes only the selected rows, and a full survey all others too.
 """
 
 from __future__ import annotations
@@ -63,17 +63,17 @@ class Group(NamedTuple):
     Attributes:
         is_published: the publication's row filter passes them.
         is_in_bounds: the bounds select them.
-        is_recent: they were written by the census's ``recent_xid`` or later.
+        is_recent: they were written by the full survey's ``recent_xid`` or later.
         unsequenced: how many lack a ``txid`` or a ``seq``.
         oldest_s: a lower bound on their creation times; Unix time, 0 if unknown.
         first_txid: the lowest ``txid``; 0 if unknown.
         first_ctid: the lowest physical address.
         last_ctid: the highest one.
         first_time: the lowest value of the time column; None if a row has none.
-        last_xid: the newest transaction that wrote one of them. Only in a census.
-        latest: their latest creation time, as text. Only in a census.
+        last_xid: the newest transaction that wrote one of them. Full surveys only.
+        latest: their latest creation time, as text. Full surveys only.
         restored_seq: the highest ``seq`` of a row whose ``txid`` is newer than the row.
-        may_have_copies: a row's ``txid`` may be copied. Only a census rules it out.
+        may_have_copies: a row's ``txid`` may be copied. Full surveys only.
 
     """
 
@@ -102,7 +102,7 @@ class Group(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class TableSummary:
-    """A table's rows in groups; only a :class:`Census` includes unselected rows."""
+    """A table's rows in groups; only a :class:`FullSurvey` includes unselected rows."""
 
     table: OutboxTable
     groups: Sequence[Group]
@@ -198,7 +198,7 @@ class Survey(NamedTuple):
         return "; ".join(filter(None, (self.disorder, *doubts)))
 
 
-class Census(NamedTuple):
+class FullSurvey(NamedTuple):
     """A summary of the selected rows, and of all rows of each table, by oid."""
 
     survey: Survey

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
     from cdc.position import Position
     from cdc.relay.leadership import RelayConfig
-    from cdc.table.snapshot.survey import Census, TableSummary
+    from cdc.table.snapshot.survey import FullSurvey, TableSummary
     from slots.postgres import Connection
 
 # Checks the range from the last row known to be published to the sequence's last value,
@@ -82,15 +82,15 @@ def first_concurrent_xid(position: Position) -> int:
     return max(ended, default=0)
 
 
-async def tables_in_doubt(connection: Connection, census: Census) -> list[int]:
+async def tables_in_doubt(connection: Connection, full: FullSurvey) -> list[int]:
     """Return the oids of the tables whose ``seq`` values do not rule out deleted rows.
 
-    Call this in the resnapshot's snapshot. ``census`` must have been taken with
+    Call this in the resnapshot's snapshot. ``full`` must have been taken with
     :func:`first_concurrent_xid` as its ``recent_xid``.
     """
     return [
         oid
-        for oid, summary in census.tables.items()
+        for oid, summary in full.tables.items()
         if not await _is_contiguous(connection, summary)
     ]
 

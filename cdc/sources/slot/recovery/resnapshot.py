@@ -65,7 +65,7 @@ if TYPE_CHECKING:
     from cdc.sinks import Sink
     from cdc.sources.slot.verification.lease import Lease
     from cdc.table.snapshot.reader import Snapshot
-    from cdc.table.snapshot.survey import Census, Survey
+    from cdc.table.snapshot.survey import FullSurvey, Survey
     from slots.state import Slot
 
 _ANSWER_LIMIT_S: Final = 60.0
@@ -280,20 +280,20 @@ class Resnapshot:
             await lease.write(position.with_recovery(unfinished=begun))
             async with open_snapshot(lease.connection, name) as snapshot:
                 overlap = None if name else await overlap_of(lease.connection)
-                census = await snapshot.census(
+                full = await snapshot.full_survey(
                     self._config.source,
                     self._config.mapping,
                     plan.bounds,
                     recent_xid=first_concurrent_xid(position),
                 )
                 report = await _publish(
-                    run, plan, lease, snapshot, begins_at, survey=census.survey
+                    run, plan, lease, snapshot, begins_at, survey=full.survey
                 )
                 trees = await read_partition_trees(lease.connection, plan.tables)
-                past = await _with_this_run(run, plan, lease, snapshot, census)
-                left_out, doubts = census.left_out, list(census.tables)
+                past = await _with_this_run(run, plan, lease, snapshot, full)
+                left_out, doubts = full.left_out, list(full.tables)
                 if _has_all_numbers(lease, plan, position):
-                    doubts = await tables_in_doubt(lease.connection, census)
+                    doubts = await tables_in_doubt(lease.connection, full)
         shown_until = begins_at if overlap is None else overlap.until
         taken = TransactionSample(
             snapshot.xmin, snapshot.xmax, shown_until, snapshot.at_ms
@@ -441,14 +441,14 @@ async def _with_this_run(
     plan: Plan,
     lease: Lease,
     snapshot: Snapshot,
-    census: Census,
+    full: FullSurvey,
 ) -> tuple[PastResnapshot, ...]:
     """Return the list of past resnapshots to store, with this run added if needed.
 
     The list keeps a later replay of older rows from overwriting a resnapshot's newer
     values in a compacted topic. It is empty if no unpublished or skipped rows remain.
     """
-    position, left_out = plan.position, census.left_out
+    position, left_out = plan.position, full.left_out
     covered = republished(position, left_out, next_xid=snapshot.xmax).coverage.covered
     if not run.store.log.skipped and not any(table.gaps for table in covered):
         return ()
@@ -456,7 +456,7 @@ async def _with_this_run(
     if unfinished and unfinished.resumed(plan.bounds_given).had_other_bounds:
         return position.coverage.resnapshots  # the run id is on older rows, too
     gaps = await unpublished_in(lease.connection, position, plan.tables)
-    follows = await followed_by(lease.connection, snapshot, census, position, gaps=gaps)
+    follows = await followed_by(lease.connection, snapshot, full, position, gaps=gaps)
     this = PastResnapshot(run.run_id, position.epoch, follows)
     return (*position.coverage.resnapshots, this)[-_MAX_PAST_RESNAPSHOTS:]
 

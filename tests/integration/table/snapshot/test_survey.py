@@ -34,18 +34,18 @@ async def write(source, key, rows=1, created_at="2020-01-01"):
     return written[0][0]
 
 
-async def census_from(source, horizon):
-    """Return the census, the keys of the selected rows, and the tables in doubt."""
+async def full_survey_from(source, horizon):
+    """Return the full survey, the selected keys, and the tables in doubt."""
     relay, bounds = relay_source(source), Bounds(horizon=horizon)
     async with (
         await connect(relay.target) as connection,
         open_snapshot(connection, None) as snapshot,
     ):
-        census = await snapshot.census(
+        full = await snapshot.full_survey(
             relay.source, relay.mapping, bounds, recent_xid=horizon
         )
-        events = await events_of(snapshot, relay, bounds, survey=census.survey)
-        return census, keys(events), await tables_in_doubt(connection, census)
+        events = await events_of(snapshot, relay, bounds, survey=full.survey)
+        return full, keys(events), await tables_in_doubt(connection, full)
 
 
 async def test_table_scan_counts_selected_and_omitted_rows_separately(sequenced):
@@ -54,13 +54,13 @@ async def test_table_scan_counts_selected_and_omitted_rows_separately(sequenced)
     old = await write(sequenced, "old", 1000, "2020-01-02 03:04:05.5Z")
     new = await write(sequenced, "new", 2, "2021-01-01Z")
 
-    census, selected, doubts = await census_from(sequenced, new)
+    full, selected, doubts = await full_survey_from(sequenced, new)
 
-    ((oid, summary),) = census.tables.items()
+    ((oid, summary),) = full.tables.items()
     latest = Latest("created_at", "2020-01-02 03:04:05.5+00")
-    assert census.left_out == {oid: LeftOut(old + 1, latest)}
+    assert full.left_out == {oid: LeftOut(old + 1, latest)}
     assert (selected, doubts) == (["new", "new"], [])
-    assert census.survey[:5] == (2, 1_609_459_200_000, "", [], new)
+    assert full.survey[:5] == (2, 1_609_459_200_000, "", [], new)
     assert not any(one.first_ctid.startswith("(0,") for one in summary.selected)
     assert not summary.is_interleaved
 
@@ -73,10 +73,10 @@ async def test_row_inserted_into_vacuumed_space_is_included_in_the_snapshot(sequ
     await sequenced.execute("VACUUM outbox")
     await write(sequenced, "second")
 
-    census, selected, _ = await census_from(sequenced, first)
+    full, selected, _ = await full_survey_from(sequenced, first)
 
     assert selected == ["old", "first", "second"]
-    assert [one.is_interleaved for one in census.tables.values()] == [True]
+    assert [one.is_interleaved for one in full.tables.values()] == [True]
 
 
 async def test_empty_selection_has_no_rows(sequenced):
@@ -104,7 +104,7 @@ async def test_sequence_gap_after_the_last_published_row_is_a_possible_loss(sequ
         horizon = await write(sequenced, "missed", 3)
         await sequenced.execute("DELETE FROM outbox WHERE seq = ANY (%s)", deleted)
 
-        census, _, doubts = await census_from(sequenced, horizon)
+        full, _, doubts = await full_survey_from(sequenced, horizon)
 
-        (oid,) = census.tables
+        (oid,) = full.tables
         assert doubts == [oid] * is_in_doubt, deleted

@@ -13,7 +13,7 @@ from cdc.position import Gap, PastResnapshot
 from cdc.position.gaps import NO_END
 from cdc.recovery.candidate import Candidate
 from cdc.recovery.compaction.copies import Copies
-from cdc.recovery.compaction.newer_values import NewerValues, Verdict
+from cdc.recovery.compaction.newer_values import Decision, NewerValues
 from cdc.recovery.compaction.transactions import Transactions
 from cdc.recovery.disk_set import DiskSet
 from cdc.recovery.published_ids import PublishedIds
@@ -66,8 +66,8 @@ def published_ids(reader, known, *, gaps=(), reread=None, **options):
 
 
 async def omits(published, row, xid):
-    verdict = await published.judge(Candidate("outbox", row, xid))
-    return {Verdict.OMIT: True, Verdict.SEND: False}[verdict]
+    decision = await published.judge(Candidate("outbox", row, xid))
+    return {Decision.OMIT: True, Decision.SEND: False}[decision]
 
 
 def event(event_id, topic="t", key=b"k", value=b"v"):

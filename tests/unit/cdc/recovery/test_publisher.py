@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from cdc.errors import RecordRefused, SinkUncertain
 from cdc.outbox import Event
 from cdc.parking.outcomes import Outcomes
-from cdc.recovery.compaction.newer_values import Verdict
+from cdc.recovery.compaction.newer_values import Decision
 from cdc.recovery.progress import Progress
 from cdc.recovery.publisher import RowPublisher
 from cdc.recovery.triage import Triage
@@ -86,7 +86,7 @@ class Subject:
         return True
 
     async def judge(self, row):
-        return Verdict.OMIT if row.event.event_id in self._held else Verdict.SEND
+        return Decision.OMIT if row.event.event_id in self._held else Decision.SEND
 
     async def publish(self, pieces):
         async with self._publisher as publisher:
