@@ -452,17 +452,12 @@ class RowPublisher:
     ) -> AsyncGenerator[Piece, None]:
         # A key's newest row may be outside the selected xid ranges, or be published but
         # not yet confirmed.
-        first_txid = 0 if bounds.unproven else survey.first_xid
+        known = None if bounds.unproven else survey.for_later_snapshot()
         bounds = replace(bounds, unproven=None)
-        source, mapping = self.config.source, self.config.mapping
         async with (
             await connect(self.config.target) as connection,
             open_snapshot(connection, None) as snapshot,
-            aclosing(
-                snapshot.events(
-                    source, mapping, bounds, run_id=self.run_id, first_txid=first_txid
-                )
-            ) as pieces,
+            aclosing(self.pieces(snapshot, bounds, known)) as pieces,
         ):
             async for piece in pieces:
                 yield piece

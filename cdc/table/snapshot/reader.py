@@ -215,7 +215,6 @@ class Snapshot:
         run_id: str,
         piece_bytes: int = PIECE_BYTES,
         survey: Survey | None = None,
-        first_txid: int = 0,
     ) -> AsyncGenerator[Piece, None]:
         """Yield the rows inside the bounds as events, in order, in bounded memory.
 
@@ -223,19 +222,13 @@ class Snapshot:
         If this is closed early, the connection cannot be used again. The events carry
         ``run_id`` as ``cdc.replay``, and a row that cannot be mapped becomes a
         :class:`cdc.parking.log.RefusedEvent`. A ``survey`` of the same bounds may allow
-        a shorter scan and a cheaper sort. Without one, a lower bound ``first_txid`` on
-        the column ``txid`` saves the scan.
+        a shorter scan and a cheaper sort.
         """
         selection = await self.select(config, mapping, bounds)
         if survey is not None:
             selection = replace(
                 selection, extents=survey.extents, restored_seq=survey.restored_seq
             )
-        elif first_txid:
-            extent = sql.SQL("txid >= {}::xid8").format(str(first_txid))
-            tables = (one for one in selection.tables if one.traits.is_sequenced)
-            extents = {table.relation.oid or 0: extent for table in tables}
-            selection = replace(selection, extents=extents)
         all_sequenced = survey is not None and not survey.disorder
         for table in selection.tables:
             mapper = mapping.bind(table.relation, table.name)
@@ -243,9 +236,7 @@ class Snapshot:
             if survey is not None:
                 restarted = table.name in survey.restarted
             else:  # a lookup by id is not worth a scan for restarts
-                restarted = not bounds.ids and await self._has_restarted(
-                    table, first_txid
-                )
+                restarted = not bounds.ids and await self._has_restarted(table)
             ordered = replace(
                 table, traits=table.traits._replace(has_restarted=restarted)
             )

@@ -52,6 +52,8 @@ _RESTARTED: Final = (
     " overlapped may be out of order"
 )
 _TRUE: Final = sql.SQL("true::bool")
+_NO_ROWS: Final = sql.SQL("false")
+_FROM_TXID: Final = sql.SQL("txid >= {}::xid8")
 _NULL: Final = sql.SQL("NULL::int8")
 _NO_ROWS_LATEST: Final = "0001-01-02 00:00:00+00"
 """What ``latest_time`` returns for no rows."""
@@ -120,14 +122,14 @@ class TableSummary:
         no index, but new rows are scattered once VACUUM has freed space.
         """
         if not self.selected:
-            return sql.SQL("false")
+            return _NO_ROWS
         table, groups = self.table, self.selected
         # The scan's lock keeps rows from moving.
         first = min((group.first_ctid for group in groups), key=_block_and_offset)
         last = max((group.last_ctid for group in groups), key=_block_and_offset)
         parts = [sql.SQL("ctid BETWEEN {}::tid AND {}::tid").format(first, last)]
         if txid := min(group.first_txid for group in groups):
-            parts.append(sql.SQL("txid >= {}::xid8").format(str(txid)))
+            parts.append(_FROM_TXID.format(str(txid)))
         times = [group.first_time for group in groups]
         if table.time_column and all(times):
             kind = sql.SQL(table.types[table.time_column])
@@ -196,6 +198,14 @@ class Survey(NamedTuple):
         """Why the order is only approximate; empty if it is exact."""
         doubts = map(_RESTARTED.format, self.restarted)
         return "; ".join(filter(None, (self.disorder, *doubts)))
+
+    def for_later_snapshot(self) -> Survey | None:
+        """Return it with extents that outlast an UPDATE; None if rows lack a txid."""
+        if not self.first_xid:
+            return None
+        by_txid = _FROM_TXID.format(str(self.first_xid))
+        found = {oid: by_txid for oid, one in self.extents.items() if one != _NO_ROWS}
+        return self._replace(extents={**self.extents, **found})
 
 
 class FullSurvey(NamedTuple):

@@ -87,7 +87,7 @@ async def test_jobs_read_only_their_rows(source_of, tmp_path, kind, version, tab
     read["replay"], replay = await scans(relay, "replay", "--since", since, "--yes")
 
     assert {job: share for job, share in read.items() if share > LITTLE} == {}
-    assert dry_run["tables"] == pruned["tables"]
+    assert dry_run == pruned
     assert await source.value("SELECT count(*) FROM outbox") == ROWS + 20
     assert audit["counts"]["verified"] == replay["published"] == 20
 
