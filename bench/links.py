@@ -65,7 +65,7 @@ async def links(session: Session) -> None:
     """Measure each link at each round trip, and compare with its loopback rate."""
     report, count = session.report, session.options.events
     # RabbitMQ is slower, and a resnapshot's outage takes three times its rows.
-    many, few = Events.about(count // 4, _ROWS), Events.about(count // 8, _ROWS)
+    many, few = Events.about(count // 4, _ROWS), Events.about(count // 10, _ROWS)
     table = Table(title="Distant Postgres, RabbitMQ and Redis", head=_HEAD)
     table.notes.append(_METHOD)
     with report.table(table):
@@ -134,7 +134,8 @@ class _Races:
         report = self.session.report
         found: dict[int, list[Run]] = {ms: [] for ms in _ROUND_TRIPS_MS}
         for _ in range(-(-self.session.options.runs // 2)):
-            for ms, runs in found.items():
+            # Loopback is last, so that a cold broker cannot improve the ratios.
+            for ms, runs in reversed(found.items()):
                 async with _delayed(port or self.source.port, ms) as near_port:
                     run = await race(near_port)
                 if run.repeated:
