@@ -44,7 +44,7 @@ BY_TXID: Final = sql.SQL("{} <= {}, txid, seq").format(TXID, ROW_XID)
 MAY_BE_COPY: Final = sql.SQL("(xmin <> txid::xid AND seq > 0)")
 _TRAITS: Final = sql.SQL("""
 SELECT ARRAY(SELECT a.attname::text FROM pg_catalog.pg_attribute a
-              WHERE a.attrelid = %(oid)s::oid AND a.attnum > 0 AND NOT a.attisdropped
+              WHERE a.attrelid = %(oid)s::oid AND NOT a.attisdropped
                 AND pg_catalog.has_column_privilege(a.attrelid, a.attnum, 'SELECT')),
        ARRAY(SELECT a.attname::text FROM pg_catalog.pg_attribute a
                LEFT JOIN pg_catalog.pg_attrdef d
@@ -67,7 +67,7 @@ class Traits(NamedTuple):
     """What a table offers for ordering its rows.
 
     Attributes:
-        readable: the columns that our role may select.
+        readable: the columns that our role may select, system columns included.
         is_sequenced: it has ``txid`` and ``seq``.
         serial: another column that is filled from a sequence.
         was_updated: the server's statistics have counted an UPDATE.

@@ -27,8 +27,8 @@ if TYPE_CHECKING:
 _GROUPS: Final = sql.SQL("""
 SELECT {is_published}, {is_in_bounds}, {is_recent},
        pg_catalog.count(*), pg_catalog.count(*) FILTER (WHERE {is_unsequenced}),
-       {oldest_s}, pg_catalog.min({txid}), pg_catalog.min(ctid)::text,
-       pg_catalog.max(ctid)::text, {first_time},
+       {oldest_s}, pg_catalog.min({txid}), pg_catalog.min({ctid})::text,
+       pg_catalog.max({ctid})::text, {first_time},
        pg_catalog.min({seq}), pg_catalog.max({seq}), pg_catalog.max({xid}), {latest},
        pg_catalog.max({seq}) FILTER (WHERE {txid} > {written_by}),
        pg_catalog.bool_or({may_be_copy})
@@ -69,7 +69,7 @@ class Group(NamedTuple):
         unsequenced: how many lack a ``txid`` or a ``seq``.
         oldest_s: a lower bound on their creation times; Unix time, 0 if unknown.
         first_txid: the lowest ``txid``; 0 if unknown.
-        first_ctid: the lowest physical address.
+        first_ctid: the lowest physical address, if our role may read ``ctid``.
         last_ctid: the highest one.
         first_time: the lowest value of the time column; None if a row has none.
         last_xid: the newest transaction that wrote one of them. Full surveys only.
@@ -124,10 +124,12 @@ class TableSummary:
         if not self.selected:
             return _NO_ROWS
         table, groups = self.table, self.selected
-        # The scan's lock keeps rows from moving.
-        first = min((group.first_ctid for group in groups), key=_block_and_offset)
-        last = max((group.last_ctid for group in groups), key=_block_and_offset)
-        parts = [sql.SQL("ctid BETWEEN {}::tid AND {}::tid").format(first, last)]
+        parts: list[sql.Composable] = [_TRUE]
+        if "ctid" in table.traits.readable:
+            # The scan's lock keeps rows from moving.
+            first = min((group.first_ctid for group in groups), key=_block_and_offset)
+            last = max((group.last_ctid for group in groups), key=_block_and_offset)
+            parts = [sql.SQL("ctid BETWEEN {}::tid AND {}::tid").format(first, last)]
         if txid := min(group.first_txid for group in groups):
             parts.append(_FROM_TXID.format(str(txid)))
         times = [group.first_time for group in groups]
@@ -240,6 +242,7 @@ def groups_query(
     parts: dict[str, sql.Composable] = {
         "oldest_s": oldest_s,
         "first_time": first_time,
+        "ctid": sql.SQL("ctid" if "ctid" in table.traits.readable else "NULL::tid"),
         "written_by": ROW_XID,
         "is_unsequenced": _IS_UNSEQUENCED if is_sequenced else _TRUE,
         "txid": _TXID if is_sequenced else sql.SQL("0"),

@@ -4,6 +4,7 @@ import json
 
 import pytest
 
+from tests.relays.harness import Relay
 from tests.relays.to_file import FileRelay
 from tests.waiting import eventually
 
@@ -103,4 +104,37 @@ async def test_jobs_read_only_their_rows(source_of, tmp_path, kind, version, tab
     await publish(relay)
     share, audit = await scans(relay, "audit", "--state", state)
     assert audit["counts"]["verified"] == 300
+    assert share < 1 + LITTLE
+
+
+@pytest.mark.kafka
+async def test_resnapshot_to_a_compacted_topic_scans_once(
+    source_of, kafka, topics, topic
+):
+    source = await source_of("18", "pgoutput")
+    await topics.create(topic, partitions=1, configs={"cleanup.policy": "compact"})
+    settings = {
+        "CDC_KAFKA__BOOTSTRAP_SERVERS": kafka.bootstrap_servers,
+        "CDC_OUTBOX__TOPIC": topic,
+    }
+    relay = Relay(source=source, overrides=settings)
+    await relay.succeeds("init", "--yes")
+    for _ in range(100):
+        await source.execute(WRITE, "1 day", ROWS // 100)
+    await source.execute("ANALYZE outbox")
+
+    async def is_published():
+        output = await relay.succeeds("prune", "--keep", "0s", "--dry-run", "--json")
+        return json.loads(output)[0]["deleted"] == ROWS
+
+    async with relay.process(CDC_STATUS_INTERVAL_S="1") as process:
+        await process.streaming()
+        await eventually(is_published, 60)
+        assert await process.stop() == 0
+    await source.drop_slot()
+    await source.execute(WRITE, "0", 20)
+
+    share, report = await scans(relay, "resnapshot", "--yes")
+
+    assert report["published"] == 20
     assert share < 1 + LITTLE
