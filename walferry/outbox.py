@@ -218,8 +218,9 @@ def create_table(table: str = TABLE) -> str:
     from importlib import resources
 
     text = resources.files("walferry").joinpath("outbox.sql").read_text("utf-8")
-    for tag in ("$create", "$name"):
-        text = text.replace(tag, tag + "_" * len(table)) if tag in table else text
+    if "$" in table:
+        # Dollar quotes that are longer than the name cannot occur in it.
+        text = re.sub(r"(\$\w*)\$", rf"\1{'_' * len(table)}$", text)
     return text.strip().format(table=quoted(table))
 
 

@@ -1,4 +1,4 @@
-DO $create$
+DO $$
 DECLARE existing regclass = pg_catalog.to_regclass($name${table}$name$);
 BEGIN
 CREATE TABLE IF NOT EXISTS {table} (
@@ -19,4 +19,4 @@ BEGIN
 EXCEPTION WHEN duplicate_table OR unique_violation THEN
     CREATE INDEX ON {table} (created_at);
 END;
-END $create$;
+END $$;

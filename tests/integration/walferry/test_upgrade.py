@@ -238,7 +238,7 @@ def migrate(engine, *tables):
 
 
 def test_each_new_table_gets_one_age_index(db):
-    names = ["outbox", "x" * 62 + "a", "x" * 62 + "b", ODD, '"$create$ $name$"']
+    names = ["outbox", "x" * 62 + "a", "x" * 62 + "b", ODD, '"$$ $name$"']
 
     for name in names * 2:
         db.execute(create_table(name), prepare=True)

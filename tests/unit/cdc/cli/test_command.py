@@ -197,7 +197,7 @@ def test_init_print_needs_no_server(folder: Path) -> None:
 
     assert done.returncode == 0
     assert done.stderr == ""
-    create, _, rest = done.stdout.partition("END $create$;\n")
+    create, _, rest = done.stdout.partition("END $$;\n")
     publication, slot = rest.split(";\n")[:2]
     assert 'CREATE TABLE IF NOT EXISTS "app"."Out,box"' in create
     assert publication.startswith('CREATE PUBLICATION "orders"')
