@@ -33,7 +33,14 @@ _QUERY_COST_ROWS: Final = 100
 """A query takes about as long as backfilling this many rows."""
 
 _SWEEP_INTERVAL_S: Final = 3600.0
-"""Sweep at least this often, as the statistics miss deletions such as a TRUNCATE."""
+"""Sweep all receipts this often, as the statistics miss deletions such as TRUNCATE."""
+
+_UNSWEPT_ROWS: Final = 500
+"""After so many deletions, a sweep searches until it finds obsolete receipts.
+
+Otherwise it ends at the first step that finds none. Retention takes the oldest rows,
+and its rounds must not cost a lookup for every block of receipts.
+"""
 
 
 class ReceiptUpkeep:
@@ -44,9 +51,11 @@ class ReceiptUpkeep:
         self._polled = newest.now
         self._receipts = position.polling.receipts
         self._backfill: AsyncIterator[int] | None = None
-        self._sweep: AsyncIterator[None] | None = None
+        self._sweep: AsyncIterator[bool] | None = None
         self._swept_deletes: tuple[str, int] | None = None
-        self._sweep_due = 0.0
+        self._sweep_due = time.monotonic() + _SWEEP_INTERVAL_S
+        tally = position.polling.tally
+        self._swept_rows = tally.counters.deleted if tally else 0
 
     def annotate(self, position: Position) -> Position:
         """Return the position with the current state of the backfill."""
@@ -81,12 +90,16 @@ class ReceiptUpkeep:
             if deletes == self._swept_deletes and time.monotonic() < self._sweep_due:
                 return
             self._swept_deletes = deletes
-            self._sweep_due = time.monotonic() + _SWEEP_INTERVAL_S
             self._sweep = state.receipts.sweep(state.connection, state.outbox.tables)
         try:
-            await anext(self._sweep)
+            is_behind = abs(counters.deleted - self._swept_rows) >= _UNSWEPT_ROWS
+            if await anext(self._sweep):
+                self._swept_rows = counters.deleted
+            elif not is_behind and time.monotonic() < self._sweep_due:
+                self._sweep = None
         except StopAsyncIteration:
-            self._sweep = None
+            self._sweep, self._swept_rows = None, counters.deleted
+            self._sweep_due = time.monotonic() + _SWEEP_INTERVAL_S
         except SlotError as exc:
             self._sweep = self._swept_deletes = None
             raise_unless_locked(exc)
