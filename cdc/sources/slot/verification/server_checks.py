@@ -12,7 +12,6 @@ from cdc.table.catalog.source_config import PGOUTPUT, WAL2JSON
 from cdc.table.catalog.statements import (
     allow_plugin,
     copy_slot_back,
-    create_slot,
     set_for_server,
     statement,
 )
@@ -177,11 +176,7 @@ def raise_limit(setting: str, limit: int) -> str:
 
 
 def missing_slot(config: SourceConfig) -> CheckResult:
-    return failure(
-        SLOT_EXISTS,
-        f"slot {config.slot} does not exist",
-        "`cdc init`, or " + create_slot(config.slot, config.plugin),
-    )
+    return failure(SLOT_EXISTS, f"slot {config.slot} does not exist", "cdc init")
 
 
 def slot_requirements(

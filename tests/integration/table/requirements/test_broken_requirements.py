@@ -12,6 +12,7 @@ from cdc.testing import MemorySink
 from slots.errors import SlotMissing
 from tests.integration.table.requirements.stage import PARTITIONED, Stage, before, since
 from tests.relays.in_process import relay_source, running
+from tests.relays.to_file import FileRelay
 
 pytestmark = pytest.mark.postgres
 
@@ -236,9 +237,7 @@ async def test_virtual_column_is_always_rejected(stage: Stage) -> None:
     assert "virtual" in (await stage.finding("outbox.columns")).detail
 
 
-async def test_missing_slot_is_created_by_its_remedy(
-    stage: Stage,
-) -> None:
+async def test_missing_slot_is_created_by_its_remedy(stage: Stage, tmp_path) -> None:
     await stage.source.drop_slot()
 
     found = await stage.finding("slot.exists")
@@ -246,7 +245,8 @@ async def test_missing_slot_is_created_by_its_remedy(
     assert found.status is Status.FAILURE
     with pytest.raises(SlotMissing, match=stage.source.slot):
         await stage.facts()
-    await stage.run(found.remedy.partition(", or ")[2])
+    relay = FileRelay(source=stage.source, path=tmp_path / "events")
+    await relay.succeeds(*shlex.split(found.remedy)[1:])
     await stage.facts()
 
 
