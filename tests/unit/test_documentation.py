@@ -155,10 +155,10 @@ def test_links_resolve(document: Path) -> None:
     for target in re.findall(
         r"\]\((?!https?:)([^)\s]+)\)", document.read_text("utf-8")
     ):
-        file, _, last_transaction = target.partition("#")
+        file, _, anchor = target.partition("#")
         other = document.parent / file if file else document
         assert other.exists(), target
-        assert not last_transaction or last_transaction in anchors(other), target
+        assert not anchor or anchor in anchors(other), target
 
 
 def every(error: type[Exception]) -> set[type[Exception]]:
