@@ -37,6 +37,7 @@ PAGES = sorted((ROOT / "docs").glob("*.md"))
 MARKED = re.compile(r"(?s)(<!-- (\w+): [^\n]* -->\n).*?(<!-- end -->)")
 _PYTHON_TYPE = re.compile(r" <(str|list\[str\])>")
 _SHARED_BY = 4
+_SLOT_LABELS = {"slot_name", "slot_type", "database"}
 
 
 def with_lists(page: str) -> str:
@@ -92,7 +93,7 @@ def _text(field: FieldInfo) -> str:
     if get_origin(field.annotation) is not Literal:
         return field.description
     values = [f"`{value}`" for value in get_args(field.annotation)]
-    if all(value in field.description for value in values):
+    if all(value in field.description + _default(field) for value in values):
         return field.description
     choice = f"One of {', '.join(values)}" if len(values) > 1 else f"Only {values[0]}"
     return f"{field.description}. {choice}"
@@ -166,10 +167,13 @@ def relay_metrics() -> str:
 
 
 def slot_metrics() -> str:
-    """List the metrics of a slot."""
+    """List the metrics of a slot, without the labels that they all have."""
     metrics = SlotMetrics(CollectorRegistry(), limits=Limits())
     metrics.update(reading(idle()), History(), ())
-    rows = [_metric(family, family._labelnames) for family in metrics.collect()]
+    rows = [
+        _metric(family, [one for one in family._labelnames if one not in _SLOT_LABELS])
+        for family in metrics.collect()
+    ]
     return _table("metric and labels|type|meaning", rows)
 
 
@@ -181,7 +185,8 @@ def _metric(family: Any, labels: Iterable[str]) -> tuple[str, ...]:
 
 
 def _table(head: str, rows: Iterable[Iterable[str]]) -> str:
-    lines = [head.title().split("|"), ["---"] * len(head.split("|"))]
+    titles = [title.capitalize() for title in head.split("|")]
+    lines = [titles, ["---"] * len(titles)]
     lines += [[cell.replace("|", r"\|") for cell in row] for row in rows]
     return "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
 
