@@ -42,12 +42,22 @@ A full interval could fill a Unix socket's buffer and stall the walsender.
 
 BACKLOG_INTERVAL_S: Final = 0.025
 BACKLOG_FRAMES_PER_S: Final = 20_000
-BACKLOG_BUFFER_BYTES: Final = 512 << 10
+BACKLOG_BUFFER_BYTES: Final = 400 << 10
 """The receive buffer that is needed to pause for ``BACKLOG_INTERVAL_S``.
 
 The walsender sends each message separately, which can take half of its CPU time. While
-the socket stays unread, TCP merges the messages.
+the socket stays unread, TCP merges many of them, and all once the buffer is full.
 """
+
+SAME_HOST_S: Final = 50e-6
+"""With a shorter round trip, the buffer is limited to ``BACKLOG_BUFFER_BYTES``.
+
+It then fills early in each pause. On one host, the walsender pays for both ends of
+every segment. Over a network the kernel sizes the buffer, since a small one would limit
+throughput.
+"""
+
+_FULL_SHARE: Final = 0.8
 
 
 class ReadPacing:
@@ -77,7 +87,7 @@ class ReadPacing:
         elapsed_s, self._drained_at = now - self._drained_at, now
         self._frames = self._size_bytes = 0
         is_backlog = frames >= max(BULK_FRAMES, elapsed_s * BACKLOG_FRAMES_PER_S)
-        if is_backlog and self._buffer_bytes() >= BACKLOG_BUFFER_BYTES:
+        if is_backlog and self._may_pause(size_bytes):
             self._due_at = now + BACKLOG_INTERVAL_S
             return self._due_at
         interval_s = INTERVAL_S
@@ -89,3 +99,9 @@ class ReadPacing:
         start = min(now, max(self._due_at, now - BURST * INTERVAL_S))
         self._due_at = start + interval_s
         return max(now, self._due_at)
+
+    def _may_pause(self, size_bytes: int) -> bool:
+        buffer_bytes = self._buffer_bytes()
+        # After just one full buffer, what the sender has queued is still on its way.
+        is_refilling = _FULL_SHARE * buffer_bytes < size_bytes <= buffer_bytes
+        return buffer_bytes >= BACKLOG_BUFFER_BYTES and not is_refilling

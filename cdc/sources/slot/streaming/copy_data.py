@@ -2,10 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
-import socket
-import sys
-import termios
 from typing import TYPE_CHECKING, Any, Final
 
 from psycopg import OperationalError
@@ -62,33 +58,3 @@ def _fastest_drain() -> Callable[[Any, list[Frame], int], tuple[int, bytes | int
 
 
 drain: Final = _fastest_drain()
-
-
-def tcp_buffer_bytes(descriptor: int) -> int:
-    """Return the size of a socket's receive buffer; 0 for a Unix socket."""
-    borrowed = socket.socket(fileno=descriptor)
-    try:
-        size = borrowed.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF)
-        return 0 if borrowed.family == socket.AF_UNIX else size
-    finally:
-        borrowed.detach()
-
-
-def set_wake_threshold(descriptor: int, size_bytes: int) -> None:
-    """Have a socket count as readable only once it holds this many bytes.
-
-    Only Linux still returns fewer bytes to a non-blocking read, so this does nothing
-    elsewhere. Unix sockets ignore it.
-    """
-    if sys.platform == "linux":
-        borrowed = socket.socket(fileno=descriptor)
-        try:
-            borrowed.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, size_bytes)
-        finally:
-            borrowed.detach()
-
-
-def unread_bytes(descriptor: int) -> int:
-    """Return how many bytes are waiting in a socket."""
-    count = fcntl.ioctl(descriptor, termios.FIONREAD, bytes(4))
-    return int.from_bytes(count, sys.byteorder)

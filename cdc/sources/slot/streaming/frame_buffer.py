@@ -10,7 +10,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from cdc.errors import StreamLost
-from cdc.sources.slot.streaming.copy_data import COPY_ENDED, drain, unread_bytes
+from cdc.sources.slot.streaming.copy_data import COPY_ENDED, drain
+from cdc.sources.slot.streaming.socket_options import unread_bytes
 from cdc.sources.slot.streaming.stream_errors import server_error
 from cdc.wal import frames
 

@@ -42,8 +42,12 @@ from psycopg import OperationalError, sql
 from cdc.errors import CdcError, StreamLost
 from cdc.relay.liveness import HeldSlot
 from cdc.relay.source import TICK_S
-from cdc.sources.slot.streaming.copy_data import set_wake_threshold, tcp_buffer_bytes
 from cdc.sources.slot.streaming.frame_buffer import FrameBuffer
+from cdc.sources.slot.streaming.socket_options import (
+    limit_buffer,
+    set_wake_threshold,
+    tcp_buffer_bytes,
+)
 from cdc.sources.slot.streaming.stream_errors import (
     awaits_standby,
     one_line,
@@ -52,7 +56,7 @@ from cdc.sources.slot.streaming.stream_errors import (
 )
 from cdc.wal import frames
 from cdc.wal.frames import Keepalive, StatusSchedule
-from cdc.wal.pacing import ReadPacing
+from cdc.wal.pacing import BACKLOG_BUFFER_BYTES, SAME_HOST_S, ReadPacing
 from slots.lsn import ZERO, Lsn
 from slots.postgres import translated
 
@@ -214,6 +218,7 @@ class ReplicationStream:
                 for name, value in options.items()
             ),
         )
+        limit_buffer(self._descriptor, BACKLOG_BUFFER_BYTES, within_s=SAME_HOST_S)
         with translated():
             await self._connection.execute(statement)
         self._slot = slot

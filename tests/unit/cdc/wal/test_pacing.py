@@ -61,6 +61,17 @@ def test_reads_are_spaced_further_apart_only_while_there_is_a_backlog():
     assert after_reads(pacing, 1, now, frames=40) == now + INTERVAL_S
 
 
+@pytest.mark.parametrize(
+    ("buffers", "pauses"), [(0.5, True), (0.95, False), (2.5, True)]
+)
+def test_backlog_is_not_limited_to_one_buffer_per_pause(buffers, pauses):
+    pacing = ReadPacing(lambda: 1 << 20)
+
+    now = after_reads(pacing, 3, frames=3000, size_bytes=buffers * (1 << 20))
+
+    assert (now >= BACKLOG_INTERVAL_S) is pauses
+
+
 def test_keepalive_that_asks_for_a_reply_is_never_coalesced():
     assert frames.is_routine(b"k" + bytes(17))
     assert not frames.is_routine(b"k" + bytes(16) + b"\1")

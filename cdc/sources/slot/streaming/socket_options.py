@@ -1,0 +1,59 @@
+"""Inspects and tunes the socket that libpq owns, by its descriptor."""
+
+from __future__ import annotations
+
+import fcntl
+import socket
+import sys
+import termios
+from contextlib import contextmanager, suppress
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+_MIN_RTT: Final = slice(148, 152)
+"""``tcpi_min_rtt`` in Linux's ``struct tcp_info``, in microseconds."""
+
+
+@contextmanager
+def _borrowed(descriptor: int) -> Iterator[socket.socket]:
+    borrowed = socket.socket(fileno=descriptor)
+    try:
+        yield borrowed
+    finally:
+        borrowed.detach()
+
+
+def tcp_buffer_bytes(descriptor: int) -> int:
+    """Return the size of a socket's receive buffer; 0 for a Unix socket."""
+    with _borrowed(descriptor) as sock:
+        size = sock.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF)
+        return 0 if sock.family == socket.AF_UNIX else size
+
+
+def limit_buffer(descriptor: int, size_bytes: int, *, within_s: float) -> None:
+    """Fix the receive buffer's size if the round trip is known to be this short."""
+    if sys.platform == "linux":
+        with _borrowed(descriptor) as sock, suppress(OSError):  # not a TCP socket
+            info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _MIN_RTT.stop)
+            if 0 < int.from_bytes(info[_MIN_RTT], sys.byteorder) / 1e6 <= within_s:
+                # Linux doubles the value.
+                sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, size_bytes // 2)
+
+
+def set_wake_threshold(descriptor: int, size_bytes: int) -> None:
+    """Have a socket count as readable only once it holds this many bytes.
+
+    Only Linux still returns fewer bytes to a non-blocking read, so this does nothing
+    elsewhere. Unix sockets ignore it.
+    """
+    if sys.platform == "linux":
+        with _borrowed(descriptor) as sock:
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, size_bytes)
+
+
+def unread_bytes(descriptor: int) -> int:
+    """Return how many bytes are waiting in a socket."""
+    count = fcntl.ioctl(descriptor, termios.FIONREAD, bytes(4))
+    return int.from_bytes(count, sys.byteorder)
