@@ -19,11 +19,14 @@ from bench.audit import audit
 from bench.broker import Broker
 from bench.catch_up import catch_up
 from bench.cost import cost
+from bench.distant import distant
 from bench.fleet import fleet
 from bench.growth import growth
 from bench.headline import headline
+from bench.large_outbox import large_outbox
 from bench.latency import latency
 from bench.library import library
+from bench.links import links
 from bench.machine import machine
 from bench.peers import peers
 from bench.polling import polling
@@ -43,6 +46,9 @@ if TYPE_CHECKING:
 
 SCENARIOS: Final[Mapping[str, Callable[[Session], Awaitable[None]]]] = {
     "headline": headline,
+    "distant": distant,
+    "links": links,
+    "large-outbox": large_outbox,
     "recovery": recovery,
     "polling": polling,
     "library": library,

@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, Final, Self
 from aiokafka import AIOKafkaConsumer, TopicPartition
 from aiokafka.admin import AIOKafkaAdminClient, NewTopic
 
-from cdc.local import LocalKafka
+from bench.link import link
+from cdc.local import LocalKafka, PortLease
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Mapping, Sequence
@@ -33,12 +34,44 @@ _HEAP: Final = ("-Xms1G", "-Xmx1G")
 20 ms every two seconds under load, and that would be every relay's p99."""
 
 
+_DISTANT: Final = "DISTANT"
+
+
+class _Server(LocalKafka):
+    """Has a second listener, which advertises the port of a delayed link."""
+
+    jvm_options = (*_HEAP, *STOCK_JVM)
+
+    def __init__(self, link_port: int) -> None:
+        super().__init__()
+        self._leases[_DISTANT] = PortLease()
+        ports = {name: lease.port for name, lease in self._leases.items()}
+        self._properties = {
+            "listeners": _listeners(ports),
+            "advertised.listeners": _listeners(ports | {_DISTANT: link_port}),
+            "listener.security.protocol.map": ",".join(
+                f"{name}:PLAINTEXT" for name in ports
+            ),
+        }
+
+
+def _listeners(ports: Mapping[str, int]) -> str:
+    return ",".join(f"{name}://127.0.0.1:{port}" for name, port in ports.items())
+
+
 class Broker:
-    """A temporary Kafka, as an async context manager."""
+    """A temporary Kafka, as an async context manager.
+
+    Attributes:
+        address: the bootstrap address for contestants.
+        direct_address: the one that is never delayed.
+
+    """
 
     def __init__(self) -> None:
-        self._server = LocalKafka()
-        self._server.jvm_options = (*_HEAP, *STOCK_JVM)
+        self._link = PortLease()
+        self._server = _Server(self._link.port)
+        self.address = self.direct_address = self._server.bootstrap_servers
         self._admin: AIOKafkaAdminClient | None = None
 
     async def __aenter__(self) -> Self:
@@ -65,11 +98,17 @@ class Broker:
             pass  # the broker is stopped next anyway
         finally:
             await asyncio.to_thread(self._server.close)
+            self._link.release()
 
-    @property
-    def address(self) -> str:
-        """The bootstrap address."""
-        return self._server.bootstrap_servers
+    @asynccontextmanager
+    async def distant(self, round_trip_s: float) -> AsyncIterator[None]:
+        """Put ``address`` behind a delayed link for the block."""
+        async with link(self._link.port, self._server.port(_DISTANT), round_trip_s):
+            self.address = f"127.0.0.1:{self._link.port}"
+            try:
+                yield
+            finally:
+                self.address = self.direct_address
 
     @property
     def release(self) -> str:
@@ -97,7 +136,7 @@ class Broker:
                 ]
                 async with asyncio.timeout(_ANSWER_DEADLINE_S):
                     await admin.create_topics(wanted)
-            async with Ends(self.address, names, partitions) as ends:
+            async with Ends(self.direct_address, names, partitions) as ends:
                 yield ends
         finally:
             for first in range(0, len(made), _AT_ONCE):

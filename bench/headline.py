@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
 from statistics import median
 from typing import TYPE_CHECKING, Final
@@ -22,15 +22,15 @@ from bench.walferry import Walferry
 from cdc.errors import RequirementMissing
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterator, Sequence
 
     from bench.laps import Results
     from bench.race import Contestant
     from bench.report import Report
     from bench.session import Session
 
-_OURS: Final = "walferry"
-_THEIRS: Final = "Debezium, tuned"
+OURS: Final = "walferry"
+THEIRS: Final = "Debezium, tuned"
 _WARM_EVENTS: Final = 400_000
 _TYPICAL_ROWS: Final = 5
 _COMMITS_PER_S: Final = (1_000, 100)
@@ -38,6 +38,17 @@ _COMMITS_PER_S: Final = (1_000, 100)
 
 async def headline(session: Session) -> None:
     """Measure catch-up and latency, and compare them with the targets."""
+    with both_relays(session) as relays:
+        async with Source("18", session.broker.address) as source:
+            session.report.version("Postgres 18", source.release)
+            # In this order, because many small requests are what warms up a broker.
+            await _latency(session, source, relays)
+            await _catch_up(session, source, [*relays, RecvLogical()])
+
+
+@contextmanager
+def both_relays(session: Session) -> Iterator[list[Contestant]]:
+    """Provide walferry, and tuned Debezium if it can be installed."""
     report = session.report
     if session.options.events < _WARM_EVENTS:
         report.targets.notes.append(
@@ -52,11 +63,7 @@ async def headline(session: Session) -> None:
             report.version("Kafka Connect", CONNECT)
         except RequirementMissing as exc:
             report.left_out(f"Debezium: {exc} -> {exc.hint}")
-        async with Source("18", session.broker.address) as source:
-            report.version("Postgres 18", source.release)
-            # In this order, because many small requests are what warms up a broker.
-            await _latency(session, source, relays)
-            await _catch_up(session, source, [*relays, RecvLogical()])
+        yield relays
 
 
 async def _catch_up(
@@ -89,7 +96,11 @@ async def _catch_up(
             report.show(panels(label, compared[label]))
             _judge(report, label, compared[label])
         _draw(report, compared)
-        ours = compared[_label(_TYPICAL_ROWS)][_OURS]
+        label = f"{_label(1)}, no headers"
+        results = await measure(label, Events.about(count, 1).plain(), everyone)
+        add_rows(table, label, results)
+        _judge(report, label, results)
+        ours = compared[_label(_TYPICAL_ROWS)][OURS]
         tenth = Events.about(count // 10, _TYPICAL_ROWS)
         for label, events, what, figure in (
             ("no headers, 5,000 keys", typical.plain(), "CPU", "cpu_us"),
@@ -97,7 +108,7 @@ async def _catch_up(
         ):
             results = await measure(label, events, alone)
             add_rows(table, f"{_TYPICAL_ROWS} rows, {label}", results)
-            value = ratio(ours, results[_OURS], figure)
+            value = ratio(ours, results[OURS], figure)
             report.target(f"{what} / that with {label}", value, most=1.25)
 
 
@@ -106,8 +117,8 @@ def _label(rows: int) -> str:
 
 
 def _judge(report: Report, label: str, results: Results) -> None:
-    ours = results[_OURS]
-    for peer, least in ((_THEIRS, 2), (RecvLogical.name, 1)):
+    ours = results[OURS]
+    for peer, least in ((THEIRS, 2), (RecvLogical.name, 1)):
         value = ratio(ours, results.get(peer, []), "rate")
         report.target(f"{label}: rate / {peer}", value, least=least)
     shares = [
@@ -164,9 +175,9 @@ async def _latency_under(
         times = await latency.steady_laps(session, source, [*relays, DualWrite()], load)
         latency.add_rows(table, load, times)
     for percentile, most in (("p50", 1.25), ("p99", 1.5)):
-        value = latency.consumed_ratio(times[_OURS], times[DualWrite.name], percentile)
+        value = latency.consumed_ratio(times[OURS], times[DualWrite.name], percentile)
         report.target(f"{title}: {percentile} / {DualWrite.name}", value, most=most)
-    pairs = zip(times[_OURS], times.get(_THEIRS, []), strict=False)
+    pairs = zip(times[OURS], times.get(THEIRS, []), strict=False)
     shares = [a.cpu_us / b.cpu_us for a, b in pairs if a and b and b.cpu_us]
     share = median(shares) if shares else None
-    report.target(f"{title}: CPU / {_THEIRS}", share, most=1)
+    report.target(f"{title}: CPU / {THEIRS}", share, most=1)

@@ -59,6 +59,7 @@ class Course:
         plugin: the output plugin.
         events: the load.
         warm_up: the share of events that is not measured, for every contestant.
+        partitions: of the topic; if there are several topics, each has one.
 
     """
 
@@ -68,6 +69,7 @@ class Course:
     plugin: str
     events: Events
     warm_up: float = 0.5
+    partitions: int = 6
 
 
 async def laps(
@@ -159,7 +161,7 @@ async def one_race(
 ) -> Run | None:
     """Race on a lane whose events are waiting; report the result or the failure."""
     events = course.events
-    partitions = 6 if events.kinds == 1 else 1
+    partitions = course.partitions if events.kinds == 1 else 1
     topics = course.broker.topics(events.topics(lane.prefix), partitions=partitions)
     try:
         async with topics as ends:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from array import array
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 
 from bench.broker import PARTITIONS
@@ -104,7 +104,7 @@ async def steady(
             source.slot(lane.slot, lane.plugin),
         ):
             if isinstance(contestant, DualWrite):
-                await _carry(lane, load, None)
+                await _carry(lane, broker, load, None)
                 return times_of(contestant.name, folder, load, cpu_s=0)
             relay = Child(contestant.command(lane), folder)
             try:
@@ -113,7 +113,7 @@ async def steady(
                     if load.burst:
                         await source.append(Events.about(load.burst, load.rows))
                         await ends.reach(load.burst + contestant.markers * PARTITIONS)
-                cpu_s = await _carry(lane, load, relay.pid)
+                cpu_s = await _carry(lane, broker, load, relay.pid)
             except (TimeoutError, EOFError) as exc:
                 raise RaceFailed(
                     f"{contestant.name} at {load.per_second}/s: {exc};"
@@ -124,13 +124,14 @@ async def steady(
         return times_of(contestant.name, folder, load, cpu_s)
 
 
-async def _carry(lane: Lane, load: Load, pid: int | None) -> float:
+async def _carry(lane: Lane, broker: Broker, load: Load, pid: int | None) -> float:
     """Write and consume the load; return the relay's CPU time after the warm-up.
 
     Without a relay, the writer publishes.
     """
     patience = load.commits / load.commits_per_second * 2 + _PATIENCE_S
-    reader = Child(_reader(lane, load, patience), lane.folder, "reader.log")
+    near = replace(lane, bootstrap_servers=broker.direct_address)
+    reader = Child(_reader(near, load, patience), lane.folder, "reader.log")
     try:
         await _exists(lane.folder / "consumed.ready")
         writer = Child(
