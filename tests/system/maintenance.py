@@ -330,6 +330,7 @@ async def dump_and_restore(system):
     await system.unblock()
     await system.stop_relays()
     await system.write()
+    await system.note_dump()
     await system.application.aclose()
     await system.database.move_to_new_cluster()
     history.unmatchable |= history.committed.keys()

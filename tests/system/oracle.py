@@ -1,7 +1,7 @@
 """Compares what was committed with what the broker holds.
 
 It imports nothing from the relay and reads none of its state. Every anomaly is a
-violation, unless a row of docs/guarantees.md exempts it by name.
+violation, unless the manual exempts it by name.
 """
 
 from __future__ import annotations

@@ -32,6 +32,7 @@ SETTINGS = {
     "earlier_rows": ("no", "no", "yes"),
     "role": ("owner", "restricted"),
     "writers": ("one", "several"),
+    "round_trip_ms": ("0", "0", "20", "70"),  # to the broker
 }
 LENGTH = 10
 

@@ -65,6 +65,8 @@ class System(contextlib.AsyncExitStack):
         super().__init__()
         self.settings = settings
         self.history = History(settings)
+        # Positions of records that the stored position had not passed at a dump.
+        self._pending_at_dump = set()
         self.source = settings["source"]
         self.relays = []
         self.relay_count = 1
@@ -83,6 +85,8 @@ class System(contextlib.AsyncExitStack):
     async def open(self, servers):
         self.broker = await self.enter_async_context(_BROKERS[self.settings["sink"]]())
         await self.broker.open(servers)
+        if self.broker.proxy:
+            self.broker.proxy.round_trip_s = int(self.settings["round_trip_ms"]) / 1000
         await self.broker.create_topic("orders")
         version = self.settings["server"].partition("-")[0]
         # Without a time column, retention needs commit timestamps.
@@ -270,6 +274,16 @@ class System(contextlib.AsyncExitStack):
         await relay.start()
         return relay
 
+    async def note_dump(self):
+        """A restore begins an epoch without passing polling's pending rows."""
+        await self._note_checkpoint()
+        if self.source == "polling":
+            self._pending_at_dump |= {
+                one.headers["cdc.position"]
+                for one in await self.broker.records()
+                if not one.run and one.number not in self.history.checkpointed
+            }
+
     async def _note_checkpoint(self):
         """Count the copies of the events that the stored position has passed."""
         stored = await self.broker.stored_position(self.database)
@@ -286,7 +300,9 @@ class System(contextlib.AsyncExitStack):
         copies = Counter(one.number for one in streamed)
         newest = {one.number: one for one in streamed}
         for number, record in newest.items():
-            if record.headers["cdc.position"] < end and record.key not in parked:
+            position = record.headers["cdc.position"]
+            is_passed = position < end and position not in self._pending_at_dump
+            if is_passed and record.key not in parked:
                 self.history.checkpointed.setdefault(number, copies[number])
 
     def _note_interruption(self):
