@@ -58,8 +58,8 @@ LINGER_S: Final = 0.005
 MAX_LINGER_S: Final = 0.25
 """A batch lingers ``LINGER_S`` for each unacknowledged batch, up to this limit.
 
-Most of a batch's cost is fixed, and a broker that accepts one batch per partition at a
-time would never catch up with many small ones.
+Most of a batch's cost is fixed, and a broker that accepts only a few batches at a time
+would never catch up with many small ones.
 """
 
 WAITING_BYTES: Final = 1024

@@ -129,6 +129,10 @@ class Scene:
         """
         relay = await self.start(**settings)
         await relay.streaming()
+        await self.completes(relay)
+
+    async def completes(self, relay: RelayProcess) -> None:
+        """End the load, and check that a running relay delivers the rest of it."""
         await self.load.grown_by(_LAST_EVENTS)
         self._has_enough.set()
         await self._writing

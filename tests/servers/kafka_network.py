@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Self
 from aiokafka.protocol import produce
 
 from tests.servers.kafka_proxy import read_frame, write_frame
+from tests.servers.proxy import delayed
 from tests.waiting import eventually
 
 if TYPE_CHECKING:
@@ -106,7 +107,17 @@ class KafkaNetwork:
     Args:
         brokers: maps each advertised port to the broker's real port.
 
+    Attributes:
+        round_trip_s: the delay of new connections.
+        responses_to_lose: so many responses to produce requests are dropped, on the
+            first connection that has that many under way. It is then reset.
+        most_unanswered: the most produce requests that one connection had under way.
+        produce_codes: the error codes in their responses, on a delayed network.
+
     """
+
+    round_trip_s = 0.0
+    responses_to_lose = most_unanswered = 0
 
     def __init__(self, brokers: Mapping[int, int]) -> None:
         self._brokers = brokers
@@ -115,6 +126,7 @@ class KafkaNetwork:
         self._servers = AsyncExitStack()
 
     async def __aenter__(self) -> Self:
+        self.produce_codes: set[int] = set()
         for port, broker in self._brokers.items():
             accept = partial(self._accept, broker)
             server = await asyncio.start_server(accept, _LOOPBACK, port)
@@ -180,8 +192,10 @@ class KafkaNetwork:
             up_reader, up_writer = await asyncio.open_connection(_LOOPBACK, broker)
             opened.append(up_writer)
             async with asyncio.TaskGroup() as pumps:
+                reader = delayed(reader, self.round_trip_s / 2, pumps)
+                up_reader = delayed(up_reader, self.round_trip_s / 2, pumps)
                 pumps.create_task(self._requests(reader, up_writer, unanswered))
-                pumps.create_task(_answers(up_reader, writer, unanswered))
+                pumps.create_task(self._answers(up_reader, writer, unanswered))
         except* (OSError, asyncio.IncompleteReadError):
             pass  # one side has disconnected; the other is closed below
         finally:
@@ -212,17 +226,25 @@ class KafkaNetwork:
                 await asyncio.wait([one.answer for one in unanswered.values()])
             raise
 
-
-async def _answers(
-    reader: asyncio.StreamReader,
-    writer: asyncio.StreamWriter,
-    unanswered: dict[int, Request],
-) -> None:
-    while True:
-        frame = await read_frame(reader)
-        (correlation,) = struct.unpack_from(">i", frame)
-        unanswered.pop(correlation).answer.set_result(frame)
-        await write_frame(writer, frame)
+    async def _answers(
+        self,
+        reader: asyncio.StreamReader,
+        writer: asyncio.StreamWriter,
+        unanswered: dict[int, Request],
+    ) -> None:
+        while True:
+            frame = await read_frame(reader)
+            apis = [int.from_bytes(one.frame[:2]) for one in unanswered.values()]
+            self.most_unanswered = max(self.most_unanswered, apis.count(PRODUCE))
+            if 0 < self.responses_to_lose <= apis.count(PRODUCE):
+                self.responses_to_lose = 0
+                raise ConnectionResetError
+            (correlation,) = struct.unpack_from(">i", frame)
+            request = unanswered.pop(correlation)
+            request.answer.set_result(frame)
+            if self.round_trip_s:
+                self.produce_codes.update(_produce_codes(request))
+            await write_frame(writer, frame)
 
 
 def _produce_codes(request: Request) -> list[int]:

@@ -22,6 +22,37 @@ class Direction(enum.Enum):
 BOTH = tuple(Direction)
 
 
+def delayed(reader, delay_s, tasks):
+    """Return a reader that lags behind another, without limiting its throughput."""
+    if not delay_s:
+        return reader
+    late, pieces = asyncio.StreamReader(), asyncio.Queue()
+    tasks.create_task(_receive(reader, pieces, delay_s))
+    tasks.create_task(_deliver(pieces, late))
+    return late
+
+
+async def _receive(reader, pieces, delay_s):
+    piece = None
+    while piece != b"" and not isinstance(piece, OSError):
+        try:
+            piece = await reader.read(_PIECE)
+        except OSError as exc:
+            piece = exc
+        pieces.put_nowait((asyncio.get_running_loop().time() + delay_s, piece))
+
+
+async def _deliver(pieces, reader):
+    while True:
+        due, piece = await pieces.get()
+        await asyncio.sleep(due - asyncio.get_running_loop().time())
+        if isinstance(piece, OSError):
+            return reader.set_exception(piece)
+        if not piece:
+            return reader.feed_eof()
+        reader.feed_data(piece)
+
+
 @dataclass(slots=True)
 class _Lane:
     """The current behaviour of one direction, across all connections."""
@@ -35,8 +66,11 @@ class _Lane:
 class Proxy:
     """A proxy between clients and one server.
 
-    Every change takes effect immediately, on both open and new connections.
+    Every change takes effect immediately, on both open and new connections, except that
+    ``round_trip_s`` applies only to new ones.
     """
+
+    round_trip_s = 0.0
 
     def __init__(self, host: str, port: int, *, listen_port: int = 0) -> None:
         self._target = (host, port)
@@ -165,6 +199,8 @@ class Proxy:
             opened.append(up_writer)
             self._writers.add(up_writer)
             async with asyncio.TaskGroup() as pumps:
+                reader = delayed(reader, self.round_trip_s / 2, pumps)
+                up_reader = delayed(up_reader, self.round_trip_s / 2, pumps)
                 pumps.create_task(self._pump(reader, up_writer, Direction.TO_SERVER))
                 pumps.create_task(self._pump(up_reader, writer, Direction.TO_CLIENT))
         except* (OSError, asyncio.IncompleteReadError):

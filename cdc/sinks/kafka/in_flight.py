@@ -46,7 +46,7 @@ class InFlight:
     Attributes:
         error: the first failure. Nothing may be submitted once it is set.
         on_failure: called with that error on every failure.
-        unsubmitted: the number of events that wait for room in the producer's queues.
+        events: how many are unacknowledged. The caller adds them before packing.
 
     """
 
@@ -67,14 +67,13 @@ class InFlight:
         self._grace_timer: asyncio.TimerHandle | None = None
         self.error: CdcError | None = None
         self.on_failure: Callable[[CdcError], None] = lambda _: None
-        self.unsubmitted = 0
+        self.events = 0
 
     async def submit(self, batch: RecordBatch) -> None:
-        """Queue a batch at the producer, waiting while its partition is busy."""
+        """Queue a batch at the producer, waiting while its queue is full."""
         batch.outcome = asyncio.get_running_loop().create_future()
         await self._producer.submit(batch, self._on_response)
         self._batches[batch.outcome] = batch
-        self.unsubmitted -= batch.count
         if self._deadline_timer is None:
             self._schedule_check(batch.deadline)
 
@@ -115,11 +114,10 @@ class InFlight:
         if silent_s < SILENCE_S:
             return ""
         error = self._producer.error_messages.get(oldest.place)
-        events = self.unsubmitted + sum([one.count for one in self._batches.values()])
         return (
             f"Kafka at {settings.bootstrap_servers} has acknowledged nothing for"
             f" {silent_s:.0f} s: {error or 'no answer'}; at least"
-            f" {counted(events, 'event waits', 'events wait')}"
+            f" {counted(self.events, 'event waits', 'events wait')}"
         )
 
     def require_partitions(self, topic: Topic) -> None:
@@ -167,6 +165,7 @@ class InFlight:
             end = offset + batch.count
             self._offsets.acknowledged(batch.topic, batch.partition, end)
         batch.outcome.set_result(None)
+        self.events -= batch.count
         before = state.taken.get(batch.topic)
         events = batch.count + (before.events if before else 0)
         state.taken[batch.topic] = Taken(events, time.time())

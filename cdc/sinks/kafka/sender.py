@@ -66,10 +66,9 @@ class Sender:
     async def send(
         self, topic: Topic, events: Sequence[Event], delivery: KafkaDelivery
     ) -> None:
-        """Pack a topic's events into record batches, and submit each when it is full.
+        """Add a topic's events to its queued record batches, or submit new ones.
 
-        The last batches are submitted even if they are not full. Events that an earlier
-        run has already delivered are skipped.
+        Events that an earlier run has already delivered are skipped.
         """
         producer, in_flight, state = self.producer, self.in_flight, self.state
         settings, learned = state.settings, state.learned
@@ -86,10 +85,15 @@ class Sender:
             settings.max_request_bytes,
             topic.limit_bytes,
         )
+        limit = producer.batches.batch_limit(topic.name, limit)
+        queued = producer.batches.open[topic.name]
+        counts = [(batch, batch.count) for batch in queued.values()]
+        in_flight.events += len(events)
         batches = pack(
             events,
             topic,
             lambda partition: producer.new_batch(topic.name, partition, limit),
+            queued,
             max_record_bytes=settings.max_request_bytes,
             now_ms=now_ms(),
             clock_limit_ms=learned.clock_limits.get(topic.name, ANY_TIME),
@@ -97,7 +101,6 @@ class Sender:
         )
         try:
             for batch in batches:
-                batch.max_message_bytes = topic.limit_bytes
                 await in_flight.submit(batch)
                 delivery.sent.append(batch.outcome)
         except RecordTooLarge as exc:
@@ -112,6 +115,8 @@ class Sender:
                 f"the partition count of topic {topic.name} may have changed",
                 hint="none needed: its events are sent again",
             ) from exc
+        finally:
+            delivery.sent += [one.outcome for one, count in counts if one.count > count]
 
     async def _has_same_partitions(self, name: str) -> bool:
         if not await self.producer.connections.force_metadata_update():

@@ -117,9 +117,8 @@ class Session:
             async with sender.lock:
                 if sender.once is not None:
                     sender.once.accept(batch)
-                in_flight.unsubmitted = len(batch.events)
+                await sender.producer.wait_for_room()
                 await self._route(spread(batch.events), delivery)
-                in_flight.unsubmitted = 0
                 # Send now, or the request would wait until the caller next yields.
                 sender.producer.dispatch()
         except CdcError as exc:

@@ -133,6 +133,7 @@ class WaitingTopics:
             return
         while sender.in_flight.error is None:
             async with sender.lock:
+                await sender.producer.wait_for_room()
                 topic = sender.ready_topic(name)
                 if topic is None:
                     return
@@ -140,9 +141,7 @@ class WaitingTopics:
                 if held is None:
                     _log.info("topic_found", topic=name)
                     return
-                sender.in_flight.unsubmitted = len(held.events)
                 await sender.send(topic, held.events, held.delivery)
-                sender.in_flight.unsubmitted = 0
                 self._held.release(name, held)
 
     async def _has_recovered(self, name: str) -> bool:

@@ -48,6 +48,8 @@ class RecordBatch(Records):
         first_ms: the timestamp of the first event.
         size_bytes: the uncompressed size; set by :meth:`close`.
         max_message_bytes: the topic's size limit, 0 if unknown.
+        age_limit_ms: see :class:`Topic`; 0 if unknown.
+        was_followed: a later batch was already in flight when this one failed.
         data: the batch in wire format; set by :meth:`close`.
         tries: how many attempts to send it have failed and been retried.
         outcome: a future that completes when the broker responds. It fails without a
@@ -72,6 +74,8 @@ class RecordBatch(Records):
         self.first_ms = 0
         self.size_bytes = 0
         self.max_message_bytes = 0
+        self.age_limit_ms = 0
+        self.was_followed = False
         self.tries = 0
 
     @property
@@ -172,13 +176,14 @@ def pack(  # noqa: PLR0913 - the limits are keywords
     events: Sequence[Event],
     topic: Topic,
     new_batch: Callable[[int], RecordBatch],
+    batches: dict[int, RecordBatch],
     *,
     max_record_bytes: int,
     now_ms: int,
     clock_limit_ms: int = ANY_TIME,
     partitioner: Partitioner = partition_of,
 ) -> Iterator[RecordBatch]:
-    """Pack events into record batches in order, yielding each batch when it is full.
+    """Pack events into record batches in order, yielding each new batch as it begins.
 
     Args:
         events: the events of one topic. Those without a key are distributed
@@ -186,6 +191,8 @@ def pack(  # noqa: PLR0913 - the limits are keywords
         topic: the destination topic. An event that is too old for the topic is
             timestamped with ``now_ms`` instead.
         new_batch: creates an empty batch for a partition.
+        batches: the batch that takes further records, by partition. New ones are added
+            after they are yielded; meanwhile the caller may remove any other.
         max_record_bytes: an event is rejected if a batch of it alone would be larger.
         now_ms: the time of publishing.
         clock_limit_ms: an event whose timestamp differs from ``now_ms`` by more than
@@ -193,10 +200,9 @@ def pack(  # noqa: PLR0913 - the limits are keywords
         partitioner: chooses the partition of an event with a key.
 
     Raises RecordRefused at an event that is too large or names a missing partition,
-    after yielding everything before it and nothing after it.
+    after packing everything before it and nothing after it.
 
     """
-    batches: dict[int, RecordBatch] = {}
     oldest_ms = now_ms - min(clock_limit_ms, topic.age_limit_ms)
     clock = Clock(now_ms, oldest_ms, now_ms - clock_limit_ms, now_ms + clock_limit_ms)
     partitions, unkeyed, rest = topic.partitions, next(topic.unkeyed), iter(events)
@@ -204,20 +210,15 @@ def pack(  # noqa: PLR0913 - the limits are keywords
     while (event := fill(rest, batches, partitions, unkeyed, clock)) is not None:
         key = event.partition_key
         if key is None and unkeyed in batches:
-            yield batches.pop(unkeyed)
             unkeyed = next(topic.unkeyed)
         partition = unkeyed if key is None else partitioner(key, partitions)
-        if partition in batches:
-            yield batches.pop(partition)
         batch = new_batch(partition)
-        try:
-            event = _accepted(event, batch, topic, max_record_bytes)
-        except RecordRefused:
-            yield from batches.values()
-            raise
+        event = _accepted(event, batch, topic, max_record_bytes)
         batch.begin(event, clock.record_time(event.timestamp_ms))
+        batch.max_message_bytes = topic.limit_bytes
+        batch.age_limit_ms = topic.age_limit_ms
+        yield batch
         batches[partition] = batch
-    yield from batches.values()
 
 
 def _accepted(event: Event, batch: RecordBatch, topic: Topic, max_bytes: int) -> Event:

@@ -49,6 +49,7 @@ quota must not delay produce and metadata requests."""
 _IDLE_MS: Final = 180_000
 """Azure silently drops a connection that has been idle for 240 s."""
 
+_DESCRIBE_PRODUCERS: Final = 61
 _LONGEST_THROTTLE_MS: Final = 60_000
 _HEDGE_S: Final = 0.25
 """How long a broker may take before the next one is asked as well."""
@@ -298,6 +299,15 @@ class Connections(AIOKafkaClient):  # type: ignore[misc] # aiokafka has no types
         connection = self._conns.get(key)
         is_connected = connection is not None and bool(connection.connected())
         return is_connected and key not in self._throttled_until
+
+    def has_producer_state(self, node_id: int) -> bool:
+        """Return whether a connected broker tracks producers as Apache Kafka does.
+
+        The evidence is the DescribeProducers API, which Kafka has had since 2.8. A
+        compatible service without it may not check sequence numbers.
+        """
+        connection = self._conns.get((node_id, ConnectionGroup.DEFAULT))
+        return connection is not None and _DESCRIBE_PRODUCERS in connection._versions  # noqa: SLF001
 
     def produce(self, node_id: int, topics: Topics) -> asyncio.Future[Any]:
         """Send record batches to a broker that was just checked to be ready.

@@ -110,7 +110,11 @@ def _string(text: str) -> bytes:
 def send_batches(
     connection: Any, topics: Topics, limit_s: float
 ) -> asyncio.Future[Any]:
-    """Write a request, and return the future of its response."""
+    """Write a request, and return the future of its response.
+
+    A broker handles a connection's requests one at a time, so ``limit_s`` counts from
+    the response to the previous one.
+    """
     lowest, highest = connection._versions.get(_API_KEY, (0, 0))  # noqa: SLF001
     version = min(highest, _NEWEST)
     if version < max(lowest, _OLDEST):
@@ -126,11 +130,18 @@ def send_batches(
         connection.close(reason=CloseReason.CONNECTION_BROKEN)
         where = f"{connection.host}:{connection.port}"
         raise KafkaConnectionError(f"Connection at {where} broken: {exc}") from exc
-    loop = asyncio.get_running_loop()
-    response = loop.create_future()
-    connection._requests.append((number, _PENDING[version], response))  # noqa: SLF001
-    timer = loop.call_later(limit_s, _time_out, connection, response)
-    response.add_done_callback(lambda _: timer.cancel())
+    response = asyncio.get_running_loop().create_future()
+
+    def start_timer(_previous: object = None) -> None:
+        timer = response.get_loop().call_later(limit_s, _time_out, connection, response)
+        response.add_done_callback(lambda _: timer.cancel())
+
+    pending = connection._requests  # noqa: SLF001
+    if earlier := [one for *_, one in pending if not one.done()]:
+        earlier[-1].add_done_callback(start_timer)
+    else:
+        start_timer()
+    pending.append((number, _PENDING[version], response))
     return response
 
 

@@ -1,8 +1,8 @@
 """Sends record batches to the leaders of their partitions.
 
-Each broker has one request in flight, with at most one batch per partition. Batches
-therefore arrive in the order of submission, also after a retry, and the broker discards
-a duplicate by its sequence number.
+Each broker has up to five requests in flight. ``accumulator`` chooses their batches so
+that they are appended in the order of submission, also after a retry, and the broker
+discards a duplicate by its sequence number.
 
 aiokafka's own producer is not used: it continues after a batch has failed permanently,
 and waits forever for an unavailable broker.
@@ -11,7 +11,9 @@ and waits forever for an unavailable broker.
 from __future__ import annotations
 
 import asyncio
-from collections import defaultdict, deque
+import time
+from collections import defaultdict
+from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, cast
 
@@ -20,6 +22,7 @@ from aiokafka.errors import KafkaError, NodeNotReadyError, NoError, for_code
 from aiokafka.protocol.transaction import InitProducerIdRequest
 
 from cdc.errors import SinkUncertain
+from cdc.sinks.kafka.client.accumulator import MAX_IN_FLIGHT, Accumulator
 from cdc.sinks.kafka.client.batches import RecordBatch, now_ms
 from cdc.sinks.kafka.client.cluster import KafkaClient
 from cdc.sinks.kafka.client.errors import THROTTLED, AppendUnproven, named
@@ -30,6 +33,7 @@ if TYPE_CHECKING:
 
     from aiokafka.structs import TopicPartition
 
+    from cdc.sinks.kafka.client.accumulator import Request
     from cdc.sinks.kafka.settings import KafkaSettings
 
     Answered = Callable[[RecordBatch, int | Exception], None]
@@ -45,18 +49,23 @@ _PAUSE_S: Final = 0.1
 """The pause between retries of a batch, and between polls for a partition's leader."""
 
 _THROTTLED_PAUSES_S: Final = (0.1, 0.2, 0.5, 1.0, 2.0, 4.0)
-_FRAMING_BYTES: Final = 64
-"""Upper bound for the fixed fields around each batch of a request."""
-
-_HEADROOM_BYTES: Final = 4096
-"""Space reserved for a request's header. It also keeps default-sized requests below the
-limit of Azure Event Hubs, which closes the connection above 1,046,528 bytes.
-"""
+_SLOW_S: Final = 1.0
+"""A slower response is due to bandwidth or a quota, not to distance. Further requests
+would only queue, and delay metadata requests and a shutdown."""
 
 _ACKNOWLEDGED: Final = (NoError.errno, kafka_errors.DuplicateSequenceNumber.errno)
 _OUT_OF_SEQUENCE: Final = kafka_errors.OutOfOrderSequenceNumber.errno
+_NOT_SENT: Final = "not sent: the producer is closed"
 _APPEND_BYTES: Final = 1_000_000
 _CHECK_LIMIT_S: Final = 5.0
+
+
+@dataclass(slots=True)
+class _Broker:
+    """The requests in flight to a broker. Each prompt response allows one more."""
+
+    in_flight: int = 0
+    limit: int = 1
 
 
 class Producer(KafkaClient):
@@ -65,6 +74,7 @@ class Producer(KafkaClient):
     A permanent failure stops it, so that no later batch overtakes the failed one.
 
     Attributes:
+        batches: the unacknowledged record batches.
         before_send: called right before a request is written. If it raises, the
             request's batches fail unsent.
         error_messages: by partition, why its batch is being retried.
@@ -82,12 +92,10 @@ class Producer(KafkaClient):
     def _prepare(self) -> None:
         super()._prepare()
         self._codec = codec_of(self.settings)
-        self._queues: dict[TopicPartition, deque[RecordBatch]] = {}
+        self.batches = Accumulator(self.settings.max_request_bytes, self._close)
         self._answers: dict[RecordBatch, Answered] = {}
         self._next_sequence: defaultdict[TopicPartition, int] = defaultdict(int)
-        # Partitions with a batch in flight or awaiting a retry.
-        self._muted: set[TopicPartition] = set()
-        self._busy: set[int] = set()
+        self._brokers: defaultdict[int, _Broker] = defaultdict(_Broker)
         # Our tasks, and the futures of the responses that they await.
         self._tasks: set[asyncio.Future[Any]] = set()
         self._has_room = asyncio.Event()
@@ -143,32 +151,40 @@ class Producer(KafkaClient):
     async def submit(self, batch: RecordBatch, answered: Answered) -> None:
         """Queue a batch; ``answered`` is later called with its base offset or error.
 
-        Each partition has room for one batch besides the one in flight. Raises
-        SinkUncertain if there is no room within ``delivery_timeout_s``, or after
+        Raises SinkUncertain if its partition's queue stays full, or after
         :meth:`fail_queued`.
         """
-        loop = asyncio.get_running_loop()
         limit_s = self.settings.delivery_timeout_s
-        batch.deadline = loop.time() + limit_s
-        place = batch.place
+        batch.deadline = asyncio.get_running_loop().time() + limit_s
+        await self.wait_for_room(batch.place)
+        if self._is_abandoned:
+            raise SinkUncertain(f"{batch.where}: not sent, an earlier batch has failed")
+        self.batches.add(batch)
+        self._answers[batch] = answered
+        self._dispatch_soon()
+
+    async def wait_for_room(self, place: TopicPartition | None = None) -> None:
+        """Wait while a partition's queue is full, or by default all queues together.
+
+        Raises SinkUncertain after ``delivery_timeout_s``.
+        """
+        if not (self.batches and self.batches.is_full(place)):
+            return
+        limit_s = self.settings.delivery_timeout_s
         try:
-            while place in self._queues and not self.is_stopped:
-                async with asyncio.timeout_at(batch.deadline):
+            async with asyncio.timeout(limit_s):
+                while self.batches.is_full(place) and not self.is_stopped:
                     self._has_room.clear()
                     await self._has_room.wait()
         except TimeoutError as exc:
             raise SinkUncertain(
-                f"{batch.where}: produce queue full for {limit_s:g} s, the broker"
-                " accepts no batches"
+                f"produce queue full for {limit_s:g} s, the broker accepts no batches"
             ) from exc
-        if self._is_abandoned:
-            raise SinkUncertain(f"{batch.where}: not sent, an earlier batch has failed")
-        sequence = self._next_sequence[place]
+
+    def _close(self, batch: RecordBatch) -> None:
+        sequence = self._next_sequence[batch.place]
         batch.close(self.producer_id, self.epoch, sequence)
-        self._next_sequence[place] = (sequence + batch.count) % SEQUENCE_NUMBERS
-        self._queues.setdefault(place, deque()).append(batch)
-        self._answers[batch] = answered
-        self._dispatch_soon()
+        self._next_sequence[batch.place] = (sequence + batch.count) % SEQUENCE_NUMBERS
 
     async def append(
         self,
@@ -221,9 +237,7 @@ class Producer(KafkaClient):
     def fail_queued(self) -> None:
         """Fail the queued batches, after :meth:`stop_sending`."""
         self._is_abandoned = True
-        queued = [batch for queue in self._queues.values() for batch in queue]
-        self._queues.clear()
-        self._fail(queued, KafkaError("not sent: the producer is closed"))
+        self._fail(self.batches.clear(), KafkaError(_NOT_SENT))
 
     def halt(self) -> None:
         """Stop at once, and fail both queued and in-flight batches."""
@@ -243,50 +257,44 @@ class Producer(KafkaClient):
 
     def _dispatch_soon(self) -> None:
         """Dispatch in the next loop iteration, so that batches share a request."""
-        if self._queues and not self._is_dispatch_due:
+        if self.batches and not self._is_dispatch_due:
             self._is_dispatch_due = True
             asyncio.get_running_loop().call_soon(self.dispatch)
 
     def dispatch(self) -> None:
-        """Send each idle broker the first queued batch of each partition it leads.
+        """Send the queued batches, as far as their leaders can take requests.
 
-        Batches that would make a request exceed ``max_request_bytes`` go first in the
-        next request. :meth:`submit` schedules this for the next loop iteration; calling
-        it directly only avoids that delay.
+        :meth:`submit` schedules this for the next loop iteration; calling it directly
+        only avoids that delay.
         """
         self._is_dispatch_due = False
-        if self.is_stopped or not self._queues:
-            return
-        requests = self._next_requests()
-        for leader, batches in requests.items():
-            self._busy.add(leader)
-            if self.connections.is_ready(leader):
-                self._send(leader, batches)
-            else:
-                self._run(self._connect_and_send(leader, batches))
-        if requests:
+        while self.batches and not self.is_stopped:
+            requests = self.batches.next_requests(
+                self._available_leader, now=time.monotonic(), now_ms=now_ms()
+            )
+            if not requests:
+                return
             self._has_room.set()
+            for leader, request in requests.items():
+                broker = self._brokers[leader]
+                broker.in_flight += 1
+                if self.connections.is_ready(leader):
+                    self._send(leader, request)
+                else:
+                    broker.limit = 1  # or a later request could be written first
+                    self._run(self._connect_and_send(leader, request))
 
-    def _next_requests(self) -> dict[int, list[RecordBatch]]:
-        """Dequeue the next batches, grouped by leader."""
-        leader_of = self.connections.cluster.leader_for_partition
-        requests: defaultdict[int, list[RecordBatch]] = defaultdict(list)
-        sizes: defaultdict[int, int] = defaultdict(int)
-        room = self.settings.max_request_bytes - _HEADROOM_BYTES
-        for place in [place for place in self._queues if place not in self._muted]:
-            leader = leader_of(place)
-            if leader is None or leader < 0:
-                self._start_leader_lookup()
-            elif leader not in self._busy:
-                queue = self._queues[place]
-                sizes[leader] += len(queue[0].data) + len(place.topic) + _FRAMING_BYTES
-                if sizes[leader] > room and leader in requests:
-                    continue
-                requests[leader].append(queue.popleft())
-                self._muted.add(place)
-                if not queue:
-                    del self._queues[place]
-        return requests
+    def _available_leader(self, place: TopicPartition) -> int | None:
+        """Return a partition's leader, unless it is unknown or busy."""
+        leader: int | None = self.connections.cluster.leader_for_partition(place)
+        if leader is None or leader < 0:
+            self._start_leader_lookup()
+            return None
+        broker = self._brokers[leader]
+        is_available = not broker.in_flight or (
+            broker.in_flight < broker.limit and self.connections.is_ready(leader)
+        )
+        return leader if is_available else None
 
     def _run(self, work: Any) -> None:
         task = asyncio.create_task(work, name="producer")
@@ -304,43 +312,48 @@ class Producer(KafkaClient):
         self._is_looking_up_leaders = False
         self._dispatch_soon()
 
-    async def _connect_and_send(self, leader: int, batches: list[RecordBatch]) -> None:
+    async def _connect_and_send(self, leader: int, request: Request) -> None:
         try:
             is_ready = await self.connections.ready(leader)
         except Exception as exc:  # noqa: BLE001 - becomes the batches' outcome
-            self._request_failed(leader, batches, exc)
+            self._request_failed(leader, request, exc)
             return
         if is_ready:
-            self._send(leader, batches)
+            self._send(leader, request)
             return
         broker = self.connections.cluster.broker_metadata(leader)
         where = f" ({broker.host}:{broker.port})" if broker else ""
         error = NodeNotReadyError(f"broker {leader}{where} cannot be reached")
-        self._request_failed(leader, batches, error)
+        self._request_failed(leader, request, error)
 
-    def _send(self, leader: int, batches: list[RecordBatch]) -> None:
+    def _send(self, leader: int, request: Request) -> None:
         """Write one request to a broker that is ready."""
         try:
-            response = self._write(leader, batches)
+            response = self._write(leader, request)
         except Exception as exc:  # noqa: BLE001 - becomes the batches' outcome
-            self._request_failed(leader, batches, exc)
+            self._request_failed(leader, request, exc)
         else:
             self._tasks.add(response)
-            response.add_done_callback(partial(self._on_response, leader, batches))
+            handle = partial(self._on_response, leader, request, time.monotonic())
+            response.add_done_callback(handle)
 
-    def _write(self, leader: int, batches: list[RecordBatch]) -> asyncio.Future[Any]:
+    def _write(self, leader: int, request: Request) -> asyncio.Future[Any]:
         topics: defaultdict[str, list[tuple[int, bytearray]]] = defaultdict(list)
-        for batch in batches:
+        for batch in request.values():
             topics[batch.topic].append((batch.partition, batch.data))
         if self.is_stopped:
-            raise KafkaError("not sent: the producer is closed")
+            raise KafkaError(_NOT_SENT)
         if self.before_send is not None:
             self.before_send()
         response: asyncio.Future[Any] = self.connections.produce(leader, topics)
         return response
 
     def _on_response(
-        self, leader: int, batches: list[RecordBatch], response: asyncio.Future[Any]
+        self,
+        leader: int,
+        request: Request,
+        sent_at: float,
+        response: asyncio.Future[Any],
     ) -> None:
         """Handle a produce response: acknowledge, retry or fail each of its batches."""
         self._tasks.discard(response)
@@ -349,25 +362,27 @@ class Producer(KafkaClient):
         try:
             answer = self.connections.note_throttle(response.result(), leader)
         except Exception as exc:  # noqa: BLE001 - becomes the batches' outcome
-            self._request_failed(leader, batches, exc)
+            self._request_failed(leader, request, exc)
             return
-        by_place = {batch.place: batch for batch in batches}
+        enforces_order = self.connections.has_producer_state(leader)
         for topic, partitions in answer.topics:
             for found in partitions:
-                self._handle_partition_response(by_place[topic, found[0]], found)
-        self._busy.discard(leader)
+                if (batch := request.get((topic, found[0]))) is not None:
+                    self._handle_partition(batch, found, enforces_order=enforces_order)
+        broker = self._brokers[leader]
+        broker.in_flight -= 1
+        is_prompt = time.monotonic() - sent_at < _SLOW_S
+        broker.limit = min(broker.limit + 1, MAX_IN_FLIGHT) if is_prompt else 1
         self.dispatch()
 
-    def _request_failed(
-        self, leader: int, batches: list[RecordBatch], error: Exception
-    ) -> None:
-        for batch in batches:
+    def _request_failed(self, leader: int, request: Request, error: Exception) -> None:
+        for batch in list(request.values()):
             self._judge(batch, error)
-        self._busy.discard(leader)
+        self._brokers[leader].in_flight -= 1
         self._dispatch_soon()
 
-    def _handle_partition_response(
-        self, batch: RecordBatch, found: tuple[Any, ...]
+    def _handle_partition(
+        self, batch: RecordBatch, found: tuple[Any, ...], *, enforces_order: bool
     ) -> None:
         """Process one partition of a produce response."""
         _, code, offset, *_ = found
@@ -375,7 +390,10 @@ class Producer(KafkaClient):
         log_end = self.log_ends.get(place)
         if code not in _ACKNOWLEDGED:
             error = _explained(found, batch)
-            if log_end is not None and code == _OUT_OF_SEQUENCE:
+            # A restarted broker recognizes only the last batch that it appended, and
+            # rejects the retry of an earlier one. The fence is then not in doubt.
+            is_unexpected = code == _OUT_OF_SEQUENCE and not batch.was_followed
+            if log_end is not None and is_unexpected:
                 error = AppendUnproven(f"{batch.where}: {error}")
             self._judge(batch, error)
             return
@@ -386,7 +404,7 @@ class Producer(KafkaClient):
                 self._judge(batch, AppendUnproven(f"{batch.where}: a batch was {seen}"))
                 return
             self.log_ends[place] = offset + batch.count
-        self._muted.discard(place)
+        self.batches.acknowledge(place, enforces_order=enforces_order)
         self.error_messages.pop(place, None)
         if answered := self._answers.pop(batch, None):
             answered(batch, offset)
@@ -395,9 +413,11 @@ class Producer(KafkaClient):
         """Retry a batch after a pause, or fail it and stop the producer."""
         if getattr(error, "invalid_metadata", False):
             self.connections.force_metadata_update()
+        _, *later = self.batches.requeue(batch)
         if self.is_stopped or not _is_retriable(error, batch.tries):
             self.stop_sending()
             self._fail([batch], error)
+            self._fail(later, KafkaError("an earlier batch has failed"))
             return
         pause_s = _PAUSE_S
         if getattr(error, "errno", 0) in THROTTLED:
@@ -405,11 +425,10 @@ class Producer(KafkaClient):
         batch.tries += 1
         place = batch.place
         self.error_messages[place] = error
-        self._queues.setdefault(place, deque()).appendleft(batch)
         asyncio.get_running_loop().call_later(pause_s, self._unmute, place)
 
     def _unmute(self, place: TopicPartition) -> None:
-        self._muted.discard(place)
+        self.batches.unmute(place)
         self._dispatch_soon()
 
 

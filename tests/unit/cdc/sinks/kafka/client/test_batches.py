@@ -53,6 +53,7 @@ def packing(
         events,
         topic,
         lambda partition: RecordBatch("t", partition, limit_bytes=LIMIT),
+        {},
         **limits | changes,
     )
 

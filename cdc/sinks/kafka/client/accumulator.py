@@ -1,0 +1,210 @@
+"""Queues record batches by partition, and chooses those of the next produce request.
+
+A partition's newest batch takes further records until it is sent, so requests grow
+while their broker is busy.
+
+Several batches of a partition are in flight only while its leader enforces their order.
+A leader that knows the producer rejects every batch after one that it did not append,
+and recognizes a retry of any of the last five. But a leader without producer state
+accepts any sequence number (``ProducerAppendInfo.checkSequence`` in Kafka), so a second
+batch would overtake a first that failed. A batch therefore goes alone, unless the same
+leader has just acknowledged an earlier one.
+
+This module does no I/O. Times are seconds of any steady clock.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict, deque
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final, TypeAlias
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from aiokafka.structs import TopicPartition
+
+    from cdc.sinks.kafka.client.batches import RecordBatch
+
+Request: TypeAlias = "dict[TopicPartition, RecordBatch]"
+
+MAX_IN_FLIGHT: Final = 5
+"""A broker remembers this many batches of a producer in each partition."""
+
+QUEUE_BYTES: Final = 2 << 20
+"""Enough to fill the next requests. More would only delay a shutdown."""
+
+KNOWN_S: Final = 2.0
+"""For how long an acknowledged batch proves that its leader knows the producer.
+
+A broker can forget it by restarting or by rebuilding the replica, which takes longer.
+"""
+
+_FRAMING_BYTES: Final = 64
+"""Upper bound for the fixed fields around each batch of a request."""
+
+_HEADROOM_BYTES: Final = 4096
+"""Space reserved for a request's header. It also keeps default-sized requests below the
+limit of Azure Event Hubs, which closes the connection above 1,046,528 bytes.
+"""
+
+
+@dataclass(slots=True)
+class _Partition:
+    """The unacknowledged batches of a partition, oldest first.
+
+    Attributes:
+        sent: the request of each batch in flight, and what ``known_until`` becomes when
+            it is acknowledged.
+        leader: the broker that got the latest batch.
+        known_until: until then, that broker has the producer's state.
+
+    """
+
+    queued: deque[RecordBatch] = field(default_factory=deque)
+    sent: list[tuple[Request, float]] = field(default_factory=list)
+    leader: int = -1
+    known_until: float = -math.inf
+    is_muted: bool = False
+
+    def may_send(self, leader: int, now: float) -> bool:
+        return not self.sent or (
+            leader == self.leader
+            and len(self.sent) < MAX_IN_FLIGHT
+            and now < self.known_until
+            and all(now < until for _, until in self.sent)
+        )
+
+
+class Accumulator:
+    """The record batches of one producer, from submission to acknowledgement.
+
+    Args:
+        request_bytes: the size limit of a request, which a single batch may exceed.
+        close: gives a batch its sequence numbers and encodes it.
+
+    Attributes:
+        open: by topic and partition, the queued batches that take further records. The
+            caller adds them, and they are removed when they are closed.
+
+    """
+
+    def __init__(
+        self, request_bytes: int, close: Callable[[RecordBatch], None]
+    ) -> None:
+        self._request_bytes = request_bytes
+        self._close = close
+        self._partitions: dict[TopicPartition, _Partition] = defaultdict(_Partition)
+        # Those with queued batches, in the order of their turns.
+        self._waiting: dict[TopicPartition, _Partition] = {}
+        self.open: defaultdict[str, dict[int, RecordBatch]] = defaultdict(dict)
+
+    def __bool__(self) -> bool:
+        return bool(self._waiting)
+
+    def batch_limit(self, topic: str, limit_bytes: int) -> int:
+        """Lower a batch size limit slightly, if one more batch then fits a request."""
+        count = max(1, self._request_bytes // limit_bytes)
+        share = (self._request_bytes - _HEADROOM_BYTES) // count
+        fitted = share - len(topic) - _FRAMING_BYTES
+        return min(limit_bytes, fitted) if fitted > 0.9 * limit_bytes else limit_bytes
+
+    def is_full(self, place: TopicPartition | None = None) -> bool:
+        """Return whether enough is queued, for one partition or in total."""
+        if place is not None:
+            return len(self._partitions[place].queued) >= MAX_IN_FLIGHT
+        sizes = [batch.size_bytes or batch.size() for batch in self._queued()]
+        return sum(sizes) >= QUEUE_BYTES
+
+    def add(self, batch: RecordBatch) -> None:
+        """Queue a batch after all others of its partition."""
+        partition = self._waiting[batch.place] = self._partitions[batch.place]
+        partition.queued.append(batch)
+
+    def next_requests(
+        self,
+        available_leader: Callable[[TopicPartition], int | None],
+        *,
+        now: float,
+        now_ms: int,
+    ) -> dict[int, Request]:
+        """Dequeue one request for each leader, with at most one batch per partition.
+
+        Args:
+            available_leader: returns a partition's leader if it can take a request.
+            now: the time on the steady clock.
+            now_ms: Unix time, for comparison with record timestamps.
+
+        """
+        requests: dict[int, Request] = {}
+        sizes: defaultdict[int, int] = defaultdict(int)
+        room = max(0, self._request_bytes - _HEADROOM_BYTES)
+        for place, partition in list(self._waiting.items()):
+            leader = None if partition.is_muted else available_leader(place)
+            if leader is None or sizes[leader] > room:
+                continue
+            if not partition.may_send(leader, now):
+                continue
+            batch = self._closed(partition.queued[0])
+            sizes[leader] += len(batch.data) + len(place.topic) + _FRAMING_BYTES
+            if sizes[leader] > room and leader in requests:
+                continue
+            request = requests.setdefault(leader, {})
+            request[place] = partition.queued.popleft()
+            if leader != partition.leader:
+                partition.leader, partition.known_until = leader, -math.inf
+            # Producer state expires by the timestamps of the latest batch.
+            left_s = (batch.last_ms + batch.age_limit_ms - now_ms) / 1000
+            partition.sent.append((request, now + min(KNOWN_S, left_s)))
+            del self._waiting[place]
+            if partition.queued:
+                self._waiting[place] = partition
+        return requests
+
+    def _closed(self, batch: RecordBatch) -> RecordBatch:
+        if not batch.size_bytes:
+            self._close(batch)
+            if self.open[batch.topic].get(batch.partition) is batch:
+                del self.open[batch.topic][batch.partition]
+        return batch
+
+    def acknowledge(self, place: TopicPartition, *, enforces_order: bool) -> None:
+        """Remove a partition's oldest batch in flight."""
+        partition = self._partitions[place]
+        _, until = partition.sent.pop(0)
+        partition.known_until = until if enforces_order else -math.inf
+
+    def requeue(self, failed: RecordBatch) -> list[RecordBatch]:
+        """Requeue a batch and those sent after it, and mute their partition.
+
+        They are removed from their requests, since a response after a failure says
+        nothing about the batch itself. Returns them in order.
+        """
+        place = failed.place
+        partition = self._waiting[place] = self._partitions[place]
+        partition.known_until, partition.is_muted = -math.inf, True
+        at = [request[place] for request, _ in partition.sent].index(failed)
+        batches = [request.pop(place) for request, _ in partition.sent[at:]]
+        del partition.sent[at:]
+        partition.queued.extendleft(reversed(batches))
+        for batch in batches[:-1]:
+            batch.was_followed = True
+        return batches
+
+    def unmute(self, place: TopicPartition) -> None:
+        """Let a partition's batches be sent again."""
+        self._partitions[place].is_muted = False
+
+    def clear(self) -> list[RecordBatch]:
+        """Remove and return the queued batches."""
+        queued = self._queued()
+        for partition in self._waiting.values():
+            partition.queued.clear()
+        for batches in self.open.values():
+            batches.clear()
+        self._waiting.clear()
+        return queued
+
+    def _queued(self) -> list[RecordBatch]:
+        return [batch for one in self._waiting.values() for batch in one.queued]
