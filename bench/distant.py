@@ -10,7 +10,7 @@ from bench.catch_up import HEAD, METHOD, add_rows
 from bench.dual_write import DualWrite
 from bench.events import Events
 from bench.headline import OURS, THEIRS, both_relays
-from bench.laps import Course, laps, peak_mib, ratio
+from bench.laps import TEMPLATE, Course, peak_mib, ratio, reruns
 from bench.source import Source
 from bench.steady import Load
 from bench.table import Table
@@ -32,7 +32,8 @@ async def distant(session: Session) -> None:
         async with Source("18", session.broker.address) as source:
             session.report.version("Postgres 18", source.release)
             await _latency(session, source, relays[0])
-            await _catch_up(session, source, relays)
+            async with source.slot(TEMPLATE, "pgoutput"):
+                await _catch_up(session, source, relays)
 
 
 async def _catch_up(
@@ -46,14 +47,15 @@ async def _catch_up(
         plugin="pgoutput",
         events=Events.about(options.events, 5),
     )
-    await laps(course, relays[:1], 1, report)
+    end = await source.fill(course.events)
+    await reruns(course, relays[:1], 1, report, end)
     title = f"Catch-up of {options.events:,} events into a distant Kafka"
     with report.table(Table(title=title, head=HEAD, notes=[METHOD])) as table:
         for ms, partitions in LINKS:
             label = f"{ms} ms, {partitions} partition{'s' * (partitions > 1)}"
             course = replace(course, label=label, partitions=partitions)
             async with session.broker.distant(ms / 1000):
-                results = await laps(course, relays, options.runs, report)
+                results = await reruns(course, relays, options.runs, report, end)
             add_rows(table, label, results)
             value = ratio(results[OURS], results.get(THEIRS, []), "rate")
             report.target(f"{label}: rate / {THEIRS}", value, least=2)

@@ -75,9 +75,8 @@ class Course:
 async def laps(
     course: Course, contestants: Sequence[Contestant], count: int, report: Report
 ) -> Results:
-    """Run every contestant repeatedly, rotating the starting order."""
+    """Write the load, and run every contestant on it repeatedly."""
     source = course.source
-    results: Results = {contestant.name: [] for contestant in contestants}
     report.say(f"{course.label}: writing {course.events.count:,} events")
     async with source.slot(TEMPLATE, course.plugin):
         begin = await source.lsn()
@@ -85,19 +84,30 @@ async def laps(
             end = await source.fill(course.events)
         except (psycopg.Error, TimeoutError) as exc:
             report.failed(f"{course.label}, writing: {exc or repr(exc)}")
-            return {name: [None] * count for name in results}
+            return {contestant.name: [None] * count for contestant in contestants}
         size = await source.wal_between(begin, end)
         per_event = size / course.events.count
         report.say(f"{course.label}: {per_event:,.0f} bytes of WAL an event")
-        for lap in range(count):
-            shift = lap % len(contestants)
-            for contestant in [*contestants[shift:], *contestants[:shift]]:
-                with fresh_lane(
-                    source, course.broker.address, course.plugin, end
-                ) as lane:
-                    async with source.copied_slot(lane.slot, of=TEMPLATE):
-                        run = await one_race(course, contestant, lane, report)
-                results[contestant.name].append(run)
+        return await reruns(course, contestants, count, report, end)
+
+
+async def reruns(
+    course: Course,
+    contestants: Sequence[Contestant],
+    count: int,
+    report: Report,
+    end_lsn: str,
+) -> Results:
+    """Race on the load that waits in the slot ``TEMPLATE``, rotating the order."""
+    source, address = course.source, course.broker.address
+    results: Results = {contestant.name: [] for contestant in contestants}
+    for lap in range(count):
+        shift = lap % len(contestants)
+        for contestant in [*contestants[shift:], *contestants[:shift]]:
+            with fresh_lane(source, address, course.plugin, end_lsn) as lane:
+                async with source.copied_slot(lane.slot, of=TEMPLATE):
+                    run = await one_race(course, contestant, lane, report)
+            results[contestant.name].append(run)
     return results
 
 
