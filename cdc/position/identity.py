@@ -36,7 +36,7 @@ class Catalog:
     names: Mapping[int, str] = field(default_factory=dict)
 
 
-class Verdict(enum.Enum):
+class Change(enum.Enum):
     """How the current database and tables differ from those in a stored position."""
 
     SAME = enum.auto()
@@ -65,14 +65,14 @@ class Comparison:
     position's tables that it affects, such as those that were replaced.
     """
 
-    verdict: Verdict
+    change: Change
     reason: str = ""
     tables: tuple[TableIdentity, ...] = ()
 
     @property
     def is_elsewhere(self) -> bool:
         """Whether the position was written for another database or cluster."""
-        return self.verdict in (Verdict.OTHER_DATABASE, Verdict.OTHER_CLUSTER)
+        return self.change in (Change.OTHER_DATABASE, Change.OTHER_CLUSTER)
 
 
 def recorded_tables(position: Position) -> tuple[TableIdentity, ...]:
@@ -92,7 +92,7 @@ def compare(
     known, relay = position.identity, f"relay {position.name}"
     if system_id and known.system_id and system_id != known.system_id:
         return Comparison(
-            Verdict.OTHER_CLUSTER,
+            Change.OTHER_CLUSTER,
             f"{relay} left cluster {known.system_id} at {position.end_lsn}; this server"
             f" belongs to cluster {system_id}",
         )
@@ -101,10 +101,10 @@ def compare(
         return compare_tables(recorded_tables(position), catalog)
     if database != known.database:
         reason = f"{relay} reads database {known.database}, not {database}"
-        return Comparison(Verdict.OTHER_DATABASE, reason)
+        return Comparison(Change.OTHER_DATABASE, reason)
     if has_oids:
         reason = f"database {database} was recreated or replaced since {relay} read it"
-        return Comparison(Verdict.OTHER_DATABASE, reason)
+        return Comparison(Change.OTHER_DATABASE, reason)
     return compare_tables(recorded_tables(position), catalog)
 
 
@@ -118,7 +118,7 @@ def compare_tables(recorded: Sequence[TableIdentity], catalog: Catalog) -> Compa
         if theirs and not any(table.name in by_name for table in left):
             current = tuple(t._replace(name=catalog.names[t.oid]) for t in theirs)
             reason = f"reads {_listed(current)}, not {_listed(catalog.tables)}"
-            return Comparison(Verdict.FOREIGN, reason, current)
+            return Comparison(Change.FOREIGN, reason, current)
     unordered = tuple(
         table
         for table in recorded
@@ -129,16 +129,16 @@ def compare_tables(recorded: Sequence[TableIdentity], catalog: Catalog) -> Compa
     if replaced:
         fate = catalog.names.get(replaced[0].oid)
         return Comparison(
-            Verdict.REPLACED,
+            Change.REPLACED,
             f"{_listed(replaced)} was replaced by a new table of the same name (the old"
             f" one {f'is now {fate}' if fate else 'was dropped'})",
             replaced,
         )
     if unordered:
         reason = f"column txid of {_listed(unordered)} was dropped"
-        return Comparison(Verdict.UNORDERED, reason, unordered)
+        return Comparison(Change.UNORDERED, reason, unordered)
     is_same = not recorded or by_oid.keys() == {table.oid for table in recorded}
-    return Comparison(Verdict.SAME if is_same else Verdict.INTENDED)
+    return Comparison(Change.SAME if is_same else Change.INTENDED)
 
 
 def identified(position: Position, catalog: Catalog) -> Position:
@@ -148,9 +148,9 @@ def identified(position: Position, catalog: Catalog) -> Position:
     found = compare_tables(recorded_tables(position), catalog)
     if position.polling.poll or known.database_oid not in (0, catalog.database_oid):
         former = ()
-    elif found.verdict is Verdict.REPLACED:
+    elif found.change is Change.REPLACED:
         former = tuple(table for table in found.tables if table.oid in catalog.names)
-    elif found.verdict is Verdict.FOREIGN:
+    elif found.change is Change.FOREIGN:
         former = () if known.may_move else found.tables
     current = {table.oid for table in tables}
     return position.with_identity(

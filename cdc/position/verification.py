@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from cdc.errors import OperatorNeeded
 from cdc.position.diagnosis import Diagnosis, MismatchCause, steps_for
-from cdc.position.identity import Catalog, Comparison, Verdict, compare
+from cdc.position.identity import Catalog, Change, Comparison, compare
 from cdc.position.publication_changes import (
     NAME,
     STORAGE,
@@ -264,11 +264,11 @@ def verify(position: Position, server: ServerState) -> None:
     try:
         verify_publication(position, server.publication, resumes_at=server.slot_at)
     except SourceMismatch as exc:
-        if found.verdict is not Verdict.REPLACED:
+        if found.change is not Change.REPLACED:
             raise
         message = f"{found.reason}; {exc}"
         raise _mismatch(position, server, MismatchCause.REPLACED, message) from exc
-    if found.verdict is Verdict.REPLACED and position.identity.plugin == "wal2json":
+    if found.change is Change.REPLACED and position.identity.plugin == "wal2json":
         message = f"{found.reason}, and wal2json selects rows by table name"
         raise _mismatch(position, server, MismatchCause.REPLACED, message)
 
@@ -276,9 +276,9 @@ def verify(position: Position, server: ServerState) -> None:
 def verify_database(position: Position, server: ServerState) -> Comparison:
     """Compare identities; raise SourceMismatch for another cluster or database."""
     found = server.compared_with(position)
-    if found.verdict is Verdict.OTHER_CLUSTER:
+    if found.change is Change.OTHER_CLUSTER:
         raise _mismatch(position, server, MismatchCause.CLUSTER, found.reason)
-    if found.verdict is Verdict.OTHER_DATABASE:
+    if found.change is Change.OTHER_DATABASE:
         raise _mismatch(position, server, MismatchCause.DATABASE, found.reason)
     return found
 

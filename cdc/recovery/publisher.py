@@ -52,7 +52,7 @@ if TYPE_CHECKING:
     from cdc.outbox import Event, EventBatch
     from cdc.position import LastTransaction, Position
     from cdc.position.window import SentBatch
-    from cdc.recovery.triage import Handover
+    from cdc.recovery.triage import StreamState
     from cdc.relay.leadership import RelayConfig
     from cdc.sinks import Sink
     from cdc.table.snapshot.reader import Piece, Snapshot
@@ -179,7 +179,7 @@ class RowPublisher:
         self,
         snapshot: Snapshot,
         bounds: Bounds,
-        handover: Handover | None = None,
+        stream: StreamState | None = None,
         *,
         retries: Collection[Outcome] = (),
         backlog: DiskSet | None = None,
@@ -190,7 +190,7 @@ class RowPublisher:
         Args:
             snapshot: the snapshot to read from.
             bounds: which rows to read.
-            handover: the stored position and where streaming will resume; given only by
+            stream: the stored position and where streaming will resume; given only by
                 a caller that holds the relay's lock. Without it, events that the sink
                 holds are published again, and rejected rows are only reported.
             retries: rows whose events have one of these outcomes, such as skipped, are
@@ -209,23 +209,23 @@ class RowPublisher:
             began_at=time.monotonic(),
             is_dry_run=self.dry_run,
         )
-        position = await self._position(handover)
+        position = await self._position(stream)
         known_seq = position.coverage.restored_seq if position else 0
         self._restored_seq = max(survey.restored_seq, known_seq)
         survey = survey._replace(restored_seq=self._restored_seq)
         outcomes = Outcomes(position, self.store.log)
-        recording = None if self.dry_run else handover
+        recording = None if self.dry_run else stream
         triage = Triage(self.store, config.parking, outcomes, recording, retries)
         triage.backlog = backlog
         reader = self.sink.record_reader or self.sink.published_ids
         async with AsyncExitStack() as stack:
-            if handover is not None:
-                await self._order_parked(triage, snapshot, bounds, handover, survey)
+            if stream is not None:
+                await self._order_parked(triage, snapshot, bounds, stream, survey)
             if reader is not None:
                 await stack.enter_async_context(reader)
-            if reader is not None and handover is not None and self.reads_back:
+            if reader is not None and stream is not None and self.reads_back:
                 # An UPDATE or a table rewrite makes old rows look recent.
-                since_ms = handover.since_ms
+                since_ms = stream.since_ms
                 oldest_ms = min(
                     survey.oldest_ms, snapshot.at_ms if since_ms is None else since_ms
                 )
@@ -234,14 +234,14 @@ class RowPublisher:
                 triage.published = published = PublishedIds(
                     reader,
                     known,
-                    self._newer_values(known, survey, bounds, handover, retries),
+                    self._newer_values(known, survey, bounds, stream, retries),
                     since_ms=since_ms,
-                    epochs=handover.position.own_epochs,
+                    epochs=stream.position.own_epochs,
                     run_id=self.run_id,
                 )
                 published.on_read = self._count_read_back
                 if since_ms and bounds.horizon is not None:
-                    published.boundary = boundary_of(handover.position, survey)
+                    published.boundary = boundary_of(stream.position, survey)
             await self.send(self.pieces(snapshot, bounds, survey), triage)
         return self.progress
 
@@ -250,19 +250,19 @@ class RowPublisher:
         known: DiskSet,
         survey: Survey,
         bounds: Bounds,
-        handover: Handover,
+        stream: StreamState,
         retries: Collection[Outcome],
     ) -> NewerValues:
         rows = bounds.unproven or Unproven()
-        gaps = set().union(*(rows.gaps or handover.gaps or {}).values())
+        gaps = set().union(*(rows.gaps or stream.gaps or {}).values())
         skipped = self.store.log.skipped if Outcome.SKIPPED in retries else {}
         transactions = Transactions(
             known,
-            handover.position,
+            stream.position,
             gaps=gaps,
             horizon=bounds.horizon,
             skipped=skipped.values(),
-            pending_from=handover.passed if rows.gaps else "",
+            pending_from=stream.passed if rows.gaps else "",
         )
         copies = Copies(
             known,
@@ -435,15 +435,15 @@ class RowPublisher:
             source, mapping, bounds, run_id=self.run_id, survey=survey
         )
 
-    async def _position(self, handover: Handover | None) -> Position | None:
+    async def _position(self, stream: StreamState | None) -> Position | None:
         """Return the relay's stored position; None if it is missing or not needed.
 
         It is needed to recognize the rows whose events are parked or skipped, so the
-        position store is read only if there are such events. A ``handover`` already
+        position store is read only if there are such events. ``stream`` already
         contains the position.
         """
-        if handover is not None or self.store.log.held is None:
-            return handover.position if handover else None
+        if stream is not None or self.store.log.held is None:
+            return stream.position if stream else None
         async with self.sink.positions as positions:
             return await stored_position(positions, self.config.name)
 
@@ -479,7 +479,7 @@ class RowPublisher:
         triage: Triage,
         snapshot: Snapshot,
         bounds: Bounds,
-        handover: Handover,
+        stream: StreamState,
         survey: Survey,
     ) -> None:
         """Tell ``triage`` which parked events have no row among those selected.
@@ -488,10 +488,10 @@ class RowPublisher:
         on. An event whose row is selected blocks only the rows after that one.
         """
         heads = self.store.log.events
-        outcomes = Outcomes(handover.position, self.store.log)
+        outcomes = Outcomes(stream.position, self.store.log)
         parked = [one for one in outcomes.entries if one.position in heads]
         firsts = {heads[one.position][:2]: one for one in reversed(parked)}.values()
-        unread = {*firsts, *filterfalse(handover.has_passed, parked)}
+        unread = {*firsts, *filterfalse(stream.has_passed, parked)}
         if unread:
             among = replace(bounds, ids={one.event_id for one in unread})
             async for piece in self.pieces(snapshot, among):
@@ -503,7 +503,7 @@ class RowPublisher:
         triage.note_unread([one.position for one in unread])
         if survey.disorder:
             # Their rows may sort after rows that committed later.
-            triage.block(filter(handover.has_passed, parked))
+            triage.block(filter(stream.has_passed, parked))
 
 
 class _Batches:

@@ -9,7 +9,7 @@ from cdc.parking.store import ParkingLost
 from cdc.position.diagnosis import Diagnosis
 from cdc.recovery.progress import Progress
 from cdc.recovery.publisher import RowPublisher
-from cdc.recovery.triage import Handover
+from cdc.recovery.triage import StreamState
 from cdc.table.published.rows import unpublished_in
 from cdc.table.snapshot.bounds import Bounds, Unproven
 from cdc.table.snapshot.reader import open_snapshot
@@ -54,7 +54,9 @@ async def count_missing(
         RowPublisher(config=config, sink=sink, dry_run=True) as run,
         open_snapshot(connection, None) as snapshot,
     ):
-        return await run.publish(snapshot, bounds, Handover(position, position.end_lsn))
+        return await run.publish(
+            snapshot, bounds, StreamState(position, position.end_lsn)
+        )
 
 
 async def count_unproven(

@@ -7,8 +7,8 @@ newer value for its key. A row from the table has no position in the stream, so 
 parked or skipped under an unused position just before the point where the stream
 resumes.
 
-A *handover* is what a recovery that holds the relay's lock knows about the stream: the
-stored position, and the point where streaming will resume.
+``StreamState`` is what a recovery that holds the relay's lock knows about the stream:
+the stored position, and the point where streaming will resume.
 
 Parked events are retried in the order of their positions. So an event that is already
 parked may have to move to such an unused position too, to stay in order with the rows
@@ -60,7 +60,7 @@ _MAKE_ROOM: Final = (
 _log = structlog.get_logger("cdc.recovery")
 
 
-class Handover(NamedTuple):
+class StreamState(NamedTuple):
     """The stored position of a relay whose lock we hold, and where streaming resumes.
 
     When rows are selected from a given xid on, ``gaps`` holds the xid ranges that may
@@ -103,7 +103,7 @@ class Triage:
         store: the open parking store.
         settings: the relay's parking settings.
         outcomes: tells which events are already parked, skipped or discarded.
-        handover: the stored position and where streaming will resume. None without the
+        stream: the stored position and where streaming will resume. None without the
             relay's lock; nothing is parked or skipped then.
         retries: rows with these outcomes are tried again.
 
@@ -123,17 +123,17 @@ class Triage:
         store: ParkingStore,
         settings: ParkingSettings,
         outcomes: Outcomes,
-        handover: Handover | None = None,
+        stream: StreamState | None = None,
         retries: Collection[Outcome] = (),
     ) -> None:
         self._store = store
         self.settings = settings
         self._outcomes = outcomes
         self._retries = retries
-        self._positions = handover and _free_positions(store, handover)
-        self._handover = handover
-        self._passed = "" if handover is None else handover.passed
-        self._resumes = "" if handover is None else handover.resumes
+        self._positions = stream and _free_positions(store, stream)
+        self._stream = stream
+        self._passed = "" if stream is None else stream.passed
+        self._resumes = "" if stream is None else stream.resumes
         self._blocked = Keys(are_ordered=settings.parks_key)
         self._parked_from_table = Keys(are_ordered=settings.parks_key)
         self._unread = UnreadEvents({})
@@ -332,12 +332,12 @@ class Triage:
         must have parked such a row of its key. The new position must also lie after the
         stored one, so that the next attempt can finish the move after a crash.
         """
-        if entry.outcome is not Outcome.PARKED or self._handover is None:
+        if entry.outcome is not Outcome.PARKED or self._stream is None:
             return False
         follows_row = self._parked_from_table.has(head)
         if entry.position < self._passed:
             can_resume = self._passed < self._resumes
-            return follows_row and can_resume and not self._handover.has_passed(entry)
+            return follows_row and can_resume and not self._stream.has_passed(entry)
         return follows_row or entry.is_recovered or entry.position >= self._resumes
 
     def _fault(self, row: Candidate) -> str:
@@ -370,11 +370,11 @@ class Triage:
         return ParkedHead(scope, event.key, is_behind=False)
 
 
-def _free_positions(store: ParkingStore, handover: Handover) -> Iterator[str]:
+def _free_positions(store: ParkingStore, stream: StreamState) -> Iterator[str]:
     # No streamed event has these positions: commit LSNs are aligned, and with polling
     # only an event with index 0 can have this number.
-    number = max(0, handover.stream_at - 1)
-    epoch, log = handover.position.epoch_at(handover.stream_at), store.log
+    number = max(0, stream.stream_at - 1)
+    epoch, log = stream.position.epoch_at(stream.stream_at), store.log
     used = map(EventPosition.parse, (*log.events, *log.skipped, *log.settled))
     last = max((one.ordinal for one in used if one[:2] == (epoch, number)), default=0)
     return (str(EventPosition(epoch, number, index)) for index in count(last + 1))

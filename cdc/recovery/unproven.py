@@ -13,7 +13,7 @@ from cdc.parking.entry import Outcome
 from cdc.position import with_gaps_published
 from cdc.position.gaps import without_horizon
 from cdc.recovery.disk_set import DiskSet
-from cdc.recovery.triage import Handover
+from cdc.recovery.triage import StreamState
 from cdc.table.catalog.history import is_written_to
 from cdc.table.published.rows import unpublished_in
 from cdc.table.snapshot.bounds import Bounds, Unproven
@@ -86,7 +86,7 @@ async def publish_before_backlog(
         return await run.publish(
             snapshot,
             Bounds(unproven=rows),
-            Handover(position, position.end_lsn),
+            StreamState(position, position.end_lsn),
             retries=[Outcome.SKIPPED] if rows.skipped else [],
             backlog=pending,
         )

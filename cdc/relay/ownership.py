@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from cdc.errors import OperatorNeeded
-from cdc.position.identity import Verdict, compare_tables, recorded_tables
+from cdc.position.identity import Change, compare_tables, recorded_tables
 from cdc.relay.leadership import stored_position
 from cdc.relay.lock import lock_holder
 from cdc.table.catalog.identity import read_catalog
@@ -58,7 +58,7 @@ def name_taken(config: RelayConfig, found: Comparison, evidence: str = "") -> Na
 
 def refuse_foreign(config: RelayConfig, found: Comparison) -> None:
     """Raise NameTaken if a relay of this name reads other tables of this database."""
-    if found.verdict is Verdict.FOREIGN:
+    if found.change is Change.FOREIGN:
         raise name_taken(config, found)
 
 
@@ -85,7 +85,7 @@ async def other_tables(
         not known.database_oid and known.database == connection.info.dbname
     )
     found = compare_tables(recorded, catalog)
-    return found if is_here and found.verdict is Verdict.FOREIGN else None
+    return found if is_here and found.change is Change.FOREIGN else None
 
 
 async def require_own_position(

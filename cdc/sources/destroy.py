@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from cdc.errors import OperatorNeeded, RequirementMissing, SinkDenied
 from cdc.parking.log import ParkedLog
-from cdc.position.identity import Verdict, compare, recorded_tables
+from cdc.position.identity import Change, compare, recorded_tables
 from cdc.relay.leadership import STOP_ALL, UnreadablePosition, parse_stored
 from cdc.relay.lock import lock_holder
 from cdc.relay.ownership import refuse_foreign, require_stopped
@@ -177,7 +177,7 @@ class Destroy:
         refuse_foreign(self._slot, found)
         await self._require_stopped(position, server.database, server.started_us)
         was_recreated = (
-            found.verdict is Verdict.OTHER_DATABASE
+            found.change is Change.OTHER_DATABASE
             and position.identity.database == server.database
         )
         if found.is_elsewhere and not was_recreated:

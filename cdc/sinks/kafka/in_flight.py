@@ -144,7 +144,7 @@ class InFlight:
         if isinstance(response, int):
             self._acknowledge(batch, response)
             return
-        error = self._state.learned.verdict(batch, response, now_ms())
+        error = self._state.learned.classify(batch, response, now_ms())
         if error is not response:
             error.__cause__ = response
         if isinstance(error, RecordTooLarge):
@@ -174,8 +174,8 @@ class InFlight:
             _log.info("broker_answers")
             state.is_silent = False
         learned = state.learned
-        if learned.unexplained or learned.unproven:
-            learned.unproven.discard(batch.where)
+        if learned.unexplained or learned.unverified:
+            learned.unverified.discard(batch.where)
             learned.unexplained.discard(batch.where)
 
     def _schedule_check(self, deadline: float) -> None:

@@ -17,7 +17,7 @@ from cdc.sinks.kafka.client.batches import ANY_TIME, too_large
 from cdc.sinks.kafka.client.commands import configure_topic
 from cdc.sinks.kafka.client.errors import (
     TOO_LARGE,
-    AppendUnproven,
+    AppendUnverified,
     FenceUnsupported,
     named,
     one_line,
@@ -54,8 +54,8 @@ class LearnedLimits:
             main producer fail after every reconnect.
         unexplained: partitions that returned only UNKNOWN_SERVER_ERROR until the
             timeout. If that happens again, the batch is treated as rejected.
-        unproven: partitions whose last batch failed with AppendUnproven, which means
-            that the broker may not have appended it. That happens once when a topic is
+        unverified: partitions whose last batch failed with AppendUnverified, so
+            the broker may not have appended it. That happens once when a topic is
             recreated; twice in a row means that producer fencing does not work on this
             cluster.
         fence_faults: the error messages which showed that fencing does not work.
@@ -67,7 +67,7 @@ class LearnedLimits:
     denied: set[str] = field(default_factory=set)
     stalled: dict[str, str] = field(default_factory=dict)
     unexplained: set[str] = field(default_factory=set)
-    unproven: set[str] = field(default_factory=set)
+    unverified: set[str] = field(default_factory=set)
     fence_faults: list[str] = field(default_factory=list)
 
     def require_working_fence(self) -> None:
@@ -105,12 +105,12 @@ class LearnedLimits:
         learned = self.batch_limits.get(topic, 0)
         return min(limit for limit in (learned, *limits) if limit)
 
-    def verdict(self, batch: RecordBatch, exc: BaseException, now_ms: int) -> CdcError:
+    def classify(self, batch: RecordBatch, exc: BaseException, now_ms: int) -> CdcError:
         """Update the limits from a batch's failure, and return the error to raise."""
-        if isinstance(exc, AppendUnproven):
-            if batch.where in self.unproven:
+        if isinstance(exc, AppendUnverified):
+            if batch.where in self.unverified:
                 self.fence_faults.append(str(exc))
-            self.unproven.add(batch.where)
+            self.unverified.add(batch.where)
         if isinstance(exc, TOO_LARGE):
             return self._too_large(batch, exc)
         if isinstance(exc, kafka_errors.InvalidTimestampError):

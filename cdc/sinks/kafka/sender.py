@@ -53,7 +53,7 @@ class Sender:
     def ready_topic(self, name: str) -> Topic | None:
         """Return the topic if it exists, is writable and needs no more fencing."""
         topic = self.topics.known(name)
-        if topic is None or self.once is None or self.once.covers(topic):
+        if topic is None or self.once is None or self.once.has_taken_over(topic):
             return topic
         return None
 
@@ -61,7 +61,7 @@ class Sender:
         """Fence and read back the topics that exist, under exactly-once delivery."""
         if self.once is not None:
             topics = list(filter(None, map(self.topics.known, names)))
-            await self.once.cover(topics, limit_s=limit_s)
+            await self.once.take_over_topics(topics, limit_s=limit_s)
 
     async def send(
         self, topic: Topic, events: Sequence[Event], delivery: KafkaDelivery

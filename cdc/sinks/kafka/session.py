@@ -182,7 +182,7 @@ async def _take_over(
         state.learned.require_working_fence()
         await once.take_over()
         stored = await topics.existing(list(positions.offsets.topics))
-        await once.cover(stored, limit_s=FENCE_LIMIT_S)
+        await once.take_over_topics(stored, limit_s=FENCE_LIMIT_S)
     except (SinkDenied, SinkUnavailable) as exc:
         is_early = clock() - state.unfenced_since < COORDINATOR_TIMEOUT_S
         is_worth_retrying = isinstance(exc, SinkUnavailable) and is_early

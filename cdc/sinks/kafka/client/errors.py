@@ -88,7 +88,7 @@ class Superseded(SinkUncertain):
     hint = "unless that is this relay's standby, give each relay its own CDC_NAME"
 
 
-class AppendUnproven(SinkUncertain):
+class AppendUnverified(SinkUncertain):
     """After the fence, a broker's response does not fit a new append."""
 
     hint = (

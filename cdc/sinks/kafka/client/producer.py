@@ -25,7 +25,7 @@ from cdc.errors import SinkUncertain
 from cdc.sinks.kafka.client.accumulator import MAX_IN_FLIGHT, Accumulator
 from cdc.sinks.kafka.client.batches import RecordBatch, now_ms
 from cdc.sinks.kafka.client.cluster import KafkaClient
-from cdc.sinks.kafka.client.errors import THROTTLED, AppendUnproven, named
+from cdc.sinks.kafka.client.errors import THROTTLED, AppendUnverified, named
 from cdc.sinks.kafka.client.options import codec_of
 
 if TYPE_CHECKING:
@@ -394,14 +394,16 @@ class Producer(KafkaClient):
             # rejects the retry of an earlier one. The fence is then not in doubt.
             is_unexpected = code == _OUT_OF_SEQUENCE and not batch.was_followed
             if log_end is not None and is_unexpected:
-                error = AppendUnproven(f"{batch.where}: {error}")
+                error = AppendUnverified(f"{batch.where}: {error}")
             self._judge(batch, error)
             return
         if log_end is not None:
             if offset < log_end:
                 # The broker may have dropped it as a duplicate from an earlier run.
                 seen = f"acknowledged at offset {offset}, before the end at {log_end}"
-                self._judge(batch, AppendUnproven(f"{batch.where}: a batch was {seen}"))
+                self._judge(
+                    batch, AppendUnverified(f"{batch.where}: a batch was {seen}")
+                )
                 return
             self.log_ends[place] = offset + batch.count
         self.batches.acknowledge(place, enforces_order=enforces_order)

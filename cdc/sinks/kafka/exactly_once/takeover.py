@@ -2,7 +2,7 @@
 
 Each run of the relay *takes over* a topic before it sends the first event there:
 earlier producers of this relay are fenced, and the events that they wrote are read back
-so that they can be skipped. This module calls such a topic *covered*. After that, there
+so that they can be skipped. The topic is then taken over. After that, there
 is no cost per event.
 
 Kafka transactions would add latency, require ``read_committed`` consumers, and stall
@@ -98,7 +98,7 @@ class ExactlyOnce:
         self._fence = Fence(producer, transactional_id)
         self._published = PublishedEvents()
         self._has_logged_overflow = False
-        self._covered: dict[str, int] = {}
+        self._taken_over: dict[str, int] = {}
         self._min_in_sync: dict[str, int] = {}
         # Where to resume a read-back that ran out of time.
         self._unread: dict[TopicPartition, int] = {}
@@ -149,11 +149,13 @@ class ExactlyOnce:
                 " transactional.id.expiration.ms if relays stay stopped for longer",
             )
 
-    def covers(self, topic: Topic) -> bool:
+    def has_taken_over(self, topic: Topic) -> bool:
         """Return whether all partitions of a topic are fenced and read back."""
-        return self._covered.get(topic.name, 0) >= topic.partitions
+        return self._taken_over.get(topic.name, 0) >= topic.partitions
 
-    async def cover(self, topics: Collection[Topic], *, limit_s: float) -> None:
+    async def take_over_topics(
+        self, topics: Collection[Topic], *, limit_s: float
+    ) -> None:
         """Fence the topics' earlier producers, and read back what they wrote.
 
         If a topic cannot be finished, for example within ``limit_s``, ``reasons`` says
@@ -162,14 +164,14 @@ class ExactlyOnce:
         wanted = {
             topic.name: topic.partitions
             for topic in topics
-            if not self.covers(topic) and self._accepts_markers(topic)
+            if not self.has_taken_over(topic) and self._accepts_markers(topic)
         }
         if not wanted:
             return
         failed = await self._fence_and_read(topics, wanted, limit_s)
         self.reasons |= failed
         for name in wanted.keys() - failed.keys():
-            self._covered[name] = wanted[name]
+            self._taken_over[name] = wanted[name]
             self.reasons.pop(name, None)
         for topic in topics:
             touch_after_s = max(topic.age_limit_ms / _MS / _TOUCHES, _SHORTEST_PAUSE_S)
@@ -280,7 +282,7 @@ class ExactlyOnce:
         return {
             TopicPartition(name, partition): known[name][partition]
             for name, partitions in wanted.items()
-            for partition in range(self._covered.get(name, 0), partitions)
+            for partition in range(self._taken_over.get(name, 0), partitions)
         }
 
     async def _read_back(
@@ -390,7 +392,7 @@ class ExactlyOnce:
                     await self._producer.connections.force_metadata_update()
                     places = [
                         TopicPartition(name, partition)
-                        for name, partitions in self._covered.items()
+                        for name, partitions in self._taken_over.items()
                         for partition in range(partitions)
                     ]
                     await self._fence.mark(

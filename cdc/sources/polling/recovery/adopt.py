@@ -15,7 +15,7 @@ from psycopg import sql
 from cdc.errors import OperatorNeeded, PollMismatch, SettingsError
 from cdc.position import Position, interrupted
 from cdc.position.gaps import carried_over, without_horizon
-from cdc.position.identity import Verdict
+from cdc.position.identity import Change
 from cdc.position.record import TIMELINE_STEP, Receipts
 from cdc.relay.leadership import (
     RelayConfig,
@@ -232,7 +232,7 @@ async def _continue_in_place(lease: PollLease) -> list[str]:
             start = min(start, poll.first)
             shrunk.append(found)
     async with state.connection.within(None), state.connection.transaction():
-        is_unordered = state.comparison.verdict is Verdict.UNORDERED
+        is_unordered = state.comparison.change is Change.UNORDERED
         await _lower_counts(state, shrunk, is_replayed=is_unordered)
         first, timeline = _unused_number(state, newest.end), state.server.timeline
         last = await state.polls.insert(

@@ -18,7 +18,7 @@ from cdc.errors import SinkDenied
 from cdc.parking.outcomes import Outcomes
 from cdc.recovery.progress import Progress, ProgressLog
 from cdc.recovery.publisher import RowPublisher, suggesting_park
-from cdc.recovery.triage import Handover
+from cdc.recovery.triage import StreamState
 from cdc.sources.polling.queries.poll import REQUEUED, REQUEUED_TXID
 from cdc.table.snapshot.bounds import Bounds
 from cdc.table.snapshot.reader import open_snapshot
@@ -98,7 +98,7 @@ async def publish_requeued(
         is_unstarted = position.end_lsn <= poll.first
         if not (is_readable or (is_unstarted and await _has_outcomes(run, snapshot))):
             return position, Progress()
-        progress = await run.publish(snapshot, _ROWS, Handover(position, poll.end))
+        progress = await run.publish(snapshot, _ROWS, StreamState(position, poll.end))
     return run.annotate(replace(position, end_lsn=poll.end)), progress
 
 

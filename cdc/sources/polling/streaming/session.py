@@ -20,7 +20,7 @@ from cdc.position import (
 )
 from cdc.recovery.progress import ProgressLog
 from cdc.recovery.publisher import RowPublisher, suggesting_park
-from cdc.recovery.triage import Handover
+from cdc.recovery.triage import StreamState
 from cdc.relay.assembler import Assembler
 from cdc.relay.attempt import Attempt
 from cdc.relay.batching import ReplicationSource
@@ -242,7 +242,7 @@ async def publish_existing_rows(
             trees = await read_partition_trees(state.connection, oids)
             start = state.position_at(present.first, present)
             await on_start(lease, _placeholder(start), "publishing the existing rows")
-            await run.publish(snapshot, Bounds(), Handover(start, start.end_lsn))
+            await run.publish(snapshot, Bounds(), StreamState(start, start.end_lsn))
     await lease.confirm()
     first = await state.polls.insert(present)
     position = covering(

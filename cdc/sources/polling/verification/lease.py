@@ -12,7 +12,7 @@ from psycopg import sql
 
 from cdc.errors import PollMismatch
 from cdc.outbox.event_position import EventPosition
-from cdc.position.identity import Verdict
+from cdc.position.identity import Change
 from cdc.position.record import Covered, DeletedRows
 from cdc.relay.leadership import RelayConfig, acquire, store_position
 from cdc.relay.lease import LeaderLease
@@ -136,7 +136,7 @@ class PollLease(LeaderLease):
     def _with_dropped_tables(self, position: Position, last: Poll) -> Position:
         """Record a possible loss if an outbox table was replaced and then dropped."""
         found, names = self.state.comparison, self.state.catalog.names
-        if found.verdict is not Verdict.REPLACED or all(
+        if found.change is not Change.REPLACED or all(
             table.oid in names for table in found.tables
         ):
             return position

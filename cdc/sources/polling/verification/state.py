@@ -12,8 +12,8 @@ from cdc.errors import PollMismatch, RequirementMissing, RowsLeftBehind
 from cdc.position import Identity, Position
 from cdc.position.identity import (
     Catalog,
+    Change,
     Comparison,
-    Verdict,
     compare,
     identified,
     recorded_tables,
@@ -106,7 +106,7 @@ class PollState:
     def comparison(self) -> Comparison:
         """Whether the stored position describes this database and these tables."""
         if self.stored is None:
-            return Comparison(Verdict.SAME)
+            return Comparison(Change.SAME)
         return compare(
             self.stored,
             self.catalog,
@@ -125,7 +125,7 @@ class PollState:
         such rows.
         """
         ends = await self.polls.ends()
-        if ends and self.comparison.verdict is Verdict.OTHER_CLUSTER:
+        if ends and self.comparison.change is Change.OTHER_CLUSTER:
             for table in self.outbox.tables:
                 if await has_restored_rows(self.connection, table, ends[1].now.xmin):
                     return ends[0], replace(ends[1], is_restored=True)
@@ -141,7 +141,7 @@ class PollState:
         """
         stored, name = self.stored, self.config.name
         known = stored and stored.polling.poll
-        anchor = known and await self.polls.at(known.first)
+        last_poll = known and await self.polls.at(known.first)
         ends = await self.ends()
         own_name = _OWN_NAME if self.comparison.is_elsewhere else ""
         adopt = own_name + PollMismatch.hint
@@ -171,7 +171,7 @@ class PollState:
                     f" relay with another sink also uses the name {name}",
                     hint=adopt,
                 )
-        elif not anchor or anchor.id != known:
+        elif not last_poll or last_poll.id != known:
             raise PollMismatch(LOST_HISTORY, hint=adopt)
         await self._verify_tables(oldest, newest)
         return ends
@@ -179,13 +179,13 @@ class PollState:
     async def _verify_tables(self, oldest: Poll, newest: Poll) -> None:
         """Raise PollMismatch if a migration has hidden pending rows from polling."""
         found = self.comparison
-        if found.verdict is Verdict.UNORDERED:
+        if found.change is Change.UNORDERED:
             raise PollMismatch(
                 f"{found.reason}: polling cannot select the rows that were unpublished"
                 " when it was added again",
                 hint="to publish them, and continue: cdc recover",
             )
-        if found.verdict is not Verdict.REPLACED:
+        if found.change is not Change.REPLACED:
             return
         waiting = await self.unacknowledged(oldest)
         since = next((poll.prev for poll in waiting if poll.events), newest.now)
@@ -400,7 +400,7 @@ async def load_state(
     stored = await stored_position(positions, config.name)
     await refuse_slot_relay(connection, config, stored)
     state = await read_state(connection, config, stored)
-    if stored is not None and state.comparison.verdict is Verdict.FOREIGN:
+    if stored is not None and state.comparison.change is Change.FOREIGN:
         await require_own_polls(connection, config, stored, is_leader=is_leader)
     return state
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 from cdc.errors import StreamLost
 from cdc.outbox import TableName
-from cdc.position.identity import Comparison, Verdict
+from cdc.position.identity import Change, Comparison
 from cdc.relay.ownership import name_taken
 from cdc.table.catalog.identity import read_names
 from cdc.table.catalog.lookup import NAMED_TABLES, names_of
@@ -72,7 +72,7 @@ class FormerTables:
         table = self.left.get(TableName(relation.schema, relation.name))
         position = self.position
         if table and begun and position and begun.commit_lsn >= position.end_lsn:
-            found = Comparison(Verdict.FOREIGN, f"used to read {table.name}", (table,))
+            found = Comparison(Change.FOREIGN, f"used to read {table.name}", (table,))
             raise name_taken(self.config, found, "that table still gets events")
 
 

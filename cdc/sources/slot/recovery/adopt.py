@@ -17,7 +17,7 @@ from psycopg import sql
 
 from cdc.errors import CdcError, OperatorNeeded, RequirementMissing
 from cdc.position import MismatchCause, SourceMismatch, interrupted, verify
-from cdc.position.identity import Verdict
+from cdc.position.identity import Change
 from cdc.position.losses import inherit_losses
 from cdc.position.publication_changes import complete_until
 from cdc.position.record.losses import SkippedRows
@@ -401,7 +401,7 @@ async def skip_copies(
     found = lease.server.compared_with(known)
     if (
         config.source.uses_publication
-        or found.verdict is not Verdict.REPLACED
+        or found.change is not Change.REPLACED
         or lease.server.slot_at is None
     ):
         return position, []

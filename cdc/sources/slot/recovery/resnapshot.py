@@ -30,7 +30,7 @@ from cdc.position import (
 )
 from cdc.recovery.compaction.transactions import followed_by
 from cdc.recovery.publisher import RowPublisher, suggesting_park
-from cdc.recovery.triage import Handover
+from cdc.recovery.triage import StreamState
 from cdc.relay.leadership import LOCK_WAIT_S
 from cdc.sources.slot.recovery.completeness import (
     deletes_rows,
@@ -430,8 +430,8 @@ async def _publish(
     began_at, gaps = time.monotonic(), None
     if plan.bounds.horizon is not None:
         gaps = await unpublished_in(lease.connection, plan.position, plan.tables)
-    handover = Handover(plan.position, stream_at, gaps, plan.read_back_from_ms)
-    progress = await run.publish(snapshot, plan.bounds, handover, survey=survey)
+    stream = StreamState(plan.position, stream_at, gaps, plan.read_back_from_ms)
+    progress = await run.publish(snapshot, plan.bounds, stream, survey=survey)
     seconds = time.monotonic() - began_at
     return Report(progress=progress, plan=plan, begins_at=None, seconds=seconds)
 

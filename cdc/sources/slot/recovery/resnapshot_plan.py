@@ -9,7 +9,7 @@ import structlog
 
 from cdc.errors import OperatorNeeded, RequirementMissing
 from cdc.position import MismatchCause, Position, SourceMismatch, read_back_from_ms
-from cdc.position.identity import Verdict
+from cdc.position.identity import Change
 from cdc.position.losses import inherit_losses
 from cdc.position.publication_changes import has_same_filters
 from cdc.recovery.other_server import can_carry_over, carry_over
@@ -142,7 +142,7 @@ async def plan_resnapshot(
     if doubt:
         position = await _on_another_history(state, known, bounds_given, doubt)
     found = state.server.compared_with(known)
-    is_replaced = found.verdict is Verdict.REPLACED
+    is_replaced = found.change is Change.REPLACED
     if is_replaced:
         _log.warning(
             "rows_not_in_stream",

@@ -3,7 +3,7 @@
 import pytest
 
 from cdc.position import Covered, MismatchCause, SourceMismatch, parse, verify
-from cdc.position.identity import Catalog, Verdict, compare, identified
+from cdc.position.identity import Catalog, Change, compare, identified
 from cdc.position.publication_changes import Publication
 from cdc.position.record import TableIdentity
 from tests.unit.cdc.position.positions import PARTS, SYSTEM, position
@@ -16,43 +16,43 @@ KNOWN = position(database_oid=5, tables=(OUTBOX,))
 KEPT = {10: "public.outbox"}
 
 
-def verdict(known, *tables, names=KEPT, oid=5, system_id=SYSTEM, database="shop"):
+def change(known, *tables, names=KEPT, oid=5, system_id=SYSTEM, database="shop"):
     catalog = Catalog(database_oid=oid, tables=tables, names=names)
-    return compare(known, catalog, system_id=system_id, database=database).verdict
+    return compare(known, catalog, system_id=system_id, database=database).change
 
 
 @pytest.mark.parametrize(
     ("tables", "names", "expected"),
     [
-        ([OUTBOX], KEPT, Verdict.SAME),
-        ([OUTBOX._replace(name="public.events")], {10: "public.events"}, Verdict.SAME),
-        ([OUTBOX, BILLING], KEPT, Verdict.INTENDED),
-        ([BILLING], {}, Verdict.INTENDED),
-        ([BILLING], KEPT, Verdict.FOREIGN),
-        ([BILLING._replace(oid=0), BILLING], KEPT, Verdict.FOREIGN),
-        ([NEW_OUTBOX], {10: "public.old"}, Verdict.REPLACED),
-        ([NEW_OUTBOX], {}, Verdict.REPLACED),
-        ([NEW_OUTBOX, OUTBOX._replace(name="public.old")], KEPT, Verdict.INTENDED),
-        ([OUTBOX._replace(txid_column=9)], KEPT, Verdict.UNORDERED),
+        ([OUTBOX], KEPT, Change.SAME),
+        ([OUTBOX._replace(name="public.events")], {10: "public.events"}, Change.SAME),
+        ([OUTBOX, BILLING], KEPT, Change.INTENDED),
+        ([BILLING], {}, Change.INTENDED),
+        ([BILLING], KEPT, Change.FOREIGN),
+        ([BILLING._replace(oid=0), BILLING], KEPT, Change.FOREIGN),
+        ([NEW_OUTBOX], {10: "public.old"}, Change.REPLACED),
+        ([NEW_OUTBOX], {}, Change.REPLACED),
+        ([NEW_OUTBOX, OUTBOX._replace(name="public.old")], KEPT, Change.INTENDED),
+        ([OUTBOX._replace(txid_column=9)], KEPT, Change.UNORDERED),
     ],
 )
 def test_each_kind_of_table_change_is_classified_correctly(tables, names, expected):
-    assert verdict(KNOWN, *tables, names=names) is expected
+    assert change(KNOWN, *tables, names=names) is expected
 
 
 def test_database_is_identified_by_cluster_and_oid():
-    assert verdict(KNOWN, OUTBOX, database="renamed") is Verdict.SAME
-    assert verdict(KNOWN, OUTBOX, system_id="") is Verdict.SAME
-    assert verdict(KNOWN, OUTBOX, oid=6) is Verdict.OTHER_DATABASE
-    assert verdict(KNOWN, OUTBOX, oid=6, database="copy") is Verdict.OTHER_DATABASE
-    assert verdict(KNOWN, OUTBOX, system_id="2") is Verdict.OTHER_CLUSTER
+    assert change(KNOWN, OUTBOX, database="renamed") is Change.SAME
+    assert change(KNOWN, OUTBOX, system_id="") is Change.SAME
+    assert change(KNOWN, OUTBOX, oid=6) is Change.OTHER_DATABASE
+    assert change(KNOWN, OUTBOX, oid=6, database="copy") is Change.OTHER_DATABASE
+    assert change(KNOWN, OUTBOX, system_id="2") is Change.OTHER_CLUSTER
 
 
 def test_position_of_an_earlier_release_is_matched_by_its_table_oids():
     released = position(covered=(Covered(10, 700, ()),))
 
-    assert verdict(released, OUTBOX) is Verdict.SAME
-    assert verdict(released, BILLING) is Verdict.FOREIGN
+    assert change(released, OUTBOX) is Change.SAME
+    assert change(released, BILLING) is Change.FOREIGN
     assert not compare(released, Catalog(), system_id="", database="shop").is_elsewhere
 
 

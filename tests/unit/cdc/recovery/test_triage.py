@@ -11,7 +11,7 @@ from cdc.parking.outcomes import Outcomes
 from cdc.parking.policy import ParkingSettings
 from cdc.parking.store import ParkingStore
 from cdc.position import Covered
-from cdc.recovery.triage import Handover, Triage, UnreadEvents
+from cdc.recovery.triage import StreamState, Triage, UnreadEvents
 from cdc.testing import MemorySink
 from slots.lsn import Lsn
 from tests.unit.cdc.recovery.test_publisher import piece_of
@@ -37,8 +37,8 @@ async def park_from_stream(sink, name, lsn):
 async def recover(sink, names, *, stream_at, rejected="", stored=STORED, unread=""):
     """Recover rows one chunk at a time; return the parked ids in retry order."""
     async with ParkingStore(sink, "shop") as store:
-        handover = Handover(stored, Lsn(stream_at))
-        triage = Triage(store, SETTINGS, Outcomes(stored, store.log), handover)
+        stream = StreamState(stored, Lsn(stream_at))
+        triage = Triage(store, SETTINGS, Outcomes(stored, store.log), stream)
         triage.note_unread([at for at, name in store.log.ids.items() if name in unread])
         for name in names:
             event = row(name)

@@ -12,7 +12,7 @@ from cdc.sources.registry import source_of
 
 ROOT = Path(cdc.__file__).parent
 MAY_IMPORT = {
-    # The handover between two particular sources.
+    # The switch between two particular sources.
     "sources/switch.py": {"slot", "polling"},
     "sources/cutoff.py": {"polling"},
     # Polling's connection and lock work for every role, and through a pooler.

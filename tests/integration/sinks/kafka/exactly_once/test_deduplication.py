@@ -218,15 +218,15 @@ async def test_topic_offsets_are_stored_before_the_first_event_despite_a_race(
                 await asyncio.Event().wait()
 
         monkeypatch.setattr(sink.positions, "write_offsets", write_slowly)
-        storing = asyncio.create_task(once.cover([first], limit_s=20))
+        storing = asyncio.create_task(once.take_over_topics([first], limit_s=20))
         await eventually(lambda: first.name in once.offsets.topics, what="it is added")
-        await once.cover([second], limit_s=0.5)
+        await once.take_over_topics([second], limit_s=0.5)
         is_answered.set()
         await storing
         monkeypatch.undo()
-        await once.cover([second], limit_s=20)
+        await once.take_over_topics([second], limit_s=20)
 
-        assert once.covers(second)
+        assert once.has_taken_over(second)
         async with KafkaPositions(settings) as positions:
             await positions.read(RELAY)
             assert {*names} == {*positions.offsets.topics}

@@ -8,7 +8,7 @@ from aiokafka.protocol.produce import ProduceResponse_v8
 from structlog.testing import capture_logs
 
 from cdc.check_result import Status
-from cdc.sinks.kafka.client.errors import AppendUnproven, FenceUnsupported
+from cdc.sinks.kafka.client.errors import AppendUnverified, FenceUnsupported
 from cdc.sinks.kafka.sink import KafkaSink
 from tests.integration.sinks.kafka.events import batch, values
 from tests.integration.sinks.kafka.exactly_once.relay import (
@@ -94,7 +94,7 @@ async def test_batch_wrongly_dropped_as_a_duplicate_is_resent_without_fencing(
         second = event(topic, 200)
 
         for _ in range(2):
-            with pytest.raises(AppendUnproven):
+            with pytest.raises(AppendUnverified):
                 await publish(relay, second)
         assert not await publish(relay, second)
 
@@ -109,7 +109,7 @@ async def test_recreated_topic_keeps_exactly_once(kafka, topics, topic):
         async with relay.leading() as sink:
             await (await sink.publish(batch(event(topic, lsn))))
             await topics.create_again(topic)
-            with pytest.raises(AppendUnproven):
+            with pytest.raises(AppendUnverified):
                 await (await sink.publish(batch(second)))
 
         assert await publish(relay, second)

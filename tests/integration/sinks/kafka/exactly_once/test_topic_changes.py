@@ -63,13 +63,13 @@ async def test_incomplete_partition_metadata_is_fetched_again(
         )
         assert known is not None
         assert once is not None
-        once._covered.clear()
+        once._taken_over.clear()
         behind = replace(known, partitions=2)
 
-        await once.cover([behind], limit_s=20)
-        assert not once.covers(behind)
-        await once.cover([known], limit_s=20)
-        assert once.covers(known)
+        await once.take_over_topics([behind], limit_s=20)
+        assert not once.has_taken_over(behind)
+        await once.take_over_topics([known], limit_s=20)
+        assert once.has_taken_over(known)
 
 
 async def test_recreated_topic_receives_later_events(

@@ -82,7 +82,7 @@ def test_batch_size_limit_shrinks_with_each_rejection_and_never_grows() -> None:
 
 def _refused(learned: LearnedLimits, size: int) -> None:
     batch = sent(size_bytes=size)
-    error = learned.verdict(batch, kafka_errors.MessageSizeTooLargeError(), NOW_MS)
+    error = learned.classify(batch, kafka_errors.MessageSizeTooLargeError(), NOW_MS)
     assert type(error) is SinkUncertain
 
 
@@ -96,7 +96,7 @@ def test_single_record_rejection_names_id_size_and_limit(
     batch = sent(count=1)
     batch.max_message_bytes = 700
 
-    error = LearnedLimits().verdict(batch, exc, NOW_MS)
+    error = LearnedLimits().classify(batch, exc, NOW_MS)
 
     assert type(error) is RecordTooLarge
     for part in ("id-1", "orders", "1000 bytes", "700"):
@@ -132,11 +132,11 @@ def test_each_rejected_timestamp_reduces_the_allowed_clock_skew() -> None:
     exc = kafka_errors.InvalidTimestampError()
     limits = [1000]
     while limits[-1]:
-        error = learned.verdict(sent(), exc, NOW_MS)
+        error = learned.classify(sent(), exc, NOW_MS)
         assert type(error) is SinkUncertain
         limits.append(learned.clock_limits["orders"])
 
     assert limits[1] == 500
     assert limits == sorted(set(limits), reverse=True)
     # By now all records carry the publish time, so the cause is clock skew.
-    assert type(learned.verdict(sent(), exc, NOW_MS)) is RecordRefused
+    assert type(learned.classify(sent(), exc, NOW_MS)) is RecordRefused
