@@ -99,8 +99,10 @@ class ParkedEvents:
                 hint="copy it from the relay's message",
             ) from None
         await self._place.make()
-        async with self._opened():
-            await self._request("park", [position])
+        async with self._opened() as outcomes:
+            stop = outcomes.position.last_stop if outcomes.position else None
+            reason = stop.reason if stop and position in stop.remedy else ""
+            await self._request("park", [position], reason=reason)
 
     async def ask(
         self,
@@ -131,8 +133,9 @@ class ParkedEvents:
                 found = [one for one in found if not one.is_behind]
             if not found:
                 return result
-            if what == "retry":
-                result |= await self._correct(outcomes, found, as_parked=as_parked)
+            retried = self._with_same_keys(found) if what == "retry" else set()
+            if retried:
+                result |= await self._correct(outcomes, retried, as_parked=as_parked)
             requests = await self._request(what, [one.position for one in found])
             async with await connect(self._config.target) as connection:
                 if await lock_holder(connection, self._config.name) is None:
@@ -140,7 +143,13 @@ class ParkedEvents:
                         "waits": "for a relay: none is running, and the next one to"
                         " start will carry it out"
                     }
-            return result | await self._answer(requests, wait_s)
+            return result | await self._answer(requests, retried, wait_s)
+
+    def _with_same_keys(self, found: list[Entry]) -> set[str]:
+        """Return the positions of these events, and of the others with their keys."""
+        keys, parked = {one.key for one in found} - {None}, self._store.log.events
+        others = {at for at, head in parked.items() if head.key in keys}
+        return others | {one.position for one in found}
 
     @asynccontextmanager
     async def _opened(self) -> AsyncIterator[Outcomes]:
@@ -155,13 +164,10 @@ class ParkedEvents:
             yield Outcomes(position, store.log)
 
     async def _correct(
-        self, outcomes: Outcomes, found: list[Entry], *, as_parked: bool
+        self, outcomes: Outcomes, retried: set[str], *, as_parked: bool
     ) -> dict[str, Any]:
         """Store the rows that have changed since their events were parked."""
         store, epoch = self._store, outcomes.position.epoch if outcomes.position else 0
-        keys = {one.key for one in found} - {None}
-        retried = {one.position for one in found}
-        retried |= {at for at, head in store.log.events.items() if head.key in keys}
         # Keep the corrections of an interrupted retry: they determine the topic in
         # which the relay looks for the events that it already sent.
         if store.log.began_ms is None or as_parked:
@@ -185,7 +191,9 @@ class ParkedEvents:
         corrected = sorted(retried & store.log.corrections.keys())
         return {"corrected": corrected, "not_compared": not_compared}
 
-    async def _request(self, what: str, positions: list[str]) -> set[str]:
+    async def _request(
+        self, what: str, positions: list[str], **members: str
+    ) -> set[str]:
         """Store requests; return their names."""
         requests = {
             f"{REQUEST}{secrets.token_hex(8)}": orjson.dumps(
@@ -193,6 +201,7 @@ class ParkedEvents:
                     "version": VERSION,
                     "ask": what,
                     "events": positions[first : first + _POSITIONS_PER_REQUEST],
+                    **members,
                 }
             )
             for first in range(0, len(positions), _POSITIONS_PER_REQUEST)
@@ -200,9 +209,16 @@ class ParkedEvents:
         await self._store.write(requests.items())
         return set(requests)
 
-    async def _answer(self, names: set[str], wait_s: float) -> dict[str, Any]:
-        """Wait for the relay's answers to all of these requests."""
+    async def _answer(
+        self, names: set[str], retried: set[str], wait_s: float
+    ) -> dict[str, Any]:
+        """Wait for the relay's answers to all of these requests.
+
+        They list only the events that were named. The others of ``retried`` count as
+        done if they leave the store meanwhile.
+        """
         store, answers = self._store, {}
+        done: set[str] = set()
         loop = asyncio.get_running_loop()
         deadline, read_to = loop.time() + wait_s, store.read_to
         while loop.time() < deadline:
@@ -215,9 +231,11 @@ class ParkedEvents:
                         store.log.take(key, document)
                         if name in store.log.answers:
                             answers[name] = store.log.answers[name]["answer"]
+                    elif name in retried and document is None:
+                        done.add(name)
             if answers.keys() == names:
                 await store.write((name, None) for name in names)
-                done = [at for one in answers.values() for at in one["done"]]
+                done.update(*(one["done"] for one in answers.values()))
                 left = [
                     pair for one in answers.values() for pair in one["left"].items()
                 ]

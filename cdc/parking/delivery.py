@@ -267,7 +267,11 @@ class Parking:
         self._is_stale, self._position = False, position
         self._reached = self._prefix(position.end_lsn)
         log, first = self.log, self._prefix(start)
-        asked = dict.fromkeys(set().union(*log.wanted("park").values()), ASKED)
+        asked = {
+            at: ": ".join(filter(None, [ASKED, log.requests[name].get("reason")]))
+            for name, positions in log.wanted("park").items()
+            for at in positions
+        }
         settled = {
             at: entry.event_id
             for at, entry in (log.skipped | log.settled).items()

@@ -161,7 +161,7 @@ class Refusals:
             refused = refuse(event, reason)
         if reason == "":
             refused.reason = ""
-        elif self._policy == "skip" and reason != ASKED:
+        elif self._policy == "skip" and not (reason or "").startswith(ASKED):
             refused.is_skipped = True
         else:
             self._hold(refused.head(self._scope).topic, refused.key, position)

@@ -81,6 +81,37 @@ async def test_oversized_event_blocks_its_key_until_the_limit_is_raised(
     assert len(arrived) == 5 or delivery == "at_least_once"
 
 
+async def test_event_parked_by_an_operator_keeps_its_cause_and_releases_its_key(
+    source_of, kafka, topics, topic
+):
+    source = await source_of("18")
+    await source.create_outbox()
+    await topics.create(topic, configs={"max.message.bytes": "10000"})
+    settings = environment(
+        source,
+        CDC_KAFKA__BOOTSTRAP_SERVERS=kafka.bootstrap_servers,
+        CDC_KAFKA__PARKED_TOPIC=f"{topic}.parked",
+        CDC_OUTBOX__TOPIC=topic,
+    )
+    large = await source.insert_event(key="k", payload=LARGE)
+    behind = await source.insert_event(key="k")
+    _, _, err = await cdc("run", settings=settings)
+    await cdc(
+        *re.search(r"cdc (parked park [\w-]+)", err)[1].split(), settings=settings
+    )
+
+    async with RelayProcess(settings) as relay:
+        await relay.streaming()
+        await relay.shows("walferry_parked_events", 2)
+        parked = json.loads((await cdc("parked", "--json", settings=settings))[1])
+        await topics.configure(topic, max_message_bytes=1_000_000)
+        _, out, _ = await cdc("parked", "retry", large, "--json", settings=settings)
+
+    assert await ids(topics, topic) == [large, behind]
+    assert json.loads(out)["done"] == [one["position"] for one in parked]
+    assert "max.message.bytes" in parked[0]["reason"]
+
+
 async def test_many_refused_events_are_parked_in_seconds(
     source_of: Callable[..., Awaitable[Source]], kafka: Any, topics: Topics, topic: str
 ) -> None:
