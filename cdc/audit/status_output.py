@@ -92,9 +92,9 @@ def _last_stop(status: RelayStatus) -> Iterator[str]:
     if status.state == State.STOPPED and status.current_stop is None:
         yield field(
             label,
-            f"after {iso_time(record.stored_at_ms)}, with no reason recorded: it may"
-            " have been killed or lost a connection, unless a command such as"
-            " `cdc replay` ran last",
+            f"after {iso_time(record.stored_at_ms)}, with no reason recorded: a"
+            " command such as `cdc recover` or `cdc replay` ran last, or the relay was"
+            " killed or cut off; see its log",
         )
         label = "earlier"
     elif record.last_stop is None:

@@ -266,7 +266,7 @@ def _create(
             return
     echo(
         *run_to_end(create_missing_objects(settings, queues, plan))
-        or ["nothing was missing"]
+        or ["nothing else was missing" if upgrade else "nothing was missing"]
     )
 
 

@@ -130,7 +130,12 @@ async def age_index_steps(catalog: Catalog, config: SourceConfig) -> list[Step]:
         ]
 
     obstacles = catalog.obstacles_to_altering(tables)
-    return [Step(statements, run, alters=True, obstacles=obstacles)] if tables else []
+    waits = (
+        "the index build blocks no writer, but waits for open transactions;"
+        " pg_stat_progress_create_index shows its progress"
+    )
+    step = Step(statements, run, alters=True, obstacles=obstacles, warnings=[waits])
+    return [step] if tables else []
 
 
 async def refuse_unsuitable_tables(catalog: Catalog, config: SourceConfig) -> None:

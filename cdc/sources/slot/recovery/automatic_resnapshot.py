@@ -82,7 +82,7 @@ def report_lines(report: Report) -> list[str]:
     if report.outage is not None and report.is_alarm:
         lines += [f"not proven complete: {report.outage.text}", report.outage.remedy]
     elif report.outage is not None:
-        lines.append(f"there was no slot between {report.outage}; {NO_SIGN}")
+        lines.append(NO_SIGN)
     return lines
 
 

@@ -77,8 +77,8 @@ _MAX_PAST_RESNAPSHOTS: Final = 16
 """Past resnapshots are part of the position, which is written often."""
 
 NO_SIGN: Final = (
-    "every row that is in the table was read, and nothing suggests that the application"
-    " deletes outbox rows"
+    "the rows of the outage were read from the table, and nothing suggests that the"
+    " application deletes outbox rows"
 )
 
 _log = structlog.get_logger("cdc.recovery")
