@@ -118,6 +118,10 @@ async def test_timeout_is_reported_while_other_events_wait_for_a_topic(
         assert waited.seconds < 4
 
 
+# One record batch each, and more than a partition has room for, in flight and queued.
+OVERFLOW = [b"%02d" % number * 100_000 for number in range(12)]
+
+
 async def test_publish_blocks_no_longer_than_the_delivery_timeout(
     kafka_proxy: Proxy, topics: Topics, topic: str
 ) -> None:
@@ -132,7 +136,9 @@ async def test_publish_blocks_no_longer_than_the_delivery_timeout(
                 await sink.publish(batch(event(topic))) for _ in range(2)
             ]
             with pytest.raises(SinkUncertain):
-                await sink.publish(batch(event(topic)))
+                await sink.publish(
+                    batch(*(event(topic, b"key", one) for one in OVERFLOW))
+                )
         assert waited.seconds < 3
         for delivery in (in_flight, queued):
             with pytest.raises(SinkUncertain):
@@ -217,7 +223,8 @@ async def test_full_queue_is_awaited_beyond_the_request_timeout(
             await sink.publish(batch(event(topic, b"key", b"%d" % number)))
             for number in (1, 2)
         ]
-        last = asyncio.create_task(sink.publish(batch(event(topic, b"key", b"3"))))
+        overflow = batch(*(event(topic, b"key", one) for one in OVERFLOW))
+        last = asyncio.create_task(sink.publish(overflow))
         done, _ = await asyncio.wait([last], timeout=1.5)
         assert not done
         kafka_proxy.resume()
@@ -225,7 +232,7 @@ async def test_full_queue_is_awaited_beyond_the_request_timeout(
             for delivery in (*earlier, await last):
                 await delivery
 
-    assert values(await topics.read_to_end(topic)) == [b"0", b"1", b"2", b"3"]
+    assert values(await topics.read_to_end(topic)) == [b"0", b"1", b"2", *OVERFLOW]
 
 
 async def test_broker_that_is_down_at_startup_is_reported_at_once(
