@@ -11,7 +11,9 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar, overload
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-_POLL_S = 0.02
+# The pause between polls grows with the wait, so that a long wait costs little CPU.
+_MIN_POLL_S = 0.02
+_MAX_POLL_S = 0.2
 # Long enough to distinguish a hang from a busy machine. A test of a promised duration
 # passes its own deadline.
 _PATIENCE_S = 30.0
@@ -42,7 +44,7 @@ async def eventually(
     The condition may be sync or async, and an AssertionError counts as false. ``what``
     describes it in the failure message.
     """
-    deadline = time.monotonic() + deadline_s
+    began_at = time.monotonic()
     while True:
         seen: object
         try:
@@ -53,10 +55,11 @@ async def eventually(
             seen = result
         except AssertionError as exc:
             seen = exc
-        if time.monotonic() > deadline:
+        waited_s = time.monotonic() - began_at
+        if waited_s > deadline_s:
             name = what or getattr(condition, "__name__", "the condition")
             raise AssertionError(f"not within {deadline_s} s: {name}; last: {seen!r}")
-        await asyncio.sleep(_POLL_S)
+        await asyncio.sleep(min(max(waited_s / 10, _MIN_POLL_S), _MAX_POLL_S))
 
 
 class Stopwatch:
