@@ -151,13 +151,16 @@ async def read_status(
 async def _read_processes(
     connection: Connection, config: RelayConfig, status: RelayStatus
 ) -> None:
-    # A new leader takes the lock just before its heartbeat says so. If the lock is held
-    # but no process reports that it leads, read once more.
+    # A heartbeat reports a takeover, or the end of a recovery, a moment after the lock
+    # shows it. If the two disagree, read once more.
     for pause_s in (0, INTERVAL_S / 2):
         await asyncio.sleep(pause_s)
         status.processes = await read_heartbeats(connection, config)
         status.holder = await lock_holder(connection, config.name)
-        if status.leader or not status.holder:
+        holder, leader = status.holder, status.leader
+        if holder is None:
+            return
+        if leader and not (holder.streams and leader.state == State.RESNAPSHOT):
             return
 
 

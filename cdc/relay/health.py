@@ -31,6 +31,8 @@ _FULL_S: Final = 1.0
 While a relay catches up, its window fills repeatedly, but only briefly.
 """
 
+_RECOVERING: Final = "wait for it to finish; the relay's log shows the progress"
+
 _CRITICAL: Final = frozenset({*OPERATOR, State.STUCK})
 _TRANSIENT: Final = frozenset({State.STARTING, State.DRAINING, State.RESNAPSHOT})
 _MISMATCHED: Final = frozenset({State.SLOT_LOST, State.POSITION_MISMATCH})
@@ -128,7 +130,8 @@ def readiness(activity: Activity) -> Readiness:
         return Readiness(state, is_ready=False, reason=reason, remedy=remedy)
     if state is not State.STREAMING:
         reason = f"{state}: {activity.reason}".rstrip(": ")
-        return Readiness(state, state is State.STANDBY, reason, activity.remedy)
+        remedy = _RECOVERING if state is State.RESNAPSHOT else activity.remedy
+        return Readiness(state, state is State.STANDBY, reason, remedy)
     return _while_streaming(activity)
 
 

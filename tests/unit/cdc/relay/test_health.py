@@ -95,6 +95,17 @@ def test_first_delay_is_shown_with_its_remedy_and_the_others_are_counted(state):
     assert problem.remedy == "park it"
 
 
+def test_running_recovery_does_not_ask_the_operator_to_start_one():
+    activity = Activity(
+        state=State.RESNAPSHOT, reason="the slot is lost", remedy="cdc recover"
+    )
+
+    (problem,) = health_of(activity).problems
+
+    assert problem.reason == activity.reason
+    assert problem.remedy != activity.remedy
+
+
 def test_recovery_is_a_warning_only_while_it_is_blocked():
     activity = Activity(state=State.RESNAPSHOT)
 
