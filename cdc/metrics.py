@@ -162,7 +162,7 @@ class RelayMetrics:
             "walferry_backlog_age_seconds",
             "Age of the oldest event in the backlog of a polling relay; 0 with a slot",
         )
-        self.refused = counter(
+        self.rejected = counter(
             "walferry_events_refused",
             "Rejected events, by policy",
             ["policy"],
@@ -202,7 +202,7 @@ class RelayMetrics:
     def acknowledged(self, batch: SentBatch, *, now_s: float) -> None:
         self._detached_oldest_at_s = None
         self._acknowledged_at = time.monotonic()
-        self.events.inc(batch.events - batch.refused)
+        self.events.inc(batch.events - batch.rejected)
         self.transactions.inc(batch.transactions)
         self.last_ack.set(now_s)
         # Clamp at zero, since the server's clock may be ahead of ours.

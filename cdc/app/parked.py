@@ -302,8 +302,8 @@ async def corrections_of(
         if _is_erased(members, mapper, values, config.mapping.columns.payload):
             unknown[entry.position] = "the payload of its row was set to NULL"
         elif int(xmin or 0) != entry.xid and _differs(members, mapper, values):
-            refused = refuse_row(mapper, values, ours, entry.at_ms, entry.reason)
-            corrected[entry.position] = document_of(refused)
+            rejected = refuse_row(mapper, values, ours, entry.at_ms, entry.reason)
+            corrected[entry.position] = document_of(rejected)
     return corrected, unknown
 
 

@@ -174,13 +174,13 @@ def _line(event: dict[str, Any], at_ms: int) -> str:
     )
 
 
-def _advise(refused: list[str]) -> None:
+def _advise(rejected: list[str]) -> None:
     """Print the next steps for parked events that no earlier event blocks."""
-    if refused:
+    if rejected:
         echo(
             "once they can be delivered: cdc parked retry --all",
             "to discard one, and deliver the events that it blocks:"
-            f" cdc parked discard {refused[0]} --yes",
+            f" cdc parked discard {rejected[0]} --yes",
             err=True,
         )
 

@@ -23,7 +23,7 @@ from cdc.errors import CdcError, SinkUncertain
 from cdc.outbox.event import position_of
 from cdc.outbox.event_position import transaction_of
 from cdc.parking.live import LiveRejections
-from cdc.parking.log import DETAILED, RefusedEvent
+from cdc.parking.log import DETAILED, RejectedEvent
 from cdc.parking.policy import ASKED, Refusals
 from cdc.parking.rejections import Rejections
 from cdc.parking.release import Release
@@ -141,7 +141,7 @@ class Parking:
         # A rejection ends the session, so remember the event and any size limit for the
         # next one.
         self._limits: dict[str, int] = {}
-        self._refused = Rejections(limits=self._limits)
+        self._rejected = Rejections(limits=self._limits)
         self._failed = Rejections(limits=self._limits)  # retries of parked events
         self._refusals = Refusals()
         self._reached = ""  # all events up to this position have gone to the sink
@@ -157,7 +157,7 @@ class Parking:
         """
         if history != self._history:
             self._history, self._left_at = history, -math.inf
-            self._refused.reasons.clear()
+            self._rejected.reasons.clear()
         return self
 
     async def __aenter__(self) -> Self:
@@ -224,7 +224,7 @@ class Parking:
         if self._store.place is not None:
             self._store.place.before_send = check
 
-    def learn(self, refusal: RecordRefused) -> bool:
+    def learn(self, rejection: RecordRefused) -> bool:
         """Remember an event that the sink rejected; return whether to reconnect.
 
         True means that the relay can continue by itself: after reconnecting, it parks
@@ -234,15 +234,15 @@ class Parking:
         operator what to do with the event, or the same error would recur, because it
         names no event or one that is already remembered.
         """
-        position = refusal.event_position
+        position = rejection.event_position
         is_parked = position in self.log.events
-        rejections = self._failed if is_parked else self._refused
+        rejections = self._failed if is_parked else self._rejected
         if not position or position in rejections.reasons:
             return False
         if not is_parked and self._settings.policy == "stop":
             return False
         limits = dict(self._limits)
-        rejections.learn(refusal)
+        rejections.learn(rejection)
         if self._limits != limits:
             # Expire the limits on a timer, because the next batch may be hours away.
             asyncio.get_running_loop().call_later(LIMIT_S, self._forget_limits)
@@ -277,14 +277,14 @@ class Parking:
             for at, entry in (log.skipped | log.settled).items()
             if at > first
         }
-        refused = self._refused.reasons = _after(first, self._refused.reasons)
+        rejected = self._rejected.reasons = _after(first, self._rejected.reasons)
         log.ids = _after(first, log.ids)
         self._refusals = Refusals(
             self._settings.policy,
             parks_key=self._settings.parks_key,
             parked=log.events,
             ids=ChainMap(log.ids, settled),
-            refused=refused | _after(first, asked) | dict.fromkeys(settled, ""),
+            refused=rejected | _after(first, asked) | dict.fromkeys(settled, ""),
             limits=self._limits,
             is_there=self._sink.has,
             scope=log.scope,
@@ -396,29 +396,29 @@ class Parking:
             return Retry(self, await self._sink.publish(batch), positions)
         if not batch.has_refused:
             return await self._sink.publish(batch)
-        refused = [
-            one for one in batch.events if isinstance(one, RefusedEvent) and one.reason
+        rejected = [
+            one for one in batch.events if isinstance(one, RejectedEvent) and one.reason
         ]
-        await self._keep(refused)
+        await self._keep(rejected)
         events = [event for event in batch.events if event.topic]
         if not events:
             return completed()
         return await self._sink.publish(replace(batch, events=events))
 
-    async def _keep(self, refused: Sequence[RefusedEvent]) -> None:
+    async def _keep(self, rejected: Sequence[RejectedEvent]) -> None:
         """Durably park or skip events, and count them."""
-        await self._store.keep(refused)
+        await self._store.keep(rejected)
         await self._store.trim(self._prefix(self._source.confirmed))
         self._metrics.show_parked(len(self.log.events))
-        for event in refused:
+        for event in rejected:
             if not event.is_behind:
                 policy = "skip" if event.is_skipped else "park"
-                self._metrics.refused.labels(policy=policy).inc()
+                self._metrics.rejected.labels(policy=policy).inc()
 
     async def delivered(self, positions: set[str]) -> None:
         """Note that the sink has acknowledged retried events."""
         for position in positions:
-            self._refused.reasons.pop(position, None)  # the next session may resend it
+            self._rejected.reasons.pop(position, None)  # the next session may resend it
         await self._release.delivered(positions)
         self._metrics.show_parked(len(self.log.events))
 

@@ -10,14 +10,14 @@ import asyncio
 from typing import TYPE_CHECKING
 
 from cdc.outbox.event import position_of
-from cdc.parking.log import refuse
+from cdc.parking.log import reject
 from cdc.parking.policy import BEHIND
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
 
     from cdc.outbox import Event
-    from cdc.parking.log import RefusedEvent
+    from cdc.parking.log import RejectedEvent
     from cdc.parking.order import Scope
     from cdc.parking.policy import ParkingSettings
     from cdc.parking.release import Release
@@ -43,14 +43,14 @@ class LiveRejections:
         settings: ParkingSettings,
         release: Release,
         scope: Scope,
-        store: Callable[[Sequence[RefusedEvent]], Awaitable[None]],
+        store: Callable[[Sequence[RejectedEvent]], Awaitable[None]],
     ) -> None:
         self._settings = settings
         self._release = release
         self._scope = scope
         self._store = store
         self._blocked: set[tuple[str, bytes | None]] = set()
-        self._unstored: list[RefusedEvent] = []
+        self._unstored: list[RejectedEvent] = []
         self._lock = asyncio.Lock()
 
     def accepts(self, event: Event) -> bool:
@@ -61,10 +61,10 @@ class LiveRejections:
     def reject(self, event: Event, reason: str) -> None:
         """Queue a rejected event to be parked or skipped by :meth:`flush`."""
         if not self._release.keep_parked(position_of(event.headers), reason):
-            refused = refuse(event, reason)
-            refused.is_skipped = self._settings.policy == "skip"
-            self._unstored.append(refused)
-            if refused.is_skipped:
+            rejected = reject(event, reason)
+            rejected.is_skipped = self._settings.policy == "skip"
+            self._unstored.append(rejected)
+            if rejected.is_skipped:
                 return
         if self._settings.parks_key and event.key is not None:
             self._blocked.add(self._key(event))
@@ -74,7 +74,7 @@ class LiveRejections:
         if not self._blocked or self._key(event) not in self._blocked:
             return False
         if not self._release.keep_parked(position_of(event.headers)):
-            self._unstored.append(refuse(event, BEHIND, is_behind=True))
+            self._unstored.append(reject(event, BEHIND, is_behind=True))
         return True
 
     async def flush(self) -> None:

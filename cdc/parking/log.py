@@ -77,7 +77,7 @@ class Row(NamedTuple):
     event_type: str = ""
 
 
-class RefusedEvent(Event):
+class RejectedEvent(Event):
     """An event withheld from the sink, marked by an empty (and thus illegal) topic.
 
     Attributes:
@@ -126,11 +126,11 @@ class RefusedEvent(Event):
         )
 
 
-def refuse(event: Event, reason: str, *, is_behind: bool = False) -> RefusedEvent:
+def reject(event: Event, reason: str, *, is_behind: bool = False) -> RejectedEvent:
     """Return a placeholder for an event that must not be delivered."""
-    refused = RefusedEvent(*event._replace(topic=""))
-    refused.event, refused.reason, refused.is_behind = event, reason, is_behind
-    return refused
+    rejected = RejectedEvent(*event._replace(topic=""))
+    rejected.event, rejected.reason, rejected.is_behind = event, reason, is_behind
+    return rejected
 
 
 def refuse_row(
@@ -139,20 +139,20 @@ def refuse_row(
     ours: Sequence[tuple[str, bytes | None]],
     timestamp_ms: int,
     reason: str,
-) -> RefusedEvent:
+) -> RejectedEvent:
     """Return a placeholder for a row that cannot be mapped to an event.
 
     ``ours`` holds the relay's own ``cdc.*`` headers.
     """
     event_id, key = mapper.id_and_key(values)
     size_bytes = sum(len(value) for value in values if isinstance(value, bytes))
-    refused = RefusedEvent(
+    rejected = RejectedEvent(
         event_id, "", key, None, [*ours], timestamp_ms, None, size_bytes
     )
-    refused.reason = reason
+    rejected.reason = reason
     event_type = label(mapper.type_of(values))
-    refused.row = Row(mapper.table, mapper.columns, tuple(values), event_type)
-    return refused
+    rejected.row = Row(mapper.table, mapper.columns, tuple(values), event_type)
+    return rejected
 
 
 @dataclass(slots=True)
@@ -350,18 +350,18 @@ class ParkedLog:
         return found
 
 
-def document_of(refused: RefusedEvent) -> bytes:
+def document_of(rejected: RejectedEvent) -> bytes:
     """Serialize a rejected event for the parking store."""
-    event, row = refused.event or refused, refused.row
+    event, row = rejected.event or rejected, rejected.row
     members: dict[str, Any] = {
         "version": VERSION,
-        "position": position_of(refused.headers),
-        "id": refused.event_id or None,
-        "topic": refused.wanted_topic,
-        "key": as_json(refused.key),
-        "reason": refused.reason,
-        "behind": refused.is_behind,
-        "timestamp_ms": int(refused.timestamp_ms),
+        "position": position_of(rejected.headers),
+        "id": rejected.event_id or None,
+        "topic": rejected.wanted_topic,
+        "key": as_json(rejected.key),
+        "reason": rejected.reason,
+        "behind": rejected.is_behind,
+        "timestamp_ms": int(rejected.timestamp_ms),
         "headers": event.headers,
     }
     if row is None:

@@ -12,7 +12,7 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from cdc.parking.entry import Outcome, checksum_of, including
-from cdc.parking.log import RefusedEvent
+from cdc.parking.log import RejectedEvent
 from cdc.wal import xids
 
 if TYPE_CHECKING:
@@ -181,7 +181,7 @@ class Outcomes:
         if is_ours and self._has_one_table and is_its_row:
             return True
         if entry.checksum is None:
-            is_faulty = isinstance(event, RefusedEvent)
+            is_faulty = isinstance(event, RejectedEvent)
             return has_key and entry.table == table and (is_ours or is_faulty)
         content = event.topic, checksum_of(event.value)
         return has_key and (entry.topic, entry.checksum) == content

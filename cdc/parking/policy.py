@@ -6,7 +6,7 @@ import sys
 from typing import TYPE_CHECKING, Final, Literal, NamedTuple, TypeAlias
 
 from cdc.outbox.event import Event, position_of
-from cdc.parking.log import RefusedEvent, refuse, refuse_row
+from cdc.parking.log import RejectedEvent, refuse_row, reject
 from cdc.parking.order import by_topic
 from cdc.parking.rejections import Rejections
 
@@ -108,7 +108,7 @@ class Refusals:
         headers: TransactionHeaders,
         ordinal: int,
         error: MappingError,
-    ) -> RefusedEvent:
+    ) -> RejectedEvent:
         """Return a placeholder for a row that cannot be mapped.
 
         If the policy is to stop, raises the error with the row's position instead.
@@ -150,22 +150,22 @@ class Refusals:
     def _sorted(self, event: Event) -> Event:
         position = position_of(event.headers)
         reason = self._reason(event, position)
-        if isinstance(event, RefusedEvent):
+        if isinstance(event, RejectedEvent):
             self._unsorted -= 1
-            refused = event
+            rejected = event
         elif reason is None:
             return event
         elif reason == BEHIND:
-            return refuse(event, BEHIND, is_behind=True)
+            return reject(event, BEHIND, is_behind=True)
         else:
-            refused = refuse(event, reason)
+            rejected = reject(event, reason)
         if reason == "":
-            refused.reason = ""
+            rejected.reason = ""
         elif self._policy == "skip" and not (reason or "").startswith(ASKED):
-            refused.is_skipped = True
+            rejected.is_skipped = True
         else:
-            self._hold(refused.head(self._scope).topic, refused.key, position)
-        return refused
+            self._hold(rejected.head(self._scope).topic, rejected.key, position)
+        return rejected
 
     def _reason(self, event: Event, position: str) -> str | None:
         """Return why to withhold an event: empty if already parked, None to send it."""

@@ -26,14 +26,14 @@ class Rejections:
     reasons: dict[str, str] = field(default_factory=dict)
     limits: dict[str, int] = field(default_factory=dict)
 
-    def learn(self, refusal: RecordRefused) -> bool:
+    def learn(self, rejection: RecordRefused) -> bool:
         """Record a rejection; return whether it names an event that was not known."""
         known = len(self.reasons)
-        for one in (*refusal.others, refusal):
+        for one in (*rejection.others, rejection):
             if one.event_position:
                 self.reasons[one.event_position] = str(one)
-        if isinstance(refusal, RecordTooLarge) and refusal.limit_bytes:
-            self.limits[refusal.topic] = refusal.limit_bytes
+        if isinstance(rejection, RecordTooLarge) and rejection.limit_bytes:
+            self.limits[rejection.topic] = rejection.limit_bytes
         return len(self.reasons) > known
 
     def too_large(self, event: Event) -> str | None:

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from typing import Self
 
     from cdc.parking.entry import Entry, XidRange
-    from cdc.parking.log import RefusedEvent
+    from cdc.parking.log import RejectedEvent
     from cdc.position import Position
     from cdc.sinks import ParkingPlace, Sink
 
@@ -203,7 +203,7 @@ class ParkingStore:
 
     async def keep(
         self,
-        refused: Sequence[RefusedEvent],
+        rejected: Sequence[RejectedEvent],
         replaced: Collection[str] = (),
         moved: Iterable[tuple[str, bytes]] = (),
     ) -> None:
@@ -215,12 +215,12 @@ class ParkingStore:
         """
         parked = {
             position_of(one.headers): document_of(one)
-            for one in refused
+            for one in rejected
             if not one.is_skipped
         }
         await self._park(dict(sorted([*parked.items(), *moved])), replaced)
-        await self._skip([one.entry() for one in refused if one.is_skipped])
-        for event in refused:
+        await self._skip([one.entry() for one in rejected if one.is_skipped])
+        for event in rejected:
             if not event.is_behind:
                 _report(event)
 
@@ -329,7 +329,7 @@ class ParkingStore:
         return self.place
 
 
-def _report(event: RefusedEvent) -> None:
+def _report(event: RejectedEvent) -> None:
     position = position_of(event.headers)
     facts = {"position": position, "event_id": event.event_id, "reason": event.reason}
     if event.is_skipped:

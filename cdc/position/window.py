@@ -26,7 +26,7 @@ class SentBatch:
         sent_at: when it was published, on the monotonic clock.
         committed_at_s: when its first transaction committed, in Unix time.
         transactions: the number of commits in it.
-        refused: how many of its events were parked or skipped.
+        rejected: how many of its events were parked or skipped.
         last: the last transaction that commits in it, if any.
         number: its sequence number, from 1. The window sets ``number``, ``before`` and
             ``after``.
@@ -40,7 +40,7 @@ class SentBatch:
     sent_at: float
     committed_at_s: float = 0.0
     transactions: int = 0
-    refused: int = 0
+    rejected: int = 0
     last: LastTransaction | None = None
     number: int = 0
     before: SentBatch | None = None
@@ -149,7 +149,7 @@ class Window:
         The position still does not pass the batch until all of it is acknowledged.
         """
         done = SentBatch(
-            events=batch.events - batch.refused - events,
+            events=batch.events - batch.rejected - events,
             size_bytes=max(0, batch.size_bytes - size_bytes),
             sent_at=batch.sent_at,
             committed_at_s=batch.committed_at_s,

@@ -29,7 +29,7 @@ from cdc.errors import MappingError, OperatorNeeded
 from cdc.outbox.event import reference_of
 from cdc.outbox.event_position import EventPosition, position_of
 from cdc.parking.entry import Outcome, epoch_of
-from cdc.parking.log import RefusedEvent, moved_document, refuse
+from cdc.parking.log import RejectedEvent, moved_document, reject
 from cdc.parking.order import Keys, ParkedHead
 from cdc.parking.policy import BEHIND
 from cdc.parking.rejections import Rejections
@@ -196,12 +196,12 @@ class Triage:
         self.recovered += [entry] if entry else []
         return True
 
-    def reject(self, refusal: RecordRefused) -> list[Event] | None:
+    def reject(self, rejection: RecordRefused) -> list[Event] | None:
         """Withhold the rejected events; return the rest of the current chunk.
 
         Returns None if the rejection names no new event, so that a retry would fail.
         """
-        return self._sendable() if self._rejections.learn(refusal) else None
+        return self._sendable() if self._rejections.learn(rejection) else None
 
     def _sendable(self) -> list[Event]:
         """Return the current chunk's events to send; set ``reason`` on the others."""
@@ -243,26 +243,26 @@ class Triage:
         chunk = self.detach() if chunk is None else chunk
         rows = [row for row in chunk if row.reason or row.entry]
         self.recovered += [row.entry for row in rows if row.entry and not row.reason]
-        refused, moved, followers = [], [], dict[str, str]()
+        rejected, moved, followers = [], [], dict[str, str]()
         for row in (one for one in rows if one.reason):
             outcome, entry, head = self._outcome(row), row.entry, self.head(row)
             self._count_withheld(row, outcome)
             if self._positions is None or (entry and not self._must_move(entry, head)):
                 continue
-            refused.append(_refused(row, next(self._positions), outcome))
+            rejected.append(_rejected(row, next(self._positions), outcome))
             if outcome is Outcome.PARKED:
                 self._parked_from_table.add(head)
             if entry is not None:
                 moved.append(entry.position)
                 followers |= zip(self._followers(entry), self._positions, strict=False)
-        if not all(one.is_skipped for one in refused):
+        if not all(one.is_skipped for one in rejected):
             await self._store.create()
-        documents = await self._moved(followers, refused[0]) if followers else []
-        await self._store.keep(refused, replaced=[*moved, *followers], moved=documents)
+        documents = await self._moved(followers, rejected[0]) if followers else []
+        await self._store.keep(rejected, replaced=[*moved, *followers], moved=documents)
         self._rejections.reasons.clear()
-        self._require_recorded(one for one in refused if one.reason == ORDER_UNKNOWN)
+        self._require_recorded(one for one in rejected if one.reason == ORDER_UNKNOWN)
 
-    def _require_recorded(self, undecided: Iterable[RefusedEvent]) -> None:
+    def _require_recorded(self, undecided: Iterable[RejectedEvent]) -> None:
         """Raise unless the parking store lists these events as skipped.
 
         Otherwise the next replay would judge their rows by ``txid``, and omit them.
@@ -346,7 +346,7 @@ class Triage:
             return entry.reason
         if row.is_undecided:
             return ORDER_UNKNOWN
-        if isinstance(event, RefusedEvent):
+        if isinstance(event, RejectedEvent):
             if entry is None and self.settings.policy == "stop":
                 raise MappingError(event.reason, hint="correct or delete this row")
             return event.reason
@@ -380,12 +380,12 @@ def _free_positions(store: ParkingStore, stream: StreamState) -> Iterator[str]:
     return (str(EventPosition(epoch, number, index)) for index in count(last + 1))
 
 
-def _refused(row: Candidate, position: str, outcome: Outcome) -> RefusedEvent:
+def _rejected(row: Candidate, position: str, outcome: Outcome) -> RejectedEvent:
     event = row.event
     event.headers.append(("cdc.position", position.encode()))
     event.headers.append(("cdc.xid", b"%d" % (xids.truncated(row.xid))))
-    if not isinstance(event, RefusedEvent):
-        event = refuse(event, row.reason, is_behind=row.reason == BEHIND)
+    if not isinstance(event, RejectedEvent):
+        event = reject(event, row.reason, is_behind=row.reason == BEHIND)
     event.is_skipped = outcome is Outcome.SKIPPED
     return event
 

@@ -185,7 +185,7 @@ class Pump:
                 sent_at=time.monotonic(),
                 committed_at_s=batch.committed_at_us / _US,
                 transactions=part.transactions,
-                refused=part.refused,
+                rejected=part.refused,
                 last=part.last_transaction,
             )
             # Track the batch before publishing it, so that the confirmed position
@@ -253,7 +253,7 @@ class Pump:
 
 
 def _count_rejected(sent: SentBatch) -> None:
-    sent.refused += 1
+    sent.rejected += 1
 
 
 def _by_topic(batch: EventBatch) -> list[EventBatch]:

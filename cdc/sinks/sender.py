@@ -399,9 +399,9 @@ class _Session:
         """
         event, handler = queue.events[0].event, self._sink.rejection_handler
         if handler is None or not handler.accepts(event):
-            refusal = RecordRefused(_reason(event, error), hint=error.hint)
-            refusal.event_position = reference_of(event.headers)
-            raise refusal from error
+            rejection = RecordRefused(_reason(event, error), hint=error.hint)
+            rejection.event_position = reference_of(event.headers)
+            raise rejection from error
         return handler
 
     def _reject(self, queue: _Queue, error: RecordRefused) -> None:

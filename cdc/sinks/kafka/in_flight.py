@@ -11,8 +11,8 @@ import structlog
 from cdc.errors import CdcError, RecordTooLarge, SinkUncertain
 from cdc.sinks.interface import Taken
 from cdc.sinks.kafka.client.batches import now_ms
-from cdc.sinks.kafka.held_topics import fail
-from cdc.sinks.kafka.refusals import larger_records
+from cdc.sinks.kafka.rejections import larger_records
+from cdc.sinks.kafka.topic_queues import fail
 from slots.text import counted
 
 if TYPE_CHECKING:

@@ -9,7 +9,7 @@ from cdc.errors import RecordTooLarge, SinkUncertain
 from cdc.sinks.kafka.client.batches import ANY_TIME, PartitionMissing, now_ms, pack
 from cdc.sinks.kafka.encoding import PARTITIONERS
 from cdc.sinks.kafka.in_flight import InFlight
-from cdc.sinks.kafka.refusals import larger_records
+from cdc.sinks.kafka.rejections import larger_records
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence

@@ -27,7 +27,7 @@ from cdc.sinks.kafka.client.options import (
     skips_host_name_check,
 )
 from cdc.sinks.kafka.reader import KafkaReader
-from cdc.sinks.kafka.refusals import larger_records
+from cdc.sinks.kafka.rejections import larger_records
 from cdc.sinks.kafka.session import Session
 from cdc.sinks.kafka.state import SinkState
 from cdc.sinks.kafka.stores.parking import KafkaParking

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from cdc.sinks.kafka.refusals import LearnedLimits
+from cdc.sinks.kafka.rejections import LearnedLimits
 
 if TYPE_CHECKING:
     from collections.abc import Callable

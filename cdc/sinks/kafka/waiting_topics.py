@@ -22,8 +22,8 @@ from cdc.errors import CdcError, SinkDenied, SinkUnavailable, SinkUncertain
 from cdc.sinks.kafka.client.batches import KafkaDelivery
 from cdc.sinks.kafka.client.producer import Producer
 from cdc.sinks.kafka.client.topics import TopicDirectory, missing_acls
-from cdc.sinks.kafka.held_topics import HeldTopics, pauses_s
 from cdc.sinks.kafka.sender import Sender
+from cdc.sinks.kafka.topic_queues import TopicQueues, pauses_s
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -58,13 +58,13 @@ class WaitingTopics:
     def __init__(self, sender: Sender) -> None:
         self._sender = sender
         self._learned = sender.state.learned
-        self._held = HeldTopics(sender.state.settings.bootstrap_servers)
+        self._queues = TopicQueues(sender.state.settings.bootstrap_servers)
         self._poller: asyncio.Task[None] | None = None
         self._trials: dict[str, asyncio.Task[bool]] = {}
-        sender.in_flight.on_failure = self._held.fail
+        sender.in_flight.on_failure = self._queues.fail
 
     def __contains__(self, topic: str) -> bool:
-        return topic in self._held
+        return topic in self._queues
 
     @property
     def tasks(self) -> list[asyncio.Task[None] | asyncio.Task[bool]]:
@@ -73,12 +73,12 @@ class WaitingTopics:
 
     def troubles(self) -> list[str]:
         """Return one line for each topic: why it waits, and with how many events."""
-        return self._held.lines(self._reasons()) if self._held else []
+        return self._queues.lines(self._reasons()) if self._queues else []
 
     def add(self, topic: str, events: list[Event], delivery: KafkaDelivery) -> None:
         """Queue events after those that already wait for the topic."""
-        is_new = topic not in self._held
-        self._held.hold(topic, events, delivery)
+        is_new = topic not in self._queues
+        self._queues.add(topic, events, delivery)
         if is_new:
             self._log_waiting(topic)
         if self._poller is None or self._poller.done():
@@ -93,7 +93,9 @@ class WaitingTopics:
             name = "topic_stalled"
         elif once is not None and topic in once.reasons:
             name = "topic_not_fenced"
-        _log.warning(name, topic=topic, trouble=self._held.line(topic, self._reasons()))
+        _log.warning(
+            name, topic=topic, trouble=self._queues.line(topic, self._reasons())
+        )
 
     def _reasons(self) -> Mapping[str, str]:
         """Return why each topic waits. A topic that is merely missing has no entry."""
@@ -107,23 +109,23 @@ class WaitingTopics:
 
     async def _poll(self) -> None:
         """Poll the waiting topics with backoff, which resets when a topic is added."""
-        sender, held = self._sender, self._held
+        sender, waiting = self._sender, self._queues
         polled = 0
         pauses = pauses_s()
         try:
-            while held and sender.in_flight.error is None:
-                if len(held) > polled:
+            while waiting and sender.in_flight.error is None:
+                if len(waiting) > polled:
                     pauses = pauses_s()
                 await asyncio.sleep(max(next(pauses), polled * _PAUSE_PER_TOPIC_S))
-                polled = len(held)
-                await sender.topics.find(held.topics)
-                await sender.fence(held.topics, limit_s=FENCE_LIMIT_S)
-                for topic in held.topics:
+                polled = len(waiting)
+                await sender.topics.find(waiting.topics)
+                await sender.fence(waiting.topics, limit_s=FENCE_LIMIT_S)
+                for topic in waiting.topics:
                     await self._release(topic)
         except CdcError as exc:
             sender.in_flight.fail(exc)
         except Exception as exc:  # noqa: BLE001 - a bug, reported through the deliveries
-            sender.in_flight.fail(CdcError(f"held events cannot be sent: {exc!r}"))
+            sender.in_flight.fail(CdcError(f"waiting events cannot be sent: {exc!r}"))
 
     async def _release(self, name: str) -> None:
         sender = self._sender
@@ -137,12 +139,12 @@ class WaitingTopics:
                 topic = sender.ready_topic(name)
                 if topic is None:
                     return
-                held = self._held.first(name)
-                if held is None:
+                waiting = self._queues.first(name)
+                if waiting is None:
                     _log.info("topic_found", topic=name)
                     return
-                await sender.send(topic, held.events, held.delivery)
-                self._held.release(name, held)
+                await sender.send(topic, waiting.events, waiting.delivery)
+                self._queues.release(name, waiting)
 
     async def _has_recovered(self, name: str) -> bool:
         """Return whether a topic that made the producer fail accepts events again.
@@ -150,12 +152,12 @@ class WaitingTopics:
         Starts a trial with a separate producer if none is running. Raises RecordRefused
         if the broker rejects an event.
         """
-        held = self._held.first(name)
-        if held is None or self._sender.ready_topic(name) is None:
+        waiting = self._queues.first(name)
+        if waiting is None or self._sender.ready_topic(name) is None:
             return False
         trial = self._trials.get(name)
         if trial is None:
-            sending = _send_in_isolation(self._sender, name, held.events)
+            sending = _send_in_isolation(self._sender, name, waiting.events)
             self._trials[name] = trial = asyncio.create_task(
                 sending, name="topic-trial"
             )
@@ -166,7 +168,7 @@ class WaitingTopics:
         if not trial.result():
             return False
         self._learned.mark_accepted(name)
-        self._held.release(name, held)
+        self._queues.release(name, waiting)
         return True
 
 

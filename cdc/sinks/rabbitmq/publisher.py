@@ -145,15 +145,15 @@ class Publisher:
         Returns the delivery, and the error for the first event that is rejected
         permanently. That event and all later ones are not queued.
         """
-        delivery, refused = BatchDelivery(), None
+        delivery, rejected = BatchDelivery(), None
         messages: list[Message] = []
         left = iter(events)
         try:
             for event in left:
                 messages.append(self._encode(event, delivery))  # noqa: PERF401
         except RecordRefused as exc:
-            refused = exc
-            exc.others = list(self._refusals(left))
+            rejected = exc
+            exc.others = list(self._rejections(left))
         self._routes.add(messages)
         delivery.open = len(messages)
         delivery.open_bytes = sum(map(len, map(_FRAMES_OF, messages)))
@@ -172,7 +172,7 @@ class Publisher:
         # have some.
         if self._routes.missing and not all(map(_IS_MANDATORY, messages)):
             self._delivered(self._routes.drop())
-        return delivery, refused
+        return delivery, rejected
 
     @property
     def troubles(self) -> list[str]:
@@ -201,7 +201,7 @@ class Publisher:
         self._deliveries.clear()
         self._progress.set()
 
-    def _refusals(self, events: Iterator[Event]) -> Iterator[RecordRefused]:
+    def _rejections(self, events: Iterator[Event]) -> Iterator[RecordRefused]:
         """Yield the errors of all remaining events that cannot be encoded.
 
         Finding them one at a time would cost a reconnect for each.

@@ -164,10 +164,10 @@ class RabbitmqSink(BrokerSink):
     async def publish(self, batch: EventBatch) -> Awaitable[None]:
         """Accept a batch, waiting while the send pipeline is full."""
         await self._publisher.room()
-        delivery, refused = self._publisher.accept(batch.events)
-        if refused is not None:
+        delivery, rejected = self._publisher.accept(batch.events)
+        if rejected is not None:
             await asyncio.wait([delivery.done], timeout=RESPONSE_GRACE_S)
-            raise refused
+            raise rejected
         return delivery.done
 
     @property

@@ -42,8 +42,7 @@ class Chunk:
         topics: counts the batch's events, including those that were appended before.
         keys: the keys that the commands write.
         content: the script's argument.
-        refusal: the error for the rejected event that ends the chunk; None if no event
-            is rejected.
+        rejection: the error for the rejected event that ends the chunk, if any.
 
     """
 
@@ -66,7 +65,7 @@ class Chunk:
         self.topics: Counter[str] = Counter()
         self.keys: list[str | bytes] = []
         self.content = b""
-        self.refusal: RecordRefused | None = None
+        self.rejection: RecordRefused | None = None
 
     async def fill(self, events: Sequence[Event], appended: bytes | None) -> None:
         """Encode the events after the position ``appended``; all if that is None."""
@@ -89,7 +88,7 @@ class Chunk:
                 self._positions.append(position)
                 self.events.append(event)
         except RecordRefused as exc:
-            self.refusal = exc
+            self.rejection = exc
         self.topics.update([event.topic for event in events])
         self._pack()
 
@@ -114,7 +113,7 @@ class Chunk:
                 self._bindings[key] = await self._connection.ask("SMEMBERS", key)
             commands = task.commands(self._bindings[key])
         except ValueError as exc:
-            raise refusal_of(
+            raise rejection_of(
                 event, str(exc), "correct the task's routing, or CDC_REDIS__URL"
             ) from None
         if not task.is_for_redis:
@@ -146,7 +145,7 @@ class Chunk:
         reason = f"it has {len(event.headers)} headers, {MAX_HEADERS} are allowed"
         plain = without_detected_headers(event)
         if plain is None or len(plain.headers) > MAX_HEADERS:
-            raise refusal_of(event, reason, "move some headers into the payload")
+            raise rejection_of(event, reason, "move some headers into the payload")
         _log.warning(
             "headers_dropped", event_id=event.event_id, topic=event.topic, reason=reason
         )
@@ -163,7 +162,7 @@ def _warn_of_another_broker() -> None:
     )
 
 
-def refusal_of(event: Event, reason: str, remedy: str) -> RecordRefused:
+def rejection_of(event: Event, reason: str, remedy: str) -> RecordRefused:
     return RecordRefused(
         f"event {event.event_id} was rejected: {reason}",
         hint=remedy,

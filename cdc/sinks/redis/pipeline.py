@@ -82,7 +82,7 @@ class Pipeline:
             self._memory.spend(size)
             request = self._spawn(self._send(chunk, token, previous))
         # Redis cannot know that a chunk ends at a rejected event.
-        self._must_drain = request is None or chunk.refusal is not None
+        self._must_drain = request is None or chunk.rejection is not None
         task = self._spawn(self._complete(chunk, token, previous, request))
         pending.append(_Append(token, size, task))
         return task

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from cdc.errors import SinkUncertain
 from cdc.outbox.event import position_of
 from cdc.sinks.redis import scripts
-from cdc.sinks.redis.chunk import Chunk, refusal_of
+from cdc.sinks.redis.chunk import Chunk, rejection_of
 from cdc.sinks.redis.keys import keys_of, state_key
 from cdc.sinks.redis.read_back import ReadBack
 from cdc.sinks.redis.replies import error_of
@@ -118,10 +118,10 @@ class Session:
         chunk = Chunk(self._connection, self._settings, self._keys, self._read_back)
         is_streamed = self.is_streamed(batch)
         await chunk.fill(batch.events, self._appended if is_streamed else None)
-        if chunk.refusal and not is_streamed:
+        if chunk.rejection and not is_streamed:
             # Append nothing: this batch is not deduplicated, so a retry would append
             # the earlier events twice.
-            raise chunk.refusal
+            raise chunk.rejection
         return chunk
 
     async def append(self, chunk: Chunk, token: str, *, after: str) -> Reply | None:
@@ -153,8 +153,8 @@ class Session:
             self.watermark = self.watermark.after(serial, chunk.topics)
         if failure:
             raise self._error_at(chunk.events[done], failure.decode(errors="replace"))
-        if chunk.refusal:
-            raise chunk.refusal
+        if chunk.rejection:
+            raise chunk.rejection
 
     async def make_durable(self) -> Watermark:
         """Wait until the appends so far are durable; return their watermark."""
@@ -187,7 +187,7 @@ class Session:
 
     def _error_at(self, event: Event, reply: str) -> CdcError:
         if any(words in reply for words in _UNUSABLE_KEY):
-            return refusal_of(
+            return rejection_of(
                 event,
                 f"its stream or queue cannot be appended to (topic {event.topic}):"
                 f" {reply}",

@@ -221,8 +221,8 @@ class Snapshot:
         Tables are read in their configured order, and a piece ends at ``piece_bytes``.
         If this is closed early, the connection cannot be used again. The events carry
         ``run_id`` as ``cdc.replay``, and a row that cannot be mapped becomes a
-        :class:`cdc.parking.log.RefusedEvent`. A ``survey`` of the same bounds may allow
-        a shorter scan and a cheaper sort.
+        :class:`cdc.parking.log.RejectedEvent`. A ``survey`` of the same bounds may
+        allow a shorter scan and a cheaper sort.
         """
         selection = await self.select(config, mapping, bounds)
         if survey is not None:

@@ -24,6 +24,6 @@ def pytest_asyncio_loop_factories(
     loops: dict[str, Callable[[], asyncio.AbstractEventLoop]] = {
         "uvloop": uvloop.new_event_loop
     }
-    if item.path.stem == "test_refusals":
+    if item.path.stem == "test_rejections":
         loops["asyncio"] = asyncio.new_event_loop
     return loops

@@ -144,7 +144,7 @@ class KafkaDelivery:
     awaited, and waiting for a topic is reported as a delay, not as a failure.
 
     Attributes:
-        held: one future for each group of events that waits for its topic to become
+        waiting: one future for each group of events that waits for its topic to become
             usable. It completes when the group is handed to the producer.
         sent: the outcomes of the record batches, including those of events that first
             had to wait for their topic.
@@ -152,7 +152,7 @@ class KafkaDelivery:
     """
 
     def __init__(self) -> None:
-        self.held: list[asyncio.Future[None]] = []
+        self.waiting: list[asyncio.Future[None]] = []
         self.sent: list[asyncio.Future[None]] = []
 
     def __await__(self) -> Generator[Any, None, None]:
@@ -164,7 +164,7 @@ class KafkaDelivery:
             await asyncio.wait(self.sent)
 
     async def _settled(self) -> None:
-        for future in itertools.chain(self.held, self.sent):
+        for future in itertools.chain(self.waiting, self.sent):
             if not future.done():
                 # Shielded, so that cancelling this waiter does not cancel the future
                 # for others.

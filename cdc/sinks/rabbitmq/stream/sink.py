@@ -126,7 +126,7 @@ class StreamSink(BrokerSink):
         """Send a batch. Only the relay limits how many events are unconfirmed."""
         if self._broken is not None:
             raise self._broken
-        delivery, refused = BatchDelivery(), None
+        delivery, rejected = BatchDelivery(), None
         # Consecutive messages with the same publisher form a run, and share frames.
         # Usually the whole batch is one run.
         runs: list[tuple[int, list[tuple[int, bytes]]]] = []
@@ -134,7 +134,7 @@ class StreamSink(BrokerSink):
             try:
                 message = self._message(event)
             except RecordRefused as exc:
-                refused = exc
+                rejected = exc
                 break
             publisher, number = await self._number(event, is_late=batch.is_late)
             if not runs or runs[-1][0] != publisher:
@@ -145,10 +145,10 @@ class StreamSink(BrokerSink):
         self._send(runs)
         if not delivery.open:
             delivery.done.set_result(None)
-        if refused is not None:
+        if rejected is not None:
             # Let the earlier events arrive, so that they are not resent.
             await asyncio.wait([delivery.done], timeout=RESPONSE_GRACE_S)
-            raise refused
+            raise rejected
         return delivery.done
 
     @property
@@ -324,14 +324,14 @@ class StreamSink(BrokerSink):
             raise too_large(
                 event.event_id, event.topic, reference_of(event.headers), size, most
             )
-        if refusal := self._refusal(event, size):
-            raise refusal
+        if rejection := self._rejection(event, size):
+            raise rejection
         message = encode(event, self._settings.content_type)
-        if refusal := self._refusal(event, len(message)):
-            raise refusal
+        if rejection := self._rejection(event, len(message)):
+            raise rejection
         return message
 
-    def _refusal(self, event: Event, size: int) -> RecordTooLarge | None:
+    def _rejection(self, event: Event, size: int) -> RecordTooLarge | None:
         """Return the error for an event that exceeds the frame size."""
         limit = self._connection.frame_max - OVERHEAD - MESSAGE_OVERHEAD
         if size <= limit:

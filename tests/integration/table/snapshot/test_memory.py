@@ -13,7 +13,7 @@ import pytest
 from psycopg.conninfo import make_conninfo
 
 from cdc.outbox import Columns
-from cdc.parking.log import RefusedEvent
+from cdc.parking.log import RejectedEvent
 from cdc.table.snapshot.bounds import Bounds
 from cdc.table.snapshot.reader import open_snapshot
 from slots.errors import ServerUnavailable
@@ -154,7 +154,7 @@ async def test_unmappable_row_is_marked_and_identified(plain: Source) -> None:
     async with opened(relay) as snapshot:
         first, *_ = await events_of(snapshot, relay, Bounds())
 
-    assert isinstance(first, RefusedEvent)
+    assert isinstance(first, RejectedEvent)
     assert "row of public.outbox: its id is NULL" in first.reason
 
 

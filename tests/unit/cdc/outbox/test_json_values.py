@@ -5,7 +5,7 @@ import pytest
 
 from cdc.outbox.json_values import as_json, dumps, from_json
 from cdc.parking.entry import checksum_of
-from cdc.parking.log import ParkedLog, document_of, event_in, refuse
+from cdc.parking.log import ParkedLog, document_of, event_in, reject
 from tests.unit.cdc.outbox.rows import PLAIN, make
 
 TEXT = '€"\0😀ab'.encode() * 50_000
@@ -23,7 +23,7 @@ def test_large_values_are_serialized_like_small_ones(value):
 
 def test_parking_copies_a_large_value_once():
     value = "😀".encode() + b"x" * 20_000_000
-    refused, log = refuse(make(PLAIN, payload=value), "why"), ParkedLog("relay")
+    refused, log = reject(make(PLAIN, payload=value), "why"), ParkedLog("relay")
     tracemalloc.start()
     try:
         document = document_of(refused)

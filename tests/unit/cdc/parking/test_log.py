@@ -15,11 +15,11 @@ from cdc.outbox import Columns, Event, Template, mark_last
 from cdc.parking.entry import parked_entry
 from cdc.parking.log import (
     ParkedLog,
-    RefusedEvent,
+    RejectedEvent,
     document_of,
     event_in,
     moved_document,
-    refuse,
+    reject,
 )
 from cdc.parking.order import ParkedHead, RetrySchedule
 from cdc.parking.policy import Refusals
@@ -35,11 +35,11 @@ POSITION = "0000-0000000000000ABC-00000000"
 BYTES = st.binary(max_size=20)
 
 
-def row_refused(**values: Value) -> RefusedEvent:
+def row_refused(**values: Value) -> RejectedEvent:
     return refused_by(PLAIN, **values)
 
 
-def refused_by(mapping: EventMapping, **values: Value) -> RefusedEvent:
+def refused_by(mapping: EventMapping, **values: Value) -> RejectedEvent:
     """Return the placeholder event for a row that cannot be mapped."""
     relation, row = columns(**values)
     mapper = mapping.bind(relation, OUTBOX)
@@ -57,7 +57,7 @@ def test_parked_event_round_trips(
     event = make(PLAIN)._replace(key=key, value=value)
     event.headers.insert(1, ("h", header))
 
-    found = event_in(document_of(refuse(event, "no")), PLAIN, now_ms=NOW_MS)
+    found = event_in(document_of(reject(event, "no")), PLAIN, now_ms=NOW_MS)
 
     size_bytes = found.size_bytes
     assert found == event._replace(timestamp_ms=NOW_MS, size_bytes=size_bytes)
@@ -71,7 +71,7 @@ def test_moved_event_keeps_its_contents_and_drops_its_xid_in_a_new_epoch(
     event = make(PLAIN)._replace(value=b"\xff")
     position = f"{epoch:04X}-00000000000000FF-00000001"
 
-    document = moved_document(document_of(refuse(event, "no")), position, b"run")
+    document = moved_document(document_of(reject(event, "no")), position, b"run")
 
     found = event_in(document, PLAIN, now_ms=NOW_MS)
     expected = dict(event.headers) | {
@@ -176,7 +176,7 @@ def test_log_tracks_parked_events_and_requests() -> None:
     """The latest document for a key wins; other relays' documents are ignored."""
     log = ParkedLog("shop#1")
     documents = {
-        at: document_of(refuse(event_at(at), "no", is_behind=at > "a")) for at in "abc"
+        at: document_of(reject(event_at(at), "no", is_behind=at > "a")) for at in "abc"
     }
     for at, document in documents.items():
         log.take(log.key_of(at), document)

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from cdc.errors import MappingError
-from cdc.parking.log import RefusedEvent
+from cdc.parking.log import RejectedEvent
 from cdc.parking.order import ParkedHead
 from cdc.parking.policy import Refusals
 from tests.unit.cdc.outbox.rows import BEGUN, OUTBOX, PLAIN, columns, make
@@ -26,7 +26,7 @@ def event(number: int, key: str | None = "k", topic: str = "order") -> Event:
     return made._replace(key=None if key is None else key.encode())
 
 
-def bad_row(refusals: Refusals, number: int, key: bytes | None = b"k") -> RefusedEvent:
+def bad_row(refusals: Refusals, number: int, key: bytes | None = b"k") -> RejectedEvent:
     """Reject a row that has no id."""
     values = {"aggregatetype": b"order", "type": b"t", "payload": b"1"}
     relation, row = columns(id=None, aggregateid=key, **values)
@@ -41,7 +41,7 @@ def told(refusals: Refusals, *events: Event) -> dict[int, str | None]:
     """Classify events, and return why each is withheld, by its number."""
     return {
         int(dict(one.headers)["cdc.position"][-8:], 16): one.reason  # type: ignore[index]
-        if isinstance(one, RefusedEvent)
+        if isinstance(one, RejectedEvent)
         else None
         for one in refusals.sort(events)
     }
@@ -142,8 +142,8 @@ def test_skipped_event_is_marked_and_blocks_nothing() -> None:
 
     first, second, third = refusals.sort([bad_row(refusals, 1), event(2), event(3)])
 
-    assert isinstance(first, RefusedEvent)
-    assert isinstance(second, RefusedEvent)
+    assert isinstance(first, RejectedEvent)
+    assert isinstance(second, RejectedEvent)
     assert first.is_skipped
     assert second.is_skipped
     assert third == event(3)

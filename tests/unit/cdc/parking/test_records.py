@@ -9,7 +9,7 @@ from cdc.errors import OperatorNeeded, SinkDenied, SinkUncertain
 from cdc.outbox import Event
 from cdc.parking.entry import Outcome, XidRange, including
 from cdc.parking.load import load_outcomes
-from cdc.parking.log import ParkedLog, document_of, event_in, refuse
+from cdc.parking.log import ParkedLog, document_of, event_in, reject
 from cdc.parking.outcomes import HeldRows, NullIds, Outcomes
 from cdc.parking.policy import BEHIND, Refusals
 from cdc.parking.store import ParkingLost, ParkingStore
@@ -39,7 +39,7 @@ def plain(number, topic="t"):
 
 
 def rejected(number, *, is_skipped=False, **changes):
-    refused = refuse(plain(number)._replace(**changes), "no")
+    refused = reject(plain(number)._replace(**changes), "no")
     refused.is_skipped = is_skipped
     return refused
 

@@ -5,7 +5,7 @@ import pytest
 from cdc.errors import SinkUncertain
 from cdc.outbox import Event
 from cdc.outbox.event_position import EventPosition
-from cdc.parking.log import refuse
+from cdc.parking.log import reject
 from cdc.parking.order import Keys, ParkedHead
 from cdc.parking.outcomes import Outcomes
 from cdc.parking.policy import ParkingSettings
@@ -31,7 +31,7 @@ async def park_from_stream(sink, name, lsn):
     headers = [("cdc.position", position), ("cdc.xid", b"7")]
     event = row(name)._replace(headers=headers)
     async with ParkingStore(sink, "shop") as store:
-        await store.keep([refuse(event, "too large")])
+        await store.keep([reject(event, "too large")])
 
 
 async def recover(sink, names, *, stream_at, rejected="", stored=STORED, unread=""):
@@ -43,7 +43,7 @@ async def recover(sink, names, *, stream_at, rejected="", stored=STORED, unread=
         for name in names:
             event = row(name)
             await triage.select(
-                piece_of([refuse(event, "bad") if name in rejected else event])
+                piece_of([reject(event, "bad") if name in rejected else event])
             )
             await triage.record()
         return [entry.event_id for entry in Outcomes(stored, store.log).entries]

@@ -6,7 +6,7 @@ from slots.lsn import ZERO, Lsn
 
 def test_partial_delivery_frees_window_space_without_advancing_the_position():
     window = Window(1000)
-    batch = SentBatch(events=10, refused=1, size_bytes=1000, sent_at=0.0)
+    batch = SentBatch(events=10, rejected=1, size_bytes=1000, sent_at=0.0)
     window.add(batch)
     window.offer(Lsn(5))
 

@@ -28,7 +28,7 @@ _LONGEST_PAUSE_S: Final = 5.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Held:
+class WaitingEvents:
     """The events of one batch that wait for one topic to become usable.
 
     Attributes:
@@ -43,7 +43,7 @@ class Held:
     released: asyncio.Future[None]
 
 
-class HeldTopics:
+class TopicQueues:
     """The events whose topic cannot be used yet, in one queue per topic.
 
     The relay's limit on unacknowledged events bounds the total size of the queues.
@@ -55,7 +55,7 @@ class HeldTopics:
 
     def __init__(self, servers: str) -> None:
         self._servers = servers
-        self._queues: dict[str, deque[Held]] = {}
+        self._queues: dict[str, deque[WaitingEvents]] = {}
         # Counted incrementally: read for every batch, and the backlog can be large.
         self._waiting: Counter[str] = Counter()
 
@@ -70,18 +70,18 @@ class HeldTopics:
         """The waiting topics, longest-waiting first."""
         return list(self._queues)
 
-    def hold(self, topic: str, events: list[Event], delivery: KafkaDelivery) -> None:
+    def add(self, topic: str, events: list[Event], delivery: KafkaDelivery) -> None:
         """Append events to the topic's queue."""
-        held = Held(
+        waiting = WaitingEvents(
             events=events,
             delivery=delivery,
             released=asyncio.get_running_loop().create_future(),
         )
-        delivery.held.append(held.released)
-        self._queues.setdefault(topic, deque()).append(held)
+        delivery.waiting.append(waiting.released)
+        self._queues.setdefault(topic, deque()).append(waiting)
         self._waiting[topic] += len(events)
 
-    def first(self, topic: str) -> Held | None:
+    def first(self, topic: str) -> WaitingEvents | None:
         """Return the head of a topic's queue; remove the queue if it is empty.
 
         New events bypass the queue once it is removed. Checking and removing it in one
@@ -93,18 +93,18 @@ class HeldTopics:
         self._queues.pop(topic, None)
         return None
 
-    def release(self, topic: str, held: Held) -> None:
-        """Remove ``held`` from the head of its queue, after its events were sent."""
-        if not held.released.done():
-            held.released.set_result(None)
+    def release(self, topic: str, waiting: WaitingEvents) -> None:
+        """Remove ``waiting`` from the head of its queue, after its events were sent."""
+        if not waiting.released.done():
+            waiting.released.set_result(None)
             self._queues[topic].popleft()
-            self._waiting[topic] -= len(held.events)
+            self._waiting[topic] -= len(waiting.events)
 
     def fail(self, error: CdcError) -> None:
         """Fail all queued events. The next session redelivers them."""
         for queue in self._queues.values():
-            for held in queue:
-                fail(held.released, error)
+            for waiting in queue:
+                fail(waiting.released, error)
         self._queues.clear()
         self._waiting.clear()
 

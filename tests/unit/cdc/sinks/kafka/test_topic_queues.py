@@ -5,7 +5,7 @@ import pytest
 from cdc.errors import SinkUncertain
 from cdc.outbox import Event
 from cdc.sinks.kafka.client.batches import KafkaDelivery
-from cdc.sinks.kafka.held_topics import HeldTopics, pauses_s
+from cdc.sinks.kafka.topic_queues import TopicQueues, pauses_s
 
 
 def events(count: int) -> list[Event]:
@@ -19,10 +19,10 @@ def delivery() -> KafkaDelivery:
 async def test_waiting_events_are_released_in_order_before_the_topic_is_unblocked() -> (
     None
 ):
-    missing = HeldTopics("host:1")
+    missing = TopicQueues("host:1")
     first, second = delivery(), delivery()
-    missing.hold("t", events(1), first)
-    missing.hold("t", events(2), second)
+    missing.add("t", events(1), first)
+    missing.add("t", events(2), second)
 
     for expected in (first, second):
         held = missing.first("t")
@@ -37,10 +37,10 @@ async def test_waiting_events_are_released_in_order_before_the_topic_is_unblocke
 
 
 async def test_waiting_events_are_counted_in_one_line_per_topic() -> None:
-    missing = HeldTopics("host:1")
-    missing.hold("a", events(1), delivery())
-    missing.hold("b", events(2), delivery())
-    missing.hold("a", events(3), delivery())
+    missing = TopicQueues("host:1")
+    missing.add("a", events(1), delivery())
+    missing.add("b", events(2), delivery())
+    missing.add("a", events(3), delivery())
 
     assert missing.lines({"b": "cannot be made: policy"}) == [
         (
@@ -56,9 +56,9 @@ async def test_waiting_events_are_counted_in_one_line_per_topic() -> None:
 
 
 async def test_failure_fails_every_delivery_and_clears_the_queue() -> None:
-    missing = HeldTopics("host:1")
+    missing = TopicQueues("host:1")
     waiting = delivery()
-    missing.hold("a", events(1), waiting)
+    missing.add("a", events(1), waiting)
     held = missing.first("a")
     assert held is not None
 

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from cdc.sinks.kafka.client.batches import RecordBatch
     from cdc.sinks.kafka.settings import KafkaSettings
 
-_REFUSED: Final = frozenset({2, 17, 21, 35, 42, 43, 76, 87})
+_REJECTED: Final = frozenset({2, 17, 21, 35, 42, 43, 76, 87})
 """Error codes that reject a batch permanently."""
 
 
@@ -117,8 +117,8 @@ class LearnedLimits:
             return self._bad_timestamp(batch, now_ms)
         if isinstance(exc, kafka_errors.TopicAuthorizationFailedError):
             self.denied.add(batch.topic)
-        if getattr(exc, "errno", 0) in _REFUSED:
-            return refused(batch, exc)
+        if getattr(exc, "errno", 0) in _REJECTED:
+            return rejected(batch, exc)
         return named(exc, batch.where)
 
     def silence(
@@ -130,7 +130,7 @@ class LearnedLimits:
         """
         if isinstance(message, kafka_errors.UnknownError):
             if batch.where in self.unexplained:
-                return refused(batch, message)
+                return rejected(batch, message)
             self.unexplained.add(batch.where)
         last = "" if message is None else f"; the last was {one_line(message)}"
         return SinkUncertain(
@@ -174,7 +174,7 @@ class LearnedLimits:
         before = self.clock_limits.get(batch.topic, ANY_TIME)
         if not before:
             return RecordRefused(
-                f"event {batch.first_id} is refused by {batch.where}: even the"
+                f"event {batch.first_id} is rejected by {batch.where}: even the"
                 " time of publishing is too far from the broker's clock",
                 hint="synchronize the clocks of this host and the brokers, or raise"
                 " message.timestamp.before.max.ms and message.timestamp.after.max.ms of"
@@ -183,14 +183,14 @@ class LearnedLimits:
         is_now = distance < _NEAR_NOW_MS
         self.clock_limits[batch.topic] = 0 if is_now else min(before, distance) // 2
         return SinkUncertain(
-            f"{batch.where}: the broker refuses the commit time of an event among"
+            f"{batch.where}: the broker rejects the commit time of an event among"
             f" the {batch.count} from {batch.first_id} on",
             hint="none needed: they are resent with the time of publishing; to keep"
             " commit times raise message.timestamp.before.max.ms of the topic",
         )
 
 
-def refused(batch: RecordBatch, exc: BaseException) -> RecordRefused:
+def rejected(batch: RecordBatch, exc: BaseException) -> RecordRefused:
     """Return the error for a rejected batch, naming the event at fault if known."""
     culprit = getattr(exc, "event_id", None)
     event = f"event {culprit or batch.first_id}"
@@ -199,36 +199,36 @@ def refused(batch: RecordBatch, exc: BaseException) -> RecordRefused:
         event += f" (one of a batch of {batch.count} from {batch.first_id} on)"
     elif others:
         event += f", or one of the {others} sent with it,"
-    reason = f"is refused by {batch.where}: {one_line(exc)}"
-    refusal = RecordRefused(
+    reason = f"is rejected by {batch.where}: {one_line(exc)}"
+    rejection = RecordRefused(
         f"{event} {reason}",
         hint="change the topic config or the broker-side validation that rejects it;"
         " nothing after it is published until then",
         event_position=getattr(exc, "event_position", ""),
     )
-    refusal.others = [
+    rejection.others = [
         RecordRefused(f"it {reason}", event_position=position)
         for position in getattr(exc, "others", ())
         if position
     ]
-    return refusal
+    return rejection
 
 
 def larger_records(
-    refusal: RecordTooLarge, settings: KafkaSettings, topic_limit_bytes: int
+    rejection: RecordTooLarge, settings: KafkaSettings, topic_limit_bytes: int
 ) -> str:
     """Return the remedy for a record that is too large.
 
     The remedy increases only the limits that the record exceeds: the relay's, the
     topic's, or both.
     """
-    needed = -(-refusal.size_bytes // _MIB) * _MIB
+    needed = -(-rejection.size_bytes // _MIB) * _MIB
     steps = []
-    if settings.max_request_bytes < refusal.size_bytes:
+    if settings.max_request_bytes < rejection.size_bytes:
         steps.append(f"set CDC_KAFKA__MAX_REQUEST_BYTES={needed} here")
-    if topic_limit_bytes < refusal.size_bytes:
+    if topic_limit_bytes < rejection.size_bytes:
         config = f"max.message.bytes={needed}"
-        command = configure_topic(settings.bootstrap_servers, refusal.topic, config)
+        command = configure_topic(settings.bootstrap_servers, rejection.topic, config)
         unless = "" if topic_limit_bytes else "unless the topic allows more already, "
         steps.append(f"{unless}run {command}")
     todo = ", and ".join(steps) or "raise the broker's own limit"

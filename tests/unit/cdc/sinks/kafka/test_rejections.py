@@ -16,7 +16,7 @@ from cdc.errors import (
 )
 from cdc.sinks.kafka.client.batches import RecordBatch
 from cdc.sinks.kafka.client.errors import TlsFailure, named
-from cdc.sinks.kafka.refusals import LearnedLimits, larger_records
+from cdc.sinks.kafka.rejections import LearnedLimits, larger_records
 from cdc.sinks.kafka.settings import KafkaSettings
 
 if TYPE_CHECKING:
