@@ -201,7 +201,10 @@ class _Redis(DemoSink):
 
     @override
     async def read(self, received: Received) -> None:
-        async with Redis.from_url(self._url, decode_responses=True) as client:
+        # With a socket timeout, redis-py uses asyncio.wait_for(), which can swallow a
+        # cancellation on Python 3.11. The demo has its own time limit.
+        client = Redis.from_url(self._url, decode_responses=True, socket_timeout=None)
+        async with client:
             start = "-"
             while True:
                 entries: Any = await client.xrange(TOPIC, start, count=1000)

@@ -249,7 +249,11 @@ async def program(
 ) -> tuple[int, str, str]:
     """Run ``python -m module``; return its exit code, stdout and stderr."""
     process = await warm.start(module, arguments, settings)
-    async with asyncio.timeout(deadline_s):
-        out, err = await process.communicate()
+    try:
+        async with asyncio.timeout(deadline_s):
+            out, err = await process.communicate()
+    except TimeoutError:
+        process.kill()
+        raise
     assert process.returncode is not None
     return process.returncode, out.decode(), err.decode()

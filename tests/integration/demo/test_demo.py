@@ -6,10 +6,12 @@ import asyncio
 import os
 import re
 import signal
+from contextlib import ExitStack
 
 import pytest
 
 from cdc.demo.reader import Received
+from cdc.demo.sinks import DEMO_SINKS
 from cdc.demo.writer import total_events
 from tests.relays.process import cdc
 from tests.relays.warm import start
@@ -58,6 +60,23 @@ def test_changed_or_missing_header_fails_the_verification():
         received.add({"id": event_id, "type": "T", "cdc.position": "", **own}, "key")
 
     assert received.intact({event_id: {"tenant": "a"} for event_id in "1234"}) == 1
+
+
+@pytest.mark.redis
+@pytest.mark.slow
+async def test_redis_consumer_stops_whenever_it_is_cancelled():
+    with ExitStack() as servers:
+        sink = DEMO_SINKS["redis"]()
+        sink.start(servers, print)
+        for turns in range(100):
+            reader = asyncio.create_task(sink.read(Received()))
+            for _ in range(turns):
+                await asyncio.sleep(0)
+
+            reader.cancel()
+
+            await asyncio.wait([reader], timeout=10)
+            assert reader.cancelled(), turns
 
 
 async def test_servers_option_runs_until_interrupted() -> None:
