@@ -9,13 +9,15 @@ from typing import TYPE_CHECKING, Final
 from cdc.audit.heartbeat import INTERVAL_S, STALE_S, read_heartbeats
 from cdc.audit.problems import reporting
 from cdc.parking.store import ParkingStore
+from cdc.position import SlotGone
 from cdc.position.record import KnownLosses
-from cdc.relay.health import Evidence, Problem, Readiness, assess
+from cdc.relay.health import SLOT_GONE, Evidence, Problem, Readiness, assess
 from cdc.relay.leadership import PREPARED, parse_stored
 from cdc.relay.lock import lock_holder
 from cdc.relay.source_probe import Lag
 from cdc.relay_states import State
 from cdc.sinks import remedies_of
+from slots.errors import SlotLost
 from slots.postgres import connect
 from slots.state.limits import show_seconds
 
@@ -133,7 +135,11 @@ async def read_status(
     obstacles: list[Problem] = []
     if status.parked is not None and status.state not in (*_LEADING, UNKNOWN):
         async with reporting("Postgres or the sink", obstacles, limit_s):
-            await probe.check_start(sink.positions)
+            try:
+                await probe.check_start(sink.positions)
+            except (SlotGone, SlotLost):
+                alarms = [one for one in alarms if one.kind not in SLOT_GONE]
+                raise
     processes = _process_problems(status, can_start=not obstacles)
     position = status.position
     evidence = Evidence(

@@ -52,6 +52,9 @@ _OWN_KINDS: Final = frozenset(
 They are ignored in its input, where they would keep themselves active.
 """
 
+SLOT_GONE: Final = frozenset({Kind.LOST, Kind.MISSING})
+"""The alarms that only repeat a relay's own report of a lost slot."""
+
 SERVER_KINDS: Final = frozenset({Kind.SLOT_COUNT, Kind.NO_WAL_LIMIT})
 """Advice about the server's settings, which says nothing about delivery."""
 
@@ -271,7 +274,7 @@ def _new_alarms(evidence: Evidence) -> Iterable[Finding]:
     """Return the source's alarms, except those that repeat the relay's own problems."""
     ignored = _OWN_KINDS | SERVER_KINDS
     if evidence.state in _MISMATCHED:
-        ignored |= {Kind.LOST, Kind.MISSING}
+        ignored |= SLOT_GONE
     # An unreachable server stops the relay and the source's monitor with one error.
     errors = [one.reason for one in evidence.obstacles if one.reason != evidence.state]
     return (

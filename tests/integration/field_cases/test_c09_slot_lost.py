@@ -119,6 +119,8 @@ async def test_c09_a_slot_lost_by_the_wal_limit_stops_the_relay_at_once(
     if int(shop.source.version) >= 17:
         assert "is lost (wal_removed)" in stderr
     assert "raise max_slot_wal_keep_size to at least" in stderr
+    problems = json.loads((await shop.cdc("status", "--json"))[1])["problems"]
+    assert sum("cdc recover" in one["remedy"] for one in problems) == 1, problems
     row = await shop.source.slot_row()
     assert row is not None
     assert row["wal_status"] == "lost"
