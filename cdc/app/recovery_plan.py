@@ -58,7 +58,7 @@ def plan_lines(plan: RecoveryPlan) -> list[str]:
     ):
         events += ", plus any that are written meanwhile"
     if counts.present:
-        events += f"; the sink already has {counts.present:,} others"
+        events += f"; the sink already has {counts.present:,} more"
     has_rows = plan.steps != (Step.ACCEPT_LOSSES,) and plan.situation.position
     return [
         *filter(None, [_happened(plan)]),

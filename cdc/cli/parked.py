@@ -19,6 +19,7 @@ from cdc.cli.startup import (
 )
 from cdc.errors import ExitCode, SettingsError
 from slots.program import echo
+from slots.text import counted
 
 if TYPE_CHECKING:
     from cdc.app.parked import ParkedEvents
@@ -197,9 +198,22 @@ def _park(place: ParkedEvents, names: list[str]) -> None:
     )
 
 
-def _print_answer(action: Action, answer: dict[str, Any], *, as_json: bool) -> None:
+def _print_left(left: dict[str, str], not_compared: dict[str, str]) -> None:
+    """Print why events stay parked, and only count those that they block."""
     from cdc.parking.release import WAITS_FOR_EARLIER
 
+    rejected = [one for one, reason in left.items() if reason != WAITS_FOR_EARLIER]
+    for position in rejected:
+        echo(f"{position} stays parked: {left[position]}")
+        if why := not_compared.get(position):
+            echo(f"{position}: the stored copy was retried, not its row: {why}")
+    if blocked := len(left) - len(rejected):
+        events = counted(blocked, "event stays", "events stay")
+        echo(f"{events} parked behind an earlier one")
+    _advise(rejected)
+
+
+def _print_answer(action: Action, answer: dict[str, Any], *, as_json: bool) -> None:
     for position in () if as_json else answer.get("corrected", ()):
         echo(f"{position}: its row was updated, and the retry uses the corrected row")
     if as_json:
@@ -208,20 +222,7 @@ def _print_answer(action: Action, answer: dict[str, Any], *, as_json: bool) -> N
         echo(f"this waits {answer['waits']}")
     else:
         verb = "delivered" if action is Action.RETRY else "discarded"
-        count = len(answer["done"])
-        echo(f"{count} event{'s' * (count != 1)} {verb}")
-        for position, reason in answer["left"].items():
-            echo(f"{position} stays parked: {reason}")
-            if reason != WAITS_FOR_EARLIER and (
-                why := answer.get("not_compared", {}).get(position)
-            ):
-                echo(f"{position}: the stored copy was retried, not its row: {why}")
-        _advise(
-            [
-                one
-                for one, reason in answer["left"].items()
-                if reason != WAITS_FOR_EARLIER
-            ]
-        )
+        echo(f"{counted(len(answer['done']), 'event')} {verb}")
+        _print_left(answer["left"], answer.get("not_compared", {}))
     if answer["left"]:
         raise typer.Exit(int(ExitCode.UNACKNOWLEDGED))

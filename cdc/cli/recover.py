@@ -87,4 +87,4 @@ def recover(
         result = {"dry_run": dry_run, "published": published, "done": done}
         print_json(plan_facts(plan) | result)
     elif done:
-        echo(*done, "Recovered. Running relays resume by themselves; start any other.")
+        echo(*done, "Recovered. A running relay resumes; if it has exited, start it.")

@@ -94,7 +94,7 @@ def compare(
         return Comparison(
             Change.OTHER_CLUSTER,
             f"{relay} left cluster {known.system_id} at {position.end_lsn}; this server"
-            f" belongs to cluster {system_id}",
+            f" belongs to cluster {system_id}, as after a major upgrade or a move",
         )
     has_oids = known.database_oid and catalog.database_oid
     if has_oids and known.database_oid == catalog.database_oid:

@@ -84,7 +84,7 @@ class FrameStream(Protocol):
         """The highest position that was confirmed."""
 
     async def read(self) -> list[Frame]:
-        """Wait for messages and return them all; after the last, raise the failure."""
+        """Wait for messages; once the buffer is drained, raise the stream's error."""
 
     def interrupt(self) -> None:
         """Make a waiting :meth:`read` return."""

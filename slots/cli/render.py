@@ -121,7 +121,7 @@ def slot_details(found: Diagnosis) -> RenderableType:
         f" {show_bytes(found.gap_bytes)}",
         "left": f"{show_bytes(left.safe_bytes)} ({show_share(left.share)} used)"
         if left
-        else "no limit",
+        else ("nothing" if slot.is_lost else "no limit"),
         "growth": show_rate(trend.growth_bytes_s),
         "time to loss": show_seconds(found.time_to_loss_s),
         "xmin age": f"{show_count(slot.xmin_age)} (catalog"

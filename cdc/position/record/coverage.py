@@ -222,7 +222,7 @@ class Coverage:
 
     @cached_property
     def by_table(self) -> Mapping[int, Covered]:
-        """The entries of ``covered``, by oid."""
+        """The xid ranges that may have been missed in each published table, by oid."""
         return {covered.table: covered for covered in self.covered}
 
     @cached_property

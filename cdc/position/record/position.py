@@ -112,7 +112,7 @@ class Position:
 
     @property
     def own_epochs(self) -> tuple[int, ...]:
-        """The epochs whose transaction ids are known to be this server's."""
+        """The epochs with comparable xids: only source switches separate them."""
         switched = self.coverage.switch_epochs
         return switched if self.epoch in switched else (self.epoch,)
 

@@ -225,7 +225,7 @@ def larger_records(
     needed = -(-rejection.size_bytes // _MIB) * _MIB
     steps = []
     if settings.max_request_bytes < rejection.size_bytes:
-        steps.append(f"set CDC_KAFKA__MAX_REQUEST_BYTES={needed} here")
+        steps.append(f"set CDC_KAFKA__MAX_REQUEST_BYTES={needed} for the relay")
     if topic_limit_bytes < rejection.size_bytes:
         config = f"max.message.bytes={needed}"
         command = configure_topic(settings.bootstrap_servers, rejection.topic, config)

@@ -65,6 +65,10 @@ async def test_oversized_event_blocks_its_key_until_the_limit_is_raised(
         code, out, err = await cdc("parked", "retry", large, settings=settings)
         assert code == 5, err
         assert "stays parked: event" in out
+        _, listed, _ = await cdc("parked", "--json", settings=settings)
+        code, out, _ = await cdc("parked", "retry", "--all", settings=settings)
+        named = [one["id"] for one in json.loads(listed) if one["position"] in out]
+        assert (code, named) == (5, [large])
         await topics.configure(topic, max_message_bytes=1_000_000)
         code, out, err = await cdc(
             "parked", "retry", "--all", "--json", settings=settings

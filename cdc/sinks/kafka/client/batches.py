@@ -245,6 +245,8 @@ def _accepted(event: Event, batch: RecordBatch, topic: Topic, max_bytes: int) ->
     if size > max_bytes:
         batch.first_id, batch.size_bytes = event.event_id, size
         reason = f"CDC_KAFKA__MAX_REQUEST_BYTES is {max_bytes}"
+        if 0 < topic.limit_bytes < size:
+            reason += f", and the topic's max.message.bytes is {topic.limit_bytes}"
         raise too_large(batch, reason, max_bytes, reference_of(event.headers))
     return event
 

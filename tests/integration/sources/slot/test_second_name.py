@@ -352,7 +352,7 @@ async def test_init_refuses_a_polling_relay_whose_slot_name_another_relay_uses(f
     await first.publishes(2)
 
 
-async def test_printed_settings_end_a_polling_relays_warning_about_a_foreign_slot(
+async def test_suggested_settings_clear_unused_slot_warning(
     first,
 ):
     second = replace(elsewhere(first), overrides=POLLING)

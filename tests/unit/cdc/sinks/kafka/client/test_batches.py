@@ -44,10 +44,14 @@ def event(
 
 
 def packing(
-    events: list[Event], *, age_limit_ms: int = DAY_MS, **changes: Any
+    events: list[Event],
+    *,
+    age_limit_ms: int = DAY_MS,
+    limit_bytes: int = 0,
+    **changes: Any,
 ) -> Iterator[RecordBatch]:
     unkeyed = itertools.cycle(range(3))
-    topic = Topic("t", 3, limit_bytes=0, age_limit_ms=age_limit_ms, unkeyed=unkeyed)
+    topic = Topic("t", 3, limit_bytes, age_limit_ms=age_limit_ms, unkeyed=unkeyed)
     limits = {"max_record_bytes": 1000, "now_ms": NOW_MS}
     return pack(
         events,
@@ -202,6 +206,16 @@ def test_detected_headers_are_dropped_instead_of_rejecting_the_event():
     assert [line["event"] for line in logs] == ["headers_dropped"]
     with pytest.raises(RecordRefused, match="too large"):
         list(packing([configured]))
+
+
+@pytest.mark.parametrize(("limit", "is_named"), [(1234, True), (5678, False)])
+def test_rejection_names_the_topics_limit_if_that_is_exceeded_too(limit, is_named):
+    large = event(b"a", b"")._replace(value=bytes(2000))
+
+    with pytest.raises(RecordRefused) as raised:
+        list(packing([large], limit_bytes=limit))
+
+    assert (str(limit) in str(raised.value)) == is_named
 
 
 def test_oversized_event_is_rejected_without_being_copied():

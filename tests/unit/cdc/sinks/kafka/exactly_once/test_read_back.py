@@ -27,7 +27,7 @@ def event_with(*headers: tuple[str, bytes | None]) -> Event:
     st.sets(st.tuples(st.integers(1, 5), st.integers(0, 40))),
     st.tuples(st.integers(1, 5), st.integers(0, 40)),
 )
-def test_event_counts_as_published_only_if_found(
+def test_event_missing_from_read_back_is_resent(
     found: set[tuple[int, int]], asked: tuple[int, int]
 ) -> None:
     published = PublishedEvents()
