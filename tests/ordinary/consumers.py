@@ -1,5 +1,6 @@
 """The services that receive the events. ``settings`` point a relay at one."""
 
+import asyncio
 import contextlib
 import json
 import time
@@ -51,11 +52,29 @@ class KafkaConsumer(contextlib.AsyncExitStack):
 
     async def expire(self, ids):
         """Delete the oldest records, as the broker would at its next check."""
-        await self.topics.configure(self.topic, retention_ms=TOPIC_RETENTION_S * 1000)
         log = await self._log.read()
+        await self.enter_async_context(self._following())
+        await self.topics.configure(self.topic, retention_ms=TOPIC_RETENTION_S * 1000)
         ends = {one.partition: one.offset + 1 for one in log if one.event_id in ids}
         for partition, end in ends.items():
             await self.topics.delete_records(self.topic, partition, end)
+
+    @contextlib.asynccontextmanager
+    async def _following(self):
+        """Keep reading, so that the broker's own check deletes no unread record."""
+        is_open = True
+
+        async def follow():
+            while is_open:
+                await self._log.read()
+                await asyncio.sleep(1)
+
+        task = asyncio.create_task(follow())
+        try:
+            yield
+        finally:
+            is_open = False
+            await task
 
 
 class HttpConsumer(contextlib.AsyncExitStack):

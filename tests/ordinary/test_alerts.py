@@ -6,6 +6,7 @@ import re
 import pytest
 
 from tests.ordinary.consumers import KafkaConsumer
+from tests.ordinary.database import wait
 
 pytestmark = [pytest.mark.postgres, pytest.mark.timeout(600)]
 
@@ -79,9 +80,16 @@ async def test_retention_is_stalled(open_shop, consumer):
         )
         await shop.opens_ticket("WalferryRetentionStalled")
         await database.sql("SELECT pg_drop_replication_slot('forgotten')")
-    async with shop.incident(), shop.application.transaction() as forgotten:
-        await shop.application.change_order(forgotten)
-        await shop.opens_ticket("WalferryRetentionStalled")
+
+    async def is_stalled():
+        name = "walferry_retention_stalled_seconds"
+        return max([await one.metric(name) for one in shop.relays.values()]) > 30
+
+    # The metric shows an open transaction at once; the alarm allows it half an hour.
+    async with shop.routine(), shop.application.transaction() as batch_job:
+        await shop.application.change_order(batch_job)
+        await wait(is_stalled, "pruning has been stalled for 30 s")
+        assert not await shop.prometheus.alerts('alertname="WalferryRetentionStalled"')
 
 
 @pytest.mark.slow
