@@ -81,8 +81,8 @@ SHARED_KAFKA = {
 # These take up to two minutes each, so they start first. Started last, one would keep
 # running while the other workers are idle.
 LONG = {"test_deployment.py", "test_demo.py", "test_fixed_seeds.py"}
-COMBINATIONS = [("15", "wal2json"), ("15", "pgoutput"), ("18", "pgoutput")]
-FURTHER_COMBINATIONS = [(major, "pgoutput") for major in ("14", "16", "17", "19")]
+COMBINATIONS = [("15", "wal2json"), ("18", "pgoutput")]
+FURTHER_COMBINATIONS = [(major, "pgoutput") for major in ("14", "15", "16", "17", "19")]
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

@@ -218,6 +218,7 @@ async def everything(stage: Stage, wanted: set[str]) -> Counter[str]:
     return found
 
 
+@pytest.mark.slow
 async def test_every_row_arrives_through_a_crash_and_a_prepared_transaction(
     recovery: Stage,
 ) -> None:

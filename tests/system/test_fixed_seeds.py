@@ -26,7 +26,9 @@ GROUPS = {
 }
 
 
-@pytest.mark.parametrize("group", GROUPS)
+@pytest.mark.parametrize(
+    "group", ["kills", pytest.param("others", marks=pytest.mark.slow)]
+)
 @pytest.mark.faults
 @pytest.mark.postgres
 @pytest.mark.kafka

@@ -172,6 +172,7 @@ async def publish_then_update(shop, topics, count, *, removed, change="SELECT"):
     ],
     ids=["own txid", "no txid", "reset txid", "another cluster's txid"],
 )
+@pytest.mark.slow
 async def test_updated_row_is_not_taken_for_the_newest_event_of_a_compacted_key(
     undated, topic, topics, change
 ):

@@ -17,7 +17,7 @@ from tests.integration.audit.stage import (
 )
 from tests.integration.audit.test_kafka import KafkaRelay
 
-pytestmark = [pytest.mark.postgres, pytest.mark.kafka]
+pytestmark = [pytest.mark.postgres, pytest.mark.kafka, pytest.mark.slow]
 
 DAY_MS = 86_400_000
 UPDATE = "UPDATE outbox SET type = type"

@@ -34,6 +34,7 @@ async def values(broker: LocalKafka, topic: str) -> list[bytes]:
         return [record.value for record in await topics.read_to_end(topic)]
 
 
+@pytest.mark.slow
 async def test_acknowledged_records_survive_kill_and_stop(
     private_kafka: Callable[..., LocalKafka], topic: str
 ) -> None:

@@ -12,7 +12,7 @@ from tests.servers.postgres import connect
 
 __all__ = ["shop"]
 
-pytestmark = [pytest.mark.postgres, pytest.mark.kafka]
+pytestmark = [pytest.mark.postgres, pytest.mark.kafka, pytest.mark.slow]
 
 PARTITIONED = """ PARTITION BY LIST (type);
 CREATE TABLE outbox_default PARTITION OF outbox DEFAULT
@@ -318,7 +318,6 @@ async def test_replay_stops_if_it_cannot_record_a_row_that_it_leaves_to_the_oper
     await assert_left_to_operator(shop, newest)
 
 
-@pytest.mark.slow
 async def test_rows_left_to_the_operator_take_several_replays_if_too_many_to_record(
     shop, tmp_path
 ):

@@ -16,7 +16,7 @@ from tests.servers.postgres import connect
 
 __all__ = ["shop"]
 
-pytestmark = [pytest.mark.postgres, pytest.mark.kafka]
+pytestmark = [pytest.mark.postgres, pytest.mark.kafka, pytest.mark.slow]
 
 KEYS = [f"key{number}" for number in range(300)]
 # A copy of txid, seq and time together cannot be told from an old row that was updated.
@@ -106,14 +106,12 @@ async def last_values(shop):
     "steps",
     [
         "write stream drop write accept replay",
-        pytest.param("write stream drop write resnapshot", marks=pytest.mark.slow),
-        pytest.param("drop write accept replay", marks=pytest.mark.slow),
+        "write stream drop write resnapshot",
+        "drop write accept replay",
         "drop write resnapshot",
         "drop write write rewrite resnapshot",
         "stream drop write accept write stream rewrite replay replay",
-        pytest.param(
-            "polling write stream write stream replay", marks=pytest.mark.slow
-        ),
+        "polling write stream write stream replay",
         "polling write stream write slot replay",
     ],
 )

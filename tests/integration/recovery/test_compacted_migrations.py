@@ -11,7 +11,7 @@ from tests.servers.postgres import connect
 
 __all__ = ["shop"]
 
-pytestmark = [pytest.mark.postgres, pytest.mark.kafka]
+pytestmark = [pytest.mark.postgres, pytest.mark.kafka, pytest.mark.slow]
 
 CREATE = "CREATE TABLE rebuilt (LIKE outbox INCLUDING ALL);"
 UPDATE_LATER_SEQ = """

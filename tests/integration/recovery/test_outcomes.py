@@ -85,6 +85,7 @@ async def test_skipped_rows_are_not_pruned_until_replayed_or_discarded(shop):
 
 @pytest.mark.parametrize("columns", ["txid", "legacy"])
 @pytest.mark.parametrize("policy", [SKIP, PARK])
+@pytest.mark.slow
 async def test_row_rejected_for_a_null_id_is_not_pruned_after_it_gets_an_id(
     shop, columns, policy
 ):

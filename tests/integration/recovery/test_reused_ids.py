@@ -98,6 +98,7 @@ async def restored(
 
 
 @pytest.mark.parametrize("kind", IDS)
+@pytest.mark.slow
 async def test_id_reused_after_a_restore_does_not_count_as_published(
     private_postgres: Callable[..., LocalPostgres],
     source_of: Callable[..., Awaitable[Source]],

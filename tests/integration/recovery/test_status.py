@@ -163,6 +163,7 @@ async def test_wait_for_a_missing_topic_is_shown_and_ends_with_its_creation(
 
 @pytest.mark.kafka
 @pytest.mark.parametrize("recovery", RECOVERIES)
+@pytest.mark.slow
 async def test_recovery_that_is_stopped_and_then_killed_is_repeated_in_full(
     source, restored, to_kafka, topics, topic, recovery
 ):
@@ -207,6 +208,7 @@ async def test_failed_backfill_stores_only_its_leader_term_and_why_it_stopped(
 
 
 @pytest.mark.parametrize("kind", ["polling", "slot"])
+@pytest.mark.slow
 async def test_polling_relay_can_start_without_its_first_snapshot_after_that_failed(
     source, restored, tmp_path, kind
 ):

@@ -44,6 +44,7 @@ def with_own_file(first):
     return replace(first, path=first.path.with_name("second"))
 
 
+@pytest.mark.slow
 async def test_second_service_is_refused_even_across_the_leaders_restart(first):
     await first.succeeds("init")
     second = with_own_file(first)
@@ -76,6 +77,7 @@ async def test_second_service_is_refused_even_across_the_leaders_restart(first):
     assert second.ids() == first.ids()[-2:-1]
 
 
+@pytest.mark.slow
 async def test_refused_relay_can_replace_the_leader_as_printed(first):
     await first.succeeds("init")
     second = with_own_file(first)
@@ -111,6 +113,7 @@ async def test_rolling_change_of_sink_and_position_store_needs_no_setting(first)
 
 
 @pytest.mark.rabbitmq
+@pytest.mark.slow
 async def test_standby_with_another_address_for_the_same_broker_takes_over_at_once(
     first, rabbitmq, topic
 ):
@@ -153,6 +156,7 @@ async def test_check_warns_if_it_cannot_see_the_leader(
 
 
 @pytest.mark.parametrize("change", [{"CDC_SINK": "other:Sink"}, OTHER_TOPICS], ids=str)
+@pytest.mark.slow
 async def test_relay_with_the_same_position_but_another_destination_stands_by_briefly(
     first, change
 ):

@@ -17,7 +17,7 @@ from tests.relays.to_file import FileRelay
 from tests.servers.postgres import connect
 from tests.waiting import eventually
 
-pytestmark = pytest.mark.postgres
+pytestmark = [pytest.mark.postgres, pytest.mark.slow]
 
 UNCOUNTED_UPDATE = "SET track_counts = off; UPDATE {} SET type = type"
 IN_LOCAL_TIME = """

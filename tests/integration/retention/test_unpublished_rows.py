@@ -126,6 +126,7 @@ async def test_rows_from_before_the_relay_are_kept_until_replayed(
         "ALTER TABLE outbox ALTER COLUMN type TYPE varchar(99)",
     ],
 )
+@pytest.mark.slow
 async def test_unpublished_row_is_still_kept_after_it_is_rewritten(
     shop: FileRelay, rewrite: str
 ) -> None:

@@ -36,6 +36,7 @@ FORGETS = {
 }
 
 
+@pytest.mark.slow
 async def test_events_with_old_timestamps_are_not_duplicated_after_a_lost_response(
     kafka_certificate: Certificate, topic: str
 ) -> None:

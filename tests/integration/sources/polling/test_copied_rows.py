@@ -12,7 +12,7 @@ from tests.servers.postgres import OUTBOX, connect
 from tests.servers.postgres_copies import promote, standby_of
 from tests.waiting import eventually
 
-pytestmark = pytest.mark.postgres
+pytestmark = [pytest.mark.postgres, pytest.mark.slow]
 
 ROWS = "SELECT coalesce(array_agg(id::text), '{}') FROM outbox"
 IMPORT = "INSERT INTO outbox SELECT * FROM imported RETURNING id::text"

@@ -41,7 +41,7 @@ async def unproven(relay):
     return json.loads(out)[0]["unproven"]
 
 
-@pytest.mark.parametrize("rows", [3, 65_000])
+@pytest.mark.parametrize("rows", [3, pytest.param(65_000, marks=pytest.mark.slow)])
 async def test_upgrade_adds_receipts_for_published_rows_but_not_for_a_copied_txid(
     relay, rows
 ):

@@ -289,6 +289,7 @@ async def test_adding_an_outbox_table_is_not_mistaken_for_a_restore(
     assert forgetful.position().recovery.doubt == ""
 
 
+@pytest.mark.slow
 async def test_xids_that_a_restored_volume_assigns_again_are_not_taken_as_published(
     shop,
 ):

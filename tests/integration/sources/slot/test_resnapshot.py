@@ -185,6 +185,7 @@ async def test_bounds_are_required_without_a_stored_position(
     assert [event.event_id for event in sink.events] == await ids(outbox)
 
 
+@pytest.mark.slow
 async def test_rows_of_a_savepoint_of_an_open_transaction_are_not_lost(
     outbox: Source,
 ) -> None:
@@ -298,6 +299,7 @@ async def grown(source: Source, size: int) -> bool:
 
 
 @pytest.mark.parametrize("version", ["15", "18"])
+@pytest.mark.slow
 async def test_stream_duplicates_are_dropped_if_no_snapshot_can_be_exported(
     private_postgres: Callable[..., LocalPostgres],
     source_of: Callable[..., Awaitable[Source]],
@@ -347,6 +349,7 @@ async def test_stream_duplicates_are_dropped_if_no_snapshot_can_be_exported(
     assert sorted(event.event_id for event in sink.events) == sorted(await ids(source))
 
 
+@pytest.mark.slow
 async def test_publication_change_during_a_resnapshot_is_detected(
     source_of: Callable[..., Awaitable[Source]],
 ) -> None:

@@ -104,6 +104,7 @@ async def test_stopped_relays_slot_is_refused_and_each_remedy_works(
     await second.publishes(2)
 
 
+@pytest.mark.slow
 async def test_running_relays_slot_is_refused_even_across_its_restart(first):
     await first.succeeds("init")
     second = elsewhere(first)
