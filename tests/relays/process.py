@@ -254,6 +254,7 @@ async def program(
             out, err = await process.communicate()
     except TimeoutError:
         process.kill()
+        await process.wait()
         raise
     assert process.returncode is not None
     return process.returncode, out.decode(), err.decode()

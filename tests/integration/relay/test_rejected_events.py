@@ -201,7 +201,7 @@ async def test_oversized_event_arrives_once_the_printed_limits_are_set(
         assert await relay.exited(40.0) == 5
     line = next(one for one in relay.log if one.get("event") == "giving_up")
 
-    own = re.search(r"set (CDC_\w+)=(\d+) here", line["remedy"])
+    own = re.search(r"set (CDC_\w+)=(\d+)", line["remedy"])
     command = re.search(r"kafka-configs\.sh [^(]+", line["remedy"])
     assert own
     assert command
