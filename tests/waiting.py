@@ -11,9 +11,7 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar, overload
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-# The pause between polls grows with the wait, so that a long wait costs little CPU.
-_MIN_POLL_S = 0.02
-_MAX_POLL_S = 0.2
+_POLL_S = 0.02
 # Long enough to distinguish a hang from a busy machine. A test of a promised duration
 # passes its own deadline.
 _PATIENCE_S = 30.0
@@ -44,7 +42,7 @@ async def eventually(
     The condition may be sync or async, and an AssertionError counts as false. ``what``
     describes it in the failure message.
     """
-    began_at = time.monotonic()
+    deadline = time.monotonic() + deadline_s
     while True:
         seen: object
         try:
@@ -55,11 +53,10 @@ async def eventually(
             seen = result
         except AssertionError as exc:
             seen = exc
-        waited_s = time.monotonic() - began_at
-        if waited_s > deadline_s:
+        if time.monotonic() > deadline:
             name = what or getattr(condition, "__name__", "the condition")
             raise AssertionError(f"not within {deadline_s} s: {name}; last: {seen!r}")
-        await asyncio.sleep(min(max(waited_s / 10, _MIN_POLL_S), _MAX_POLL_S))
+        await asyncio.sleep(_POLL_S)
 
 
 class Stopwatch:
