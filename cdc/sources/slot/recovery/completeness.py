@@ -48,7 +48,8 @@ SELECT COALESCE(pg_catalog.bool_or(
   FROM pg_catalog.unnest(%s::oid[]) AS t (oid), LATERAL (
        SELECT t.oid UNION SELECT relid FROM pg_catalog.pg_partition_tree(t.oid)) AS c
 """
-# An idle session reports its statistics after ten seconds (PGSTAT_IDLE_INTERVAL).
+# An idle session reports its statistics after ten seconds (PGSTAT_IDLE_INTERVAL). On
+# Postgres 14 it does so only at its next statement.
 _UNREPORTED_S: Final = """
 SELECT GREATEST(0, extract(epoch FROM
            pg_catalog.max(LEAST(state_change, pg_catalog.to_timestamp(%s / 1000.0)))

@@ -50,6 +50,8 @@ async def test_outage_is_reported_until_it_is_accepted(
     gone = await source.insert_event(key="inserted and deleted again")
     await source.execute("DELETE FROM outbox WHERE id::text = %s", gone)
     missed = await source.insert_event(key="missed")
+    if source.version == "14":
+        await source.disconnect()  # an idle session never reports its statistics
     async with process() as relay:
         await relay.streaming()
         await shop.has(missed)
