@@ -120,7 +120,8 @@ async def test_service_without_producer_state_gets_one_batch_at_a_time(
         if request.api != API_VERSIONS:
             return response
         describe_producers, unknown = (key.to_bytes(2) + bytes(4) for key in (61, 999))
-        return response.replace(describe_producers, unknown)
+        # Kafka 3.9 lists 61 APIs, so the count before the list matches too.
+        return unknown.join(response.rsplit(describe_producers, 1))
 
     gateway.respond = respond
     async with KafkaSink(options(gateway.address)) as sink:
