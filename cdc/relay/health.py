@@ -265,7 +265,10 @@ def _undelivered(evidence: Evidence) -> Iterator[Finding]:
         yield Finding(Kind.TOPIC_LOST, Level.CRITICAL, text, topics[0].remedy)
     if evidence.parked:
         events = counted(evidence.parked, "event is", "events are")
-        text = ": ".join(filter(None, [f"{events} parked", evidence.parked_reason]))
+        text = f"{events} parked"
+        if evidence.parked_reason:
+            which = ", the oldest" if evidence.parked > 1 else ""
+            text += f"{which} because {evidence.parked_reason}"
         remedy = "`cdc parked` shows the reasons and the next steps"
         yield Finding(Kind.PARKED, Level.WARNING, text, remedy)
 

@@ -46,6 +46,11 @@ class LastStop(NamedTuple):
     remedy: str
     runbook: str
 
+    @property
+    def cause(self) -> str:
+        """The reason, without the host and process id in parentheses at its end."""
+        return self.reason.rsplit(" (", 1)[0]
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Position:

@@ -114,6 +114,8 @@ async def test_event_parked_by_an_operator_keeps_its_cause_and_releases_its_key(
     assert await ids(topics, topic) == [large, behind]
     assert json.loads(out)["done"] == [one["position"] for one in parked]
     assert "max.message.bytes" in parked[0]["reason"]
+    stopped = next(line for line in err.splitlines() if "giving_up" in line)
+    assert parked[0]["reason"].endswith(json.loads(stopped)["reason"])
 
 
 async def test_many_refused_events_are_parked_in_seconds(

@@ -150,3 +150,12 @@ def test_alarm_that_repeats_the_current_error_is_omitted():
     health = health_of(activity, alarms=alarms)
 
     assert health.problems == [Problem("refused", "fix it"), Problem(lag.text, "look")]
+
+
+@pytest.mark.parametrize("count", [1, 500])
+def test_problem_of_parked_events_has_their_count_and_the_oldest_reason(count):
+    health = health_of(Activity(state=STREAMING), parked=count, parked_reason="no id")
+
+    (problem,) = health.problems
+    assert str(count) in problem.reason.split()
+    assert problem.reason.endswith("no id")
