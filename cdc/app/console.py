@@ -59,6 +59,9 @@ SENTENCES: Final[Mapping[str, str]] = {
     # Events that cannot be delivered
     "event_parked": "Parked: {reason}",
     "event_skipped": "Skipped: {reason}",
+    "event_discarded": "Discarded the parked event at {position}",
+    "retry_failed": "The event at {position} stays parked: {reason}",
+    "parked_delivered": "Delivered {events} events that had been parked",
     "parking_place_made": "Parking store: {what}",
     "parking_not_read": "Parked events could not be read: {reason}",
     "parking_lost": "Parked events are missing: {reason}",

@@ -154,7 +154,16 @@ def _print(found: list[dict[str, Any]]) -> None:
         echo(_line(one, one["timestamp_ms"]))
     if not found:
         echo("no event is parked")
-    _advise([one["position"] for one in found if not one["behind"]])
+    rejected = [one for one in found if not one["behind"]]
+    if rejected and (blocked := len(found) - len(rejected)):
+        # A busy key blocks so many events that the cause scrolls out of view.
+        first = rejected[0]
+        echo(
+            f"{counted(len(rejected), 'rejected event')}, blocking {blocked:,} more;"
+            f" the oldest is {first['position']}: {first['reason']}",
+            err=True,
+        )
+    _advise([one["position"] for one in rejected])
 
 
 def _line(event: dict[str, Any], at_ms: int) -> str:

@@ -17,6 +17,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 import orjson
+import structlog
 
 from cdc.errors import MappingError, SinkDenied
 from cdc.outbox import batch_of
@@ -37,6 +38,8 @@ WAITS_FOR_EARLIER: Final = "it waits for an earlier event"
 """Why a deliverable event stays parked."""
 
 _CLOCK_SKEW_MS: Final = 60_000
+
+_log = structlog.get_logger("cdc.relay")
 
 
 class Release:
@@ -158,6 +161,8 @@ class Release:
         ]
         await self._store.settle(corrected, Outcome.PUBLISHED)
         await self._store.release(positions & self._log.events.keys())
+        if positions:
+            _log.info("parked_delivered", events=len(positions))
 
     async def _discard(self, positions: set[str]) -> None:
         if positions.isdisjoint(self._log.events):
@@ -169,6 +174,10 @@ class Release:
                 if position in positions
             ]
             await self._store.settle(entries, Outcome.DISCARDED)
+            for one in entries:
+                _log.warning(
+                    "event_discarded", position=one.position, event_id=one.event_id
+                )
 
     async def _due(self, stays: set[str]) -> AsyncGenerator[list[Event], None]:
         is_ordered = self._settings.parks_key
@@ -260,6 +269,9 @@ class Release:
                 for name, awaited in self._open.items()
                 if all(map(self.in_flight.isdisjoint, awaited))
             ]
+            tried = {at for name in done for some in self._open[name] for at in some}
+            for at in sorted(tried & self._failed.keys() & log.events.keys()):
+                _log.warning("retry_failed", position=at, reason=self._failed[at])
             answers = [(name, self._result(self._open.pop(name)[0])) for name in done]
             obsolete = (
                 [*log.answers] if answers else []

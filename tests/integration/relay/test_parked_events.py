@@ -147,10 +147,20 @@ async def test_printed_command_parks_the_event_that_stopped_the_relay(
         retry, discard = re.findall(r"cdc (parked [^;]+)", told["remedy"])
         code, _out, err = await shop.cdc(*retry.split())
         assert (code, discard in err) == (5, True), err
-        assert discard in (await shop.cdc("parked"))[2]
+        failed = await relay.logged(event="retry_failed", position=left["position"])
+        assert "its id is NULL" in failed["reason"]
+
+        # Blocked events may scroll the cause out of view, so the summary repeats it.
+        _code, out, summary = await shop.cdc("parked")
+        assert len(out.splitlines()) == 2
+        assert left["reason"] in summary
+        assert discard in summary
+
         code, _out, err = await shop.cdc(*discard.split())
         assert code == 0, err
         await shop.has(behind)
+        await relay.logged(event="event_discarded", position=left["position"])
+        await relay.logged(event="parked_delivered", events=1)
         assert await relay.stop() == 0
 
 
