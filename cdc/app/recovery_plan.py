@@ -12,14 +12,11 @@ if TYPE_CHECKING:
 
     from cdc.sources.recover import RecoveryPlan
 
-_OTHER_SERVER: Final = (
-    "This is another server, as after a major upgrade, a blue/green switch or a restore"
-)
 _HAPPENED: Final = {
     MismatchCause.DROPPED: "The replication slot is gone",
     MismatchCause.INVALIDATED: "The replication slot cannot be read any further",
     MismatchCause.MOVED: "The stream has a gap",
-    MismatchCause.CLUSTER: _OTHER_SERVER,
+    MismatchCause.CLUSTER: "This is another server",
     MismatchCause.DATABASE: "This is another database, such as a restored dump",
     MismatchCause.TIMELINE: "A standby that was behind has been promoted",
     MismatchCause.PUBLICATION: "The publication may have omitted rows",
