@@ -173,6 +173,7 @@ class RelayMetrics:
         info.labels(version=version("walferry")).set(1)
         self.window: Window | None = None
         self._detached_oldest_at_s: float | None = None  # Unix time
+        self._streaming_since = math.inf  # monotonic
         self._backlog_s = 0.0
         self.halt: Halt | None = None
         self.oldest_unread_at_s: float | None = None  # Unix time
@@ -189,6 +190,8 @@ class RelayMetrics:
             self._state.labels(state=state.value).set(float(state is current))
         is_leader = current in (State.STREAMING, State.DRAINING)
         self._leader.set(float(is_leader))
+        if current is State.STREAMING:
+            self._streaming_since = time.monotonic()
         if current is State.STANDBY:
             # The leader will publish the events that we left unacknowledged.
             self._detached_oldest_at_s = None
@@ -236,9 +239,7 @@ class RelayMetrics:
         The age keeps growing while the relay is disconnected. Then, and while the relay
         is behind, it also covers the unread events that the source's monitor reports.
         """
-        since_s = self._detached_oldest_at_s
-        if since_s is None and self.window and self.window.oldest:
-            since_s = self.window.oldest.committed_at_s
+        since_s = self._oldest_commit_at_s()
         is_behind = self.window and self.window.position < self.unread_until
         commits_s = since_s, self.oldest_unread_at_s if self.halt or is_behind else None
         ages_s = [0.0, *(time.time() - one for one in commits_s if one is not None)]
@@ -248,9 +249,19 @@ class RelayMetrics:
 
     def detach_window(self) -> None:
         """Stop tracking a closed stream's batches, but keep the oldest commit time."""
-        if self._detached_oldest_at_s is None and self.window and self.window.oldest:
-            self._detached_oldest_at_s = self.window.oldest.committed_at_s
-        self.window = None
+        self._detached_oldest_at_s = self._oldest_commit_at_s()
+        self.window, self._streaming_since = None, math.inf
+
+    def _oldest_commit_at_s(self) -> float | None:
+        """Return when the oldest event that was sent but not acknowledged committed."""
+        oldest = self.window.oldest if self.window else None
+        if oldest is None and time.monotonic() - self._streaming_since > BEHIND_S:
+            # This stream has not resent what the last one left: those events may be
+            # parked or recovered. Any that still wait now count as unread.
+            self._detached_oldest_at_s = None
+        if self._detached_oldest_at_s is None and oldest:
+            return oldest.committed_at_s
+        return self._detached_oldest_at_s
 
     def oldest_unacknowledged_s(self) -> float:
         """Return how long ago the oldest unacknowledged batch was sent; 0 if none.

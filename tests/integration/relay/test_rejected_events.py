@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from tests.relays.process import RelayProcess, cdc, environment
+from tests.waiting import eventually
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -116,6 +117,33 @@ async def test_event_parked_by_an_operator_keeps_its_cause_and_releases_its_key(
     assert "max.message.bytes" in parked[0]["reason"]
     stopped = next(line for line in err.splitlines() if "giving_up" in line)
     assert parked[0]["reason"].endswith(json.loads(stopped)["reason"])
+
+
+async def test_failed_retry_leaves_no_backlog_on_an_idle_outbox(
+    source_of, kafka, topics, topic
+):
+    source = await source_of("18")
+    await source.create_outbox()
+    await topics.create(topic, configs={"max.message.bytes": "10000"})
+    settings = environment(
+        source,
+        CDC_KAFKA__BOOTSTRAP_SERVERS=kafka.bootstrap_servers,
+        CDC_KAFKA__PARKED_TOPIC=f"{topic}.parked",
+        CDC_OUTBOX__TOPIC=topic,
+        CDC_ON_REFUSED="park",
+    )
+    await source.insert_event(payload=LARGE)
+
+    async with RelayProcess(settings) as relay:
+        await relay.streaming()
+        await relay.shows("walferry_parked_events", 1)
+        code, _, err = await cdc("parked", "retry", "--all", settings=settings)
+        assert code == 5, err
+
+        async def nothing_waits():
+            return await relay.metric("walferry_oldest_unacked_seconds") == 0
+
+        await eventually(nothing_waits, 45.0)
 
 
 async def test_many_refused_events_are_parked_in_seconds(

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from typing import TYPE_CHECKING
 
 import pytest
 
 from cdc.app.service import Service
-from cdc.metrics import RelayMetrics
+from cdc.metrics import BEHIND_S, RelayMetrics
 from cdc.position.window import SentBatch, Window
 from cdc.relay_states import State
 from cdc.settings.models import Settings
@@ -112,6 +113,25 @@ def test_age_of_oldest_unacknowledged_event_is_not_reset_by_a_reconnect(
     assert left.oldest is not None
     metrics.acknowledged(left.oldest, now_s=time.time())
     assert metrics.oldest_unacked_s() < HOUR_S
+
+
+@pytest.mark.usefixtures("virtual_time")
+@pytest.mark.parametrize("then", ["idle", "resends", "reconnects"])
+async def test_age_from_a_closed_stream_expires_only_if_the_next_is_idle(metrics, then):
+    metrics.window = window(100, sent_s_ago=5, committed_s_ago=HOUR_S)
+    metrics.detach_window()
+    metrics.window = Window(100)
+    metrics.state(State.STREAMING)
+    assert metrics.oldest_unacked_s() >= HOUR_S
+
+    if then == "resends":
+        metrics.window = window(100, sent_s_ago=0, committed_s_ago=0)
+    elif then == "reconnects":
+        metrics.detach_window()
+    await asyncio.sleep(BEHIND_S + 1)
+
+    expected = 0 if then == "idle" else pytest.approx(HOUR_S, rel=0.1)
+    assert metrics.oldest_unacked_s() == expected
 
 
 def test_oldest_event_age_is_reset_when_the_relay_becomes_a_standby(metrics):
