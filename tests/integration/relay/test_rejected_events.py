@@ -28,6 +28,17 @@ UNACKNOWLEDGED = 5
 SHORT_GRACE = {"CDC_GRACE_S": "1"}
 
 
+def to_topic(source, kafka, topic, **changes):
+    """Return the settings of a relay that publishes all events to one topic."""
+    return environment(
+        source,
+        CDC_KAFKA__BOOTSTRAP_SERVERS=kafka.bootstrap_servers,
+        CDC_KAFKA__PARKED_TOPIC=f"{topic}.parked",
+        CDC_OUTBOX__TOPIC=topic,
+        **changes,
+    )
+
+
 async def ids(topics: Topics, topic: str) -> list[str]:
     records = await topics.read_to_end(topic)
     return [dict(record.headers)["id"].decode() for record in records]
@@ -92,12 +103,7 @@ async def test_event_parked_by_an_operator_keeps_its_cause_and_releases_its_key(
     source = await source_of("18")
     await source.create_outbox()
     await topics.create(topic, configs={"max.message.bytes": "10000"})
-    settings = environment(
-        source,
-        CDC_KAFKA__BOOTSTRAP_SERVERS=kafka.bootstrap_servers,
-        CDC_KAFKA__PARKED_TOPIC=f"{topic}.parked",
-        CDC_OUTBOX__TOPIC=topic,
-    )
+    settings = to_topic(source, kafka, topic)
     large = await source.insert_event(key="k", payload=LARGE)
     behind = await source.insert_event(key="k")
     _, _, err = await cdc("run", settings=settings)
@@ -125,13 +131,7 @@ async def test_failed_retry_leaves_no_backlog_on_an_idle_outbox(
     source = await source_of("18")
     await source.create_outbox()
     await topics.create(topic, configs={"max.message.bytes": "10000"})
-    settings = environment(
-        source,
-        CDC_KAFKA__BOOTSTRAP_SERVERS=kafka.bootstrap_servers,
-        CDC_KAFKA__PARKED_TOPIC=f"{topic}.parked",
-        CDC_OUTBOX__TOPIC=topic,
-        CDC_ON_REFUSED="park",
-    )
+    settings = to_topic(source, kafka, topic, CDC_ON_REFUSED="park")
     await source.insert_event(payload=LARGE)
 
     async with RelayProcess(settings) as relay:
@@ -153,13 +153,7 @@ async def test_many_refused_events_are_parked_in_seconds(
     source = await source_of("18")
     await source.create_outbox()
     await topics.create(topic, partitions=3, configs={"max.message.bytes": "10000"})
-    settings = environment(
-        source,
-        CDC_KAFKA__BOOTSTRAP_SERVERS=kafka.bootstrap_servers,
-        CDC_KAFKA__PARKED_TOPIC=f"{topic}.parked",
-        CDC_OUTBOX__TOPIC=topic,
-        CDC_ON_REFUSED="park",
-    )
+    settings = to_topic(source, kafka, topic, CDC_ON_REFUSED="park")
     async with RelayProcess(settings) as relay:
         await relay.streaming()
         began = time.monotonic()
@@ -186,12 +180,7 @@ async def test_printed_command_parks_the_rejected_event(
     source = await source_of("15", "wal2json")
     await source.create_outbox()
     await topics.create(topic, configs={"max.message.bytes": "10000"})
-    settings = environment(
-        source,
-        CDC_KAFKA__BOOTSTRAP_SERVERS=kafka.bootstrap_servers,
-        CDC_KAFKA__PARKED_TOPIC=f"{topic}.parked",
-        CDC_OUTBOX__TOPIC=topic,
-    )
+    settings = to_topic(source, kafka, topic)
     large = await source.insert_event(key="k", payload=LARGE)
     behind = await source.insert_event(key="k")
     other = await source.insert_event(key="other")
