@@ -20,6 +20,7 @@ import cdc.cli.command
 import slots.cli.command
 from cdc.errors import ExitCode
 from cdc.metrics import RelayMetrics
+from cdc.runtime_state import RuntimeState
 from cdc.settings import Settings
 from cdc.settings.models import setting_name
 from cdc.sinks.registry import sink_kinds
@@ -157,12 +158,8 @@ def exit_codes() -> str:
 
 def relay_metrics() -> str:
     """List the metrics of a relay."""
-    registry = RelayMetrics().registry
-    rows = []
-    for collector in registry._collector_to_names:
-        family: Any = next(iter(collector.collect()))
-        labels: Any = collector
-        rows.append(_metric(family, labels._labelnames))
+    families: Iterable[Any] = RelayMetrics(RuntimeState()).collect()
+    rows = [_metric(family, family._labelnames) for family in families]
     return _table("metric and labels|type|meaning", rows)
 
 

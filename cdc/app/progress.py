@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from typing import NoReturn
 
-    from cdc.metrics import RelayMetrics
+    from cdc.runtime_state import RuntimeState
 
 _ROUND_RATES_FROM: Final = 10
 """Lower rates are shown with one decimal place."""
@@ -31,7 +31,7 @@ class _Count:
 
 
 class Progress:
-    """Computes throughput and latency from the metrics, between :meth:`step` calls.
+    """Computes throughput and latency between :meth:`step` calls.
 
     Attributes:
         latency_s: the mean time from commit to acknowledgement, in the last step that
@@ -40,9 +40,9 @@ class Progress:
     """
 
     def __init__(
-        self, metrics: RelayMetrics, clock: Callable[[], float] = time.monotonic
+        self, runtime: RuntimeState, clock: Callable[[], float] = time.monotonic
     ) -> None:
-        self._metrics = metrics
+        self._runtime = runtime
         self._clock = clock
         self._first = self._last = self._count()
         self.latency_s = 0.0
@@ -70,20 +70,13 @@ class Progress:
         return {
             "events": events,
             "rate": round(rate) if rate >= _ROUND_RATES_FROM else round(rate, 1),
-            "lag_s": max(self.latency_s, self._metrics.oldest_unacked_s()),
+            "lag_s": max(self.latency_s, self._runtime.oldest_event_age_s()),
         }
 
     def _count(self) -> _Count:
+        totals = self._runtime.totals
         return _Count(
-            self._clock(),
-            *(
-                self._metrics.registry.get_sample_value(f"walferry_{name}") or 0.0
-                for name in (
-                    "events_published_total",
-                    "commit_to_ack_seconds_count",
-                    "commit_to_ack_seconds_sum",
-                )
-            ),
+            self._clock(), totals.events, totals.batches.total(), totals.latency_s
         )
 
 
@@ -102,11 +95,11 @@ class RecentProgress:
     """Keeps recent samples, so that the status page has charts when first opened."""
 
     def __init__(
-        self, metrics: RelayMetrics, clock: Callable[[], float] = time.monotonic
+        self, runtime: RuntimeState, clock: Callable[[], float] = time.monotonic
     ) -> None:
-        self._metrics = metrics
+        self._runtime = runtime
         self._clock = clock
-        self._progress = Progress(metrics, clock)
+        self._progress = Progress(runtime, clock)
         self._samples: deque[Sample] = deque(maxlen=_SAMPLES)
 
     async def run(self) -> NoReturn:
@@ -119,7 +112,7 @@ class RecentProgress:
         facts = self._progress.step()
         latency_s = None if facts is None else self._progress.latency_s
         rate = 0.0 if facts is None else facts["rate"]
-        waits_s = self._metrics.oldest_unacked_s()
+        waits_s = self._runtime.oldest_event_age_s()
         self._samples.append(Sample(self._clock(), rate, latency_s, waits_s))
 
     def samples(self) -> list[tuple[float, Sample]]:

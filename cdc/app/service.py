@@ -32,6 +32,7 @@ from cdc.relay.standby import Standby
 from cdc.relay.supervisor import Supervisor
 from cdc.relay_states import OPERATOR, State
 from cdc.retention import Pruning
+from cdc.runtime_state import RuntimeState
 from cdc.settings.redacted import secrets_of
 from cdc.sources.registry import source_of
 from cdc.sources.slot.streaming.stream_errors import without_standby
@@ -73,7 +74,7 @@ _log = structlog.get_logger("cdc.app")
 
 async def run_relay(settings: Settings) -> ExitCode:
     """Run until a signal, or until the supervisor gives up; return the exit code."""
-    service = Service(settings, sink_of(settings), RelayMetrics())
+    service = Service(settings, sink_of(settings), RuntimeState())
     loop = asyncio.get_running_loop()
     # The handlers stay until the loop closes, so a late signal cannot change the exit
     # code.
@@ -97,16 +98,16 @@ class Service:
         self,
         settings: Settings,
         sink: Sink,
-        metrics: RelayMetrics,
+        runtime: RuntimeState,
         *,
         parks: bool = False,
     ) -> None:
         self._settings = settings
         self._sink = sink
-        self._metrics = metrics
+        self._runtime = runtime
         self._source = source_of(settings)
         self._config = self._source.config
-        self._parking = Parking(self._config.parking, sink, metrics)
+        self._parking = Parking(self._config.parking, sink, runtime)
         self._standby = Standby(self._config, gives_way=True)
         self._session: Attempt | None = None
         self._recovery: AutomaticRecovery | None = None
@@ -116,11 +117,9 @@ class Service:
         """The last leader term of this process; None once its stop is recorded."""
         self._stop_signals: list[str] = []
         self._is_console = is_console(settings)
-        self._recent = RecentProgress(metrics)
+        self._recent = RecentProgress(runtime)
         keep_s = settings.retention.keep_s
         self._pruning = None if keep_s is None else self._new_pruning(keep_s)
-        if self._pruning is not None:
-            metrics.retention_stalled.set_function(self._pruning.stalled_s)
         self.supervisor = Supervisor(
             self._attempt,
             RetryPolicy(
@@ -130,10 +129,14 @@ class Service:
                 backoff_max_s=settings.backoff.max_s,
                 parks=parks or settings.http.listen is not None,
             ),
-            metrics,
+            runtime,
             recovery=self._automatic_recovery,
         )
-        metrics.healthy.set_function(lambda: not self.health().problems)
+        self.metrics = RelayMetrics(
+            runtime,
+            is_healthy=lambda: not self.health().problems,
+            retention_stalled_s=self._pruning.stalled_s if self._pruning else lambda: 0,
+        )
 
     def stop(self, signal_name: str = "") -> None:
         """Handle a signal: stop gracefully the first time, immediately the second."""
@@ -145,7 +148,7 @@ class Service:
         if not self._is_console:
             return
         if streams:
-            window = self._metrics.window
+            window = self._runtime.window
             events = window.events if window else 0
             _log.info("stopping", events=events, grace_s=self._settings.grace_s)
         else:
@@ -153,14 +156,14 @@ class Service:
 
     async def run(self) -> ExitCode:
         """Run the relay, and serve the HTTP endpoint if one is configured."""
-        progress = Progress(self._metrics)
+        progress = Progress(self._runtime)
         async with AsyncExitStack() as stack:
             watch = self._source_watch = await self._watch(stack)
             if self._settings.http.listen is not None:
                 endpoint = await stack.enter_async_context(
                     Endpoint(
                         self._settings.http.listen,
-                        registry=self._metrics.registry,
+                        registry=self.metrics.registry,
                         ready=self.ready,
                         status=self.status,
                         page=lambda: self.page(watch),
@@ -191,7 +194,7 @@ class Service:
                 for task in background:
                     task.cancel()
             await self._record_late_stop()
-            if self._is_console and self._has_streamed():
+            if self._is_console and self._runtime.has_streamed:
                 _log.info("ended", **progress.total())
             return code
 
@@ -225,15 +228,11 @@ class Service:
         """Periodically log progress, or a stalled sink; stay quiet while idle."""
         while True:
             await asyncio.sleep(_PROGRESS_S)
-            facts, waits_s = progress.step(), self._metrics.oldest_unacknowledged_s()
+            facts, waits_s = progress.step(), self._runtime.longest_in_flight_s()
             if facts is not None:
                 _log.info("progress", **facts)
-            elif waits_s >= _SILENT_S and (window := self._metrics.window):
+            elif waits_s >= _SILENT_S and (window := self._runtime.window):
                 _log.warning("no_answer", waits_s=waits_s, events=window.events)
-
-    def _has_streamed(self) -> bool:
-        name = "walferry_sessions_started_total"
-        return bool(self._metrics.registry.get_sample_value(name))
 
     def _new_pruning(self, keep_s: float) -> Pruning:
         return Pruning(
@@ -297,12 +296,12 @@ class Service:
         object.
         """
         if self._config.first_snapshot:
-            return self._has_streamed() or self.supervisor.state in OPERATOR
+            return self._runtime.has_streamed or self.supervisor.state in OPERATOR
         return self.supervisor.has_begun
 
     def _is_recovering(self) -> bool:
         """Return whether a lost slot can be left to the automatic recovery for now."""
-        state, halt = self.supervisor.state, self._metrics.halt
+        state, halt = self.supervisor.state, self._runtime.halt
         if state in OPERATOR or (
             halt and time.monotonic() - halt.since_s > _RECOVERY_S
         ):
@@ -316,7 +315,8 @@ class Service:
         if alarms.notify is not None:
             sinks.append(await stack.enter_async_context(Webhook(alarms.notify)))
         monitoring = Monitoring(
-            self._metrics,
+            self._runtime,
+            self.metrics.registry,
             alarms.limits(),
             sinks,
             lambda: self.health().own_alarms,
@@ -329,8 +329,8 @@ class Service:
         supervisor, standby_wait = self.supervisor, None
         if self._session and (notice := self._session.standby_notice):
             standby_wait = Problem(notice, without_standby(self._settings.slot.name))
-        metrics = self._metrics
-        is_idle = metrics.window is not None and metrics.window.oldest is None
+        runtime = self._runtime
+        is_idle = runtime.window is not None and runtime.window.oldest is None
         activity = Activity(
             state=supervisor.state,
             reason=supervisor.reason,
@@ -338,27 +338,27 @@ class Service:
             remedy=supervisor.remedy or getattr(supervisor.failure, "hint", ""),
             troubles=self._sink.troubles,
             is_stalled=self._sink.is_stalled,
-            unacknowledged_s=metrics.silence_s(),
-            unsent_s=metrics.oldest_unacked_s() if is_idle else 0.0,
-            window_full_s=metrics.window_full_s(),
+            unacknowledged_s=runtime.silence_s(),
+            unsent_s=runtime.oldest_event_age_s() if is_idle else 0.0,
+            window_full_s=runtime.window_full_s(),
             standby_wait=standby_wait,
         )
         return readiness(activity)
 
     def health(self) -> Health:
         """Assess the relay from what this process knows, without a query."""
-        state, metrics, watch = self.supervisor.state, self._metrics, self._source_watch
+        state, runtime, watch = self.supervisor.state, self._runtime, self._source_watch
         if state is State.STANDBY:
             # Whatever this process remembers from its time as the leader is out of
             # date.
             return assess(Evidence(state=state))
-        topics = lost_topics(metrics.losses, self._sink.lost_topics)
+        topics = lost_topics(runtime.losses, self._sink.lost_topics)
         evidence = Evidence(
             state=state,
             obstacles=self._readiness().obstacles("the relay"),
             is_blocked=state is State.RESNAPSHOT and bool(self._sink.troubles),
-            losses=replace(metrics.losses, lost_topics=topics),
-            parked=metrics.parked_events,
+            losses=replace(runtime.losses, lost_topics=topics),
+            parked=runtime.parked_events,
             alarms=watch.findings() if watch else (),
             retention=self._pruning.alarm() if self._pruning else None,
         )
@@ -372,7 +372,7 @@ class Service:
     def status(self) -> dict[str, object]:
         """Return the answer to /status."""
         found, problems = self._readiness(), self.health().problems
-        session, outage = self._session, self._metrics.losses.outage
+        session, outage = self._session, self._runtime.losses.outage
         return {
             "name": self._config.name,
             "source": self._settings.source,
@@ -389,12 +389,12 @@ class Service:
             "healthy": not problems,
             "problems": [asdict(one) for one in problems],
             "troubles": list(self._sink.troubles),
-            "confirmed_lsn": str(self._metrics.confirmed_lsn),
+            "confirmed_lsn": str(self._runtime.confirmed_lsn),
             "screen": self.screen(),
             "outage": "" if outage is None else outage.text,
-            "parked_events": self._metrics.parked_events,
-            "oldest_unacked_s": self._metrics.oldest_unacked_s(),
-            "window_full_s": self._metrics.window_full_s(),
+            "parked_events": self._runtime.parked_events,
+            "oldest_unacked_s": self._runtime.oldest_event_age_s(),
+            "window_full_s": self._runtime.window_full_s(),
             # For example, that the server is waiting for a standby.
             "server_notice": session.server_notice if session else "",
         }
@@ -446,7 +446,7 @@ class Service:
         self._recovery = None
         self._session = self._source.session(
             self._sink,
-            self._metrics,
+            self._runtime,
             on_state=on_state,
             parking=self._parking,
         )

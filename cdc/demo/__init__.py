@@ -23,8 +23,8 @@ from cdc.demo.reader import Received
 from cdc.demo.servers import Servers, demo_servers
 from cdc.demo.writer import BUSINESS_TABLE, Written, total_events, write
 from cdc.errors import ExitCode
-from cdc.metrics import RelayMetrics
 from cdc.outbox import IS_COMPILED
+from cdc.runtime_state import RuntimeState
 from cdc.settings.loading import validated
 from cdc.setup.init import create_missing_objects
 from cdc.wiring import sink_of
@@ -73,7 +73,7 @@ class _Demo:
         self._dsn = settings.postgres.dsn.get_secret_value()
         self._sink = sink
         self._picture = picture
-        self._metrics = RelayMetrics()
+        self._runtime = RuntimeState()
         self._written = Written()
         self._received = Received()
 
@@ -89,7 +89,7 @@ class _Demo:
         ) as connection:
             await connection.execute(BUSINESS_TABLE)
             sink = sink_of(self._settings)
-            service = Service(self._settings, sink, self._metrics)
+            service = Service(self._settings, sink, self._runtime)
             async with asyncio.TaskGroup() as group:
                 relay = group.create_task(service.run(), name="relay")
                 writer = group.create_task(write(self._dsn, self._written))
@@ -141,22 +141,16 @@ class _Demo:
         self._picture.show(
             total=total_events(),
             committed=len(self._written.committed),
-            acknowledged=self._acknowledged(),
+            acknowledged=self._runtime.totals.events,
             lag_bytes=int(row[0]) if row is not None else None,
             latest=self._received.latest,
-        )
-
-    def _acknowledged(self) -> int:
-        return round(
-            self._metrics.registry.get_sample_value("walferry_events_published_total")
-            or 0
         )
 
     def _is_complete(self) -> bool:
         committed = self._written.committed
         return (
             self._written.is_done
-            and self._acknowledged() >= len(committed)
+            and self._runtime.totals.events >= len(committed)
             and len(self._received.counts) >= len(committed)
         )
 
@@ -167,9 +161,9 @@ class _Demo:
         phantom = len(set(counts) & set(self._written.rolled_back))
         repeated = sum(count - 1 for count in counts.values())
         self._picture.say(
-            f"{_events(len(committed))} committed, {self._acknowledged()} acknowledged,"
+            f"{_events(len(committed))} committed, {self._runtime.totals.events} acknowledged,"
             f" {missing} missing, {repeated} duplicated,"
-            f" confirmed {self._metrics.confirmed_lsn}"
+            f" confirmed {self._runtime.confirmed_lsn}"
         )
         if phantom:
             self._picture.say(f"{_events(phantom)} of rolled-back transactions arrived")

@@ -23,9 +23,9 @@ from cdc.app.service import Service
 from cdc.embedded.first_start import set_up_once
 from cdc.embedded.logs import log_to_application, logger
 from cdc.errors import SettingsError
-from cdc.metrics import RelayMetrics
 from cdc.relay.retry import delays
 from cdc.relay_states import State
+from cdc.runtime_state import RuntimeState
 from cdc.settings.loading import no_such_setting, read_raw_settings, validated
 from cdc.settings.models import all_names
 from cdc.settings.redacted import secrets_of
@@ -252,9 +252,9 @@ class _Run(threading.Thread):
             self._loop.call_soon_threadsafe(function, context=self._context_of_log)
 
     def _new_service(self) -> None:
-        self.metrics = RelayMetrics()
         sink = sink_of(self._settings)
-        self._service = Service(self._settings, sink, self.metrics, parks=True)
+        self._service = Service(self._settings, sink, RuntimeState(), parks=True)
+        self.metrics = self._service.metrics
 
     async def _serve(self) -> None:
         if self._inits:

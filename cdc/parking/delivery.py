@@ -40,12 +40,12 @@ if TYPE_CHECKING:
     from typing import Any, Self
 
     from cdc.errors import RecordRefused
-    from cdc.metrics import RelayMetrics
     from cdc.outbox import EventBatch
     from cdc.parking.entry import Entry
     from cdc.parking.log import ParkedLog
     from cdc.parking.policy import ParkingSettings
     from cdc.position import Position
+    from cdc.runtime_state import RuntimeState
     from cdc.sinks import Delivery, ParkingPlace, Sink
     from slots.lsn import Lsn
 
@@ -112,7 +112,7 @@ class Parking:
     Args:
         settings: the relay's parking settings.
         sink: opened by the caller.
-        metrics: count rejected and parked events.
+        runtime: counts rejected and parked events.
         most: the limit on parked events.
 
     """
@@ -126,13 +126,13 @@ class Parking:
         self,
         settings: ParkingSettings,
         sink: Sink,
-        metrics: RelayMetrics,
+        runtime: RuntimeState,
         *,
         most: int = MAX_PARKED,
     ) -> None:
         self._settings = settings
         self._sink = sink
-        self._metrics = metrics
+        self._runtime = runtime
         self._parks = settings.policy == "park"
         if self._parks:
             required_parking_place(sink)
@@ -174,7 +174,7 @@ class Parking:
             raise store.denial
         self._retry_if_requested(known)
         self._is_due, self._is_stale = True, False
-        self._metrics.show_parked(len(self.log.events))
+        self._runtime.parked_events = len(self.log.events)
         return self
 
     async def __aexit__(self, *exc: object) -> None:
@@ -366,7 +366,7 @@ class Parking:
                 return retried
             self._round = None
             await self._store.trim(self._prefix(self._source.confirmed))
-            self._metrics.show_parked(len(self.log.events))
+            self._runtime.parked_events = len(self.log.events)
         batch = await self._source.next_batch(linger_s=linger_s)
         if batch.position is not None:
             self._reached = max(self._reached, self._prefix(batch.position))
@@ -409,18 +409,18 @@ class Parking:
         """Durably park or skip events, and count them."""
         await self._store.keep(rejected)
         await self._store.trim(self._prefix(self._source.confirmed))
-        self._metrics.show_parked(len(self.log.events))
+        self._runtime.parked_events = len(self.log.events)
         for event in rejected:
             if not event.is_behind:
                 policy = "skip" if event.is_skipped else "park"
-                self._metrics.rejected.labels(policy=policy).inc()
+                self._runtime.totals.rejected[policy] += 1
 
     async def delivered(self, positions: set[str]) -> None:
         """Note that the sink has acknowledged retried events."""
         for position in positions:
             self._rejected.reasons.pop(position, None)  # the next session may resend it
         await self._release.delivered(positions)
-        self._metrics.show_parked(len(self.log.events))
+        self._runtime.parked_events = len(self.log.events)
 
 
 def completed() -> Delivery:

@@ -30,12 +30,12 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
     from typing import Any
 
-    from cdc.metrics import RelayMetrics
     from cdc.position import Position
     from cdc.relay.checkpoint import Checkpointer
     from cdc.relay.leadership import RelayConfig, StandBy
     from cdc.relay.lease import LeaderLease
     from cdc.relay.source import LiveSource
+    from cdc.runtime_state import RuntimeState
     from cdc.sinks import Sink
 
 StartRecovery: TypeAlias = "Callable[[LeaderLease, Position, str], Awaitable[None]]"
@@ -60,16 +60,16 @@ class Attempt(ABC):
         self,
         config: RelayConfig,
         sink: Sink,
-        metrics: RelayMetrics,
+        runtime: RuntimeState,
         *,
         on_state: Callable[[State, str], None],
         parking: Parking | None = None,
     ) -> None:
         self._config = config
         self._sink = sink
-        self._metrics = metrics
+        self._runtime = runtime
         self._on_state = on_state
-        self._parking = parking or Parking(config.parking, sink, metrics)
+        self._parking = parking or Parking(config.parking, sink, runtime)
         self._relay: Relay | None = None
         self._is_stopping = False
         self.standby = Standby(config)
@@ -146,7 +146,7 @@ class Attempt(ABC):
             source=source,
             sink=self._sink,
             checkpointer=checkpointer,
-            metrics=self._metrics,
+            runtime=self._runtime,
             window_bytes=self._config.window_bytes,
             parking=self._parking if self._parking.is_needed else None,
         )

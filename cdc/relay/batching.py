@@ -22,10 +22,10 @@ from cdc.relay.source import TICK_S
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from cdc.metrics import RelayMetrics
     from cdc.outbox import EventBatch
     from cdc.relay.assembler import Assembler
     from cdc.relay.source import FrameStream
+    from cdc.runtime_state import RuntimeState
     from cdc.wal.changes import Relation
     from cdc.wal.frames import Frame
     from slots.lsn import Lsn
@@ -65,7 +65,7 @@ class ReplicationSource:
         stream: already started.
         assembler: turns its messages into events.
         relations: resolves the tables that the assembler does not know.
-        metrics: counts the skipped changes.
+        runtime: counts the skipped changes.
 
     """
 
@@ -74,12 +74,12 @@ class ReplicationSource:
         stream: FrameStream,
         assembler: Assembler,
         relations: RelationFinder,
-        metrics: RelayMetrics,
+        runtime: RuntimeState,
     ) -> None:
         self.stream = stream
         self.assembler = assembler
         self._relations = relations
-        self._metrics = metrics
+        self._runtime = runtime
         self._frames: Iterator[Frame] = iter(())
         self._is_interrupted = False
         self._failure: CdcError | None = None
@@ -166,7 +166,7 @@ class ReplicationSource:
     def _report(self) -> None:
         """Count the skipped changes, and warn once about each unexpected kind."""
         for kind, count in self.assembler.skipped.items():
-            self._metrics.skipped.labels(kind=kind.value).inc(count)
+            self._runtime.totals.skipped[kind.value] += count
         self.assembler.skipped.clear()
         for what in self.assembler.ignored - self._warned:
             meaning = _IGNORED.get(what, _NO_INSERT)

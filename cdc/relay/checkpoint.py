@@ -24,7 +24,6 @@ from cdc.wal import xids
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping
 
-    from cdc.metrics import RelayMetrics
     from cdc.position import (
         LastTransaction,
         PartitionTrees,
@@ -33,6 +32,7 @@ if TYPE_CHECKING:
     )
     from cdc.position.window import SentBatch
     from cdc.relay.source import LiveSource
+    from cdc.runtime_state import RuntimeState
     from cdc.sinks import PositionStore, WriteInterval
     from slots.lsn import Lsn
 
@@ -50,7 +50,7 @@ class Checkpointer:
         store: already open.
         position: the last stored position, under this session's term.
         source: confirms stored positions to the slot.
-        metrics: count acknowledged events, and show the confirmed position.
+        runtime: counts acknowledged events, and holds the confirmed position.
 
     """
 
@@ -59,11 +59,11 @@ class Checkpointer:
         store: PositionStore,
         position: Position,
         source: LiveSource,
-        metrics: RelayMetrics,
+        runtime: RuntimeState,
     ) -> None:
         self._store = store
         self._source = source
-        self._metrics = metrics
+        self._runtime = runtime
         self._stored = position
         self._target = position.end_lsn
         self._last_transaction = position.last_transaction
@@ -103,7 +103,7 @@ class Checkpointer:
         previous one is kept.
         """
         if batch is not None:
-            self._metrics.acknowledged(batch, now_s=time.time())
+            self._runtime.acknowledged(batch, now_s=time.time())
         if end_lsn <= self._stored.end_lsn:
             # The slot lags behind the stored position; confirm without a write.
             self._confirm(end_lsn)
@@ -264,4 +264,4 @@ class Checkpointer:
     def _confirm(self, end_lsn: Lsn) -> None:
         if end_lsn > self._source.confirmed:
             self._source.acknowledge(end_lsn)
-            self._metrics.confirmed(end_lsn)
+            self._runtime.confirmed_lsn = end_lsn

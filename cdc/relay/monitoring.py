@@ -10,8 +10,10 @@ from slots.state.limits import parse_age_threshold, show_seconds
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from cdc.metrics import RelayMetrics
+    from prometheus_client import CollectorRegistry
+
     from cdc.relay.leadership import RelayConfig
+    from cdc.runtime_state import RuntimeState
     from slots.notify import AlarmSink
     from slots.page import Section
     from slots.state import Limits
@@ -19,9 +21,10 @@ if TYPE_CHECKING:
 
 
 class Monitoring(NamedTuple):
-    """The relay's metrics, limits and callbacks that a :class:`SourceWatch` uses.
+    """The relay's state, limits and callbacks that a :class:`SourceWatch` uses.
 
     Attributes:
+        registry: where the source's own metrics are registered.
         findings: returns the relay's own alarms.
         has_begun: returns whether startup is far enough that a missing slot is an
             alarm.
@@ -29,7 +32,8 @@ class Monitoring(NamedTuple):
 
     """
 
-    metrics: RelayMetrics
+    runtime: RuntimeState
+    registry: CollectorRegistry
     limits: Limits
     sinks: Sequence[AlarmSink]
     findings: Callable[[], Sequence[Finding]]

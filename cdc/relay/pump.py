@@ -40,12 +40,12 @@ if TYPE_CHECKING:
     from types import TracebackType
     from typing import Self
 
-    from cdc.metrics import RelayMetrics
     from cdc.outbox import Event, EventBatch
     from cdc.parking.delivery import Parking, Publisher
     from cdc.position import LastTransaction, Position
     from cdc.relay.checkpoint import Checkpointer
     from cdc.relay.source import LiveSource, Source
+    from cdc.runtime_state import RuntimeState
     from cdc.sinks import Delivery, Sink
     from slots.lsn import Lsn
 
@@ -281,7 +281,7 @@ class Relay:
         source: provides the batches, and is told each stored position.
         sink: already open.
         checkpointer: stores a position before the source confirms it.
-        metrics: reports on the window of events in flight.
+        runtime: reports on the window of events in flight.
         window_bytes: the limit on data in flight, which one batch may exceed.
         parking: handles rejected events; None if nothing is or can be parked.
 
@@ -293,14 +293,14 @@ class Relay:
         source: LiveSource,
         sink: Sink,
         checkpointer: Checkpointer,
-        metrics: RelayMetrics,
+        runtime: RuntimeState,
         window_bytes: int,
         parking: Parking | None = None,
     ) -> None:
         self._source = source
         self._sink = sink
         self._checkpointer = checkpointer
-        self._window = metrics.window = Window(window_bytes, source.confirmed)
+        self._window = runtime.window = Window(window_bytes, source.confirmed)
         carried = parking.carry(source) if parking else source
         self._pump = Pump(
             carried,

@@ -47,7 +47,7 @@ from slots.errors import (
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator
 
-    from cdc.metrics import RelayMetrics
+    from cdc.runtime_state import RuntimeState
 
 T = TypeVar("T")
 
@@ -99,7 +99,7 @@ class Supervisor:
         new_session: creates a session. The session reports each state that it reaches
             to the given callback, with the reason if it is not streaming.
         policy: time limits and backoff.
-        metrics: show the state and count errors.
+        runtime: records the state and counts errors.
         recovery: returns the automatic recovery for a session's error, or None if an
             operator is needed.
 
@@ -112,7 +112,7 @@ class Supervisor:
         self,
         new_session: Callable[[Callable[[State, str], None]], Runnable],
         policy: RetryPolicy,
-        metrics: RelayMetrics,
+        runtime: RuntimeState,
         *,
         recovery: Callable[[Exception], Recovery | None] = lambda _exc: None,
     ) -> None:
@@ -121,7 +121,7 @@ class Supervisor:
         self.failure: Exception | None = None
         self._new_session = new_session
         self._policy = policy
-        self._metrics = metrics
+        self._runtime = runtime
         self._session: Runnable | None = None
         self._stopping = asyncio.Event()
         self._is_forced = False
@@ -204,7 +204,7 @@ class Supervisor:
             return await self._after(exc, self._session.place if self._session else "")
         finally:
             self._session = None
-            self._metrics.detach_window()
+            self._runtime.detach_window()
         if is_recovery and not self._stopping.is_set():
             self._waiting_since = None
             return None
@@ -259,7 +259,7 @@ class Supervisor:
         if lasted_s >= self._policy.backoff_max_s:
             # The session was healthy for a while, so the backoff starts over.
             self._pauses = self._new_backoff()
-        self._metrics.errors.labels(kind=kind_of(exc)).inc()
+        self._runtime.totals.errors[kind_of(exc)] += 1
         if self._stopping.is_set():
             return self._stopped_by(exc)
         if self.state in OPERATOR and is_transient(exc):
@@ -381,7 +381,7 @@ class Supervisor:
             log("state", state=state.value, was=self.state.value)
         self.state = transition(self.state, state)
         self.reason = reason
-        self._metrics.state(state)
+        self._runtime.enter(state)
 
 
 class ForcedStop(CdcError):

@@ -11,7 +11,6 @@ from cdc.wiring import relay_of
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from cdc.metrics import RelayMetrics
     from cdc.parking.delivery import Parking
     from cdc.recovery.progress import Progress
     from cdc.recovery.publisher import RowPublisher
@@ -22,6 +21,7 @@ if TYPE_CHECKING:
     from cdc.relay.source_setup import SourceSetup
     from cdc.relay.teardown import StoppedRelay, Teardown
     from cdc.relay_states import State
+    from cdc.runtime_state import RuntimeState
     from cdc.settings import Settings
     from cdc.sinks import PositionStore, Sink
     from slots.lsn import Lsn
@@ -54,7 +54,7 @@ class SourceKind(ABC):
     def session(
         self,
         sink: Sink,
-        metrics: RelayMetrics,
+        runtime: RuntimeState,
         *,
         on_state: Callable[[State, str], None],
         parking: Parking,

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any, cast
 
 from pydantic import SecretStr
 
-from cdc.metrics import RelayMetrics
 from cdc.outbox import DEFAULT_TOPIC, Columns, EventMapping, TableName, Template
 from cdc.relay.leadership import RelayConfig
 from cdc.relay_states import State
+from cdc.runtime_state import RuntimeState
 from cdc.sources.slot.streaming.session import Session
 from cdc.table.catalog.source_config import SourceConfig
 from cdc.testing import MemoryPositions
@@ -64,7 +64,7 @@ def relay_source(
 async def running(
     source: RelayConfig,
     sink: Sink,
-    metrics: RelayMetrics | None = None,
+    runtime: RuntimeState | None = None,
     store: PositionStore | None = None,
 ) -> AsyncIterator[Session]:
     """Run a session during the block, then stop it gracefully.
@@ -78,7 +78,7 @@ async def running(
         if state is State.STREAMING:
             started.set()
 
-    session = Session(source, sink, metrics or RelayMetrics(), on_state=on_state)
+    session = Session(source, sink, runtime or RuntimeState(), on_state=on_state)
     task = asyncio.create_task(session.run(), name="relay session")
     try:
         await eventually(

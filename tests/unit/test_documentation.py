@@ -14,9 +14,9 @@ import cdc.cli.command
 import slots.cli.command
 from cdc.app.service import Service
 from cdc.errors import CdcError
-from cdc.metrics import RelayMetrics
 from cdc.outbox import mark_last
 from cdc.relay_states import OPERATOR, TRANSITIONS, State
+from cdc.runtime_state import RuntimeState
 from cdc.settings import Settings
 from cdc.testing import MemorySink
 from docs.lists import LISTS, MARKED, PAGES, ROOT, with_lists
@@ -119,7 +119,7 @@ def test_state_diagram_has_every_state_and_only_real_transitions() -> None:
 
 
 def test_every_member_of_the_status_is_documented() -> None:
-    service = Service(Settings(sink="jsonl"), MemorySink(), RelayMetrics())
+    service = Service(Settings(sink="jsonl"), MemorySink(), RuntimeState())
 
     members = {"schema_version", *service.status()}
 

@@ -21,7 +21,6 @@ from cdc.sources.polling.watch import BacklogWatch
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from cdc.metrics import RelayMetrics
     from cdc.parking.delivery import Parking
     from cdc.recovery.progress import Progress
     from cdc.recovery.publisher import RowPublisher
@@ -32,6 +31,7 @@ if TYPE_CHECKING:
     from cdc.relay.source_setup import SourceSetup
     from cdc.relay.teardown import StoppedRelay, Teardown
     from cdc.relay_states import State
+    from cdc.runtime_state import RuntimeState
     from cdc.sinks import PositionStore, Sink
     from slots.lsn import Lsn
 
@@ -43,13 +43,13 @@ class PollingSource(SourceKind):
     def session(
         self,
         sink: Sink,
-        metrics: RelayMetrics,
+        runtime: RuntimeState,
         *,
         on_state: Callable[[State, str], None],
         parking: Parking,
     ) -> Attempt:
         return PollSession(
-            self.config, sink, metrics, on_state=on_state, parking=parking
+            self.config, sink, runtime, on_state=on_state, parking=parking
         )
 
     @override

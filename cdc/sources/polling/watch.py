@@ -52,10 +52,10 @@ class BacklogWatch:
 
     def __init__(self, config: RelayConfig, relay: Monitoring) -> None:
         self._config = config
-        self._metrics = relay.metrics
+        self._runtime = relay.runtime
         self._sinks = relay.sinks
         self._consumer = relay.findings
-        self._alarm_metrics = SlotMetrics(relay.metrics.registry, limits=relay.limits)
+        self._alarm_metrics = SlotMetrics(relay.registry, limits=relay.limits)
         self._alarms = Alarms(Limits())
         self._stack = AsyncExitStack()
         self._state: PollState | None = None
@@ -90,7 +90,7 @@ class BacklogWatch:
         self._alarm_metrics.show_alarms(
             self._alarms.up, succeeded=self._backlog is not None
         )
-        self._metrics.show_backlog(*(self._backlog or (math.nan, math.nan)))
+        self._runtime.set_backlog(*(self._backlog or (math.nan, math.nan)))
         self.latest = View(history=History(), alarms=self._alarms.up)
 
     def findings(self) -> list[Finding]:
@@ -116,7 +116,7 @@ class BacklogWatch:
         self._alarms, self._backlog, self.latest = Alarms(Limits()), None, None
         self._failing_since = None
         self._alarm_metrics.clear()
-        self._metrics.show_backlog(0, 0)
+        self._runtime.set_backlog(0, 0)
 
     async def close(self) -> None:
         """Close the connection; the next measurement opens another."""

@@ -28,7 +28,6 @@ from cdc.sources.slot.watch import SlotWatch
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from cdc.metrics import RelayMetrics
     from cdc.parking.delivery import Parking
     from cdc.recovery.progress import Progress
     from cdc.recovery.publisher import RowPublisher
@@ -38,6 +37,7 @@ if TYPE_CHECKING:
     from cdc.relay.source_probe import SourceProbe
     from cdc.relay.source_setup import SourceSetup
     from cdc.relay.teardown import StoppedRelay, Teardown
+    from cdc.runtime_state import RuntimeState
     from cdc.sinks import PositionStore, Sink
     from slots.lsn import Lsn
 
@@ -55,7 +55,7 @@ class SlotSource(SourceKind):
     def session(
         self,
         sink: Sink,
-        metrics: RelayMetrics,
+        runtime: RuntimeState,
         *,
         on_state: Callable[[State, str], None],
         parking: Parking,
@@ -64,7 +64,7 @@ class SlotSource(SourceKind):
             self._has_run |= state in (State.STREAMING, State.STANDBY)
             on_state(state, reason)
 
-        session = Session(self.config, sink, metrics, on_state=report, parking=parking)
+        session = Session(self.config, sink, runtime, on_state=report, parking=parking)
         session.refusals = self._refusals
         return session
 

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Final
 import structlog
 from typing_extensions import override
 
-from cdc.metrics import BEHIND_S
 from cdc.relay.monitoring import backlog_alarm
 from cdc.relay_states import State
+from cdc.runtime_state import BEHIND_S
 from cdc.sources.slot.queries.unread import UnreadEvents
 from slots.errors import SlotError
 from slots.metrics import SlotMetrics
@@ -42,7 +42,7 @@ class SlotWatch(Watch):
     def __init__(self, config: RelayConfig, relay: Monitoring) -> None:
         self._slot = slot = config.source.slot
         self._page_limits = limits = relay.limits
-        self._config, self._relay_metrics = config, relay.metrics
+        self._config, self._runtime = config, relay.runtime
         self._relay_findings = relay.findings
         self._unread = UnreadEvents(config)
         self._wal_ends: deque[tuple[Lsn, float]] = deque()
@@ -53,7 +53,7 @@ class SlotWatch(Watch):
             names=[slot],
             relay_slots=[slot],
             sinks=relay.sinks,
-            metrics=SlotMetrics(relay.metrics.registry, limits=limits, names=[slot]),
+            metrics=SlotMetrics(relay.registry, limits=limits, names=[slot]),
             consumer=lambda: [(slot, finding) for finding in self._own_alarms()],
             # Normal before `cdc init`. Once a position is stored, the relay itself
             # reports a missing slot.
@@ -64,18 +64,18 @@ class SlotWatch(Watch):
     @override
     async def poll(self) -> View:
         """Sample the slot, and find the oldest event if the relay is held up."""
-        view, metrics = await super().poll(), self._relay_metrics
-        halt, window = metrics.halt, metrics.window
+        view, runtime = await super().poll(), self._runtime
+        halt, window = runtime.halt, runtime.window
         behind_since_s = self._behind_since_s(view)
         if halt is not None and halt.state in _RESUMABLE:
             if time.monotonic() - halt.since_s >= _SEARCH_AFTER_S:
-                await self._search(metrics.confirmed_lsn)
-                if metrics.halt and metrics.halt.since_s == halt.since_s:
-                    metrics.oldest_unread_at_s = self._unread.oldest_at_s
+                await self._search(runtime.confirmed_lsn)
+                if runtime.halt and runtime.halt.since_s == halt.since_s:
+                    runtime.oldest_unread_at_s = self._unread.oldest_at_s
         elif window is None or time.time() - behind_since_s < BEHIND_S:
             await self._unread.close()
             self._unread = UnreadEvents(self._config)
-            metrics.oldest_unread_at_s = None
+            runtime.oldest_unread_at_s = None
         else:
             # The stream is up, but Postgres may be waiting for a standby or decoding a
             # large transaction. Only a search shows whether any event is affected.
@@ -89,12 +89,12 @@ class SlotWatch(Watch):
                 at_s = behind_since_s if lacks_slot else self._unread.oldest_at_s
             else:
                 at_s = self._unread.oldest_at_s
-            metrics.oldest_unread_at_s, metrics.unread_until = at_s, until
+            runtime.oldest_unread_at_s, runtime.unread_until = at_s, until
         return view
 
     def _behind_since_s(self, view: View) -> float:
         """Return the Unix time of the first sampled WAL that the stream lacks."""
-        ends, window, now_s = self._wal_ends, self._relay_metrics.window, time.time()
+        ends, window, now_s = self._wal_ends, self._runtime.window, time.time()
         if window is None:
             return now_s
         if view.reading and (end := view.reading.server.wal_position):
@@ -118,7 +118,7 @@ class SlotWatch(Watch):
         return True
 
     def _own_alarms(self) -> list[Finding]:
-        age_s = self._relay_metrics.oldest_unacked_s()
+        age_s = self._runtime.oldest_event_age_s()
         backlog = backlog_alarm(self._config, "events are", age_s, self.findings())
         return [*self._relay_findings(), *backlog]
 

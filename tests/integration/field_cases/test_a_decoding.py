@@ -14,6 +14,7 @@ from psycopg.conninfo import make_conninfo
 from cdc.errors import ColumnMissing, RequirementMissing
 from cdc.metrics import RelayMetrics
 from cdc.outbox import Columns, TableName, Template
+from cdc.runtime_state import RuntimeState
 from cdc.testing import MemorySink
 from slots.lsn import Lsn
 from tests.relays.in_process import relay_source, running
@@ -28,8 +29,8 @@ def headers_of(event: Event) -> dict[str, bytes | None]:
     return dict(event.headers)
 
 
-def skipped(metrics: RelayMetrics, kind: str) -> float:
-    sample = metrics.registry.get_sample_value(
+def skipped(runtime: RuntimeState, kind: str) -> float:
+    sample = RelayMetrics(runtime).registry.get_sample_value(
         "walferry_changes_skipped_total", {"kind": kind}
     )
     return sample or 0.0
@@ -57,9 +58,9 @@ async def test_a01_update_is_not_an_event_and_large_payload_is_complete(
     await source.create_outbox()
     await source.execute("ALTER TABLE outbox ALTER payload SET STORAGE EXTERNAL")
     await source.execute("ALTER PUBLICATION walferry SET (publish = 'insert, update')")
-    sink, metrics = MemorySink(), RelayMetrics()
+    sink, runtime = MemorySink(), RuntimeState()
 
-    async with running(relay_source(source), sink, metrics):
+    async with running(relay_source(source), sink, runtime):
         event_id = await source.insert_event(payload={"x": "y" * 20_000})
         await source.execute("UPDATE outbox SET type = 'Changed2'")
         await source.insert_event("order", "behind")
@@ -70,7 +71,7 @@ async def test_a01_update_is_not_an_event_and_large_payload_is_complete(
     assert headers_of(first)["id"] == event_id.encode()
     assert first.value == b'{"x": "' + b"y" * 20_000 + b'"}'
     assert second.key == b"behind"
-    assert skipped(metrics, "update") == 1
+    assert skipped(runtime, "update") == 1
 
 
 async def test_a03_nan_and_infinities_are_distinct_from_null(source: Source) -> None:
@@ -414,10 +415,10 @@ async def test_a17_truncate_is_counted_and_other_events_are_published(
         "ALTER PUBLICATION walferry SET (publish = 'insert, update, delete, truncate')"
     )
     await source.execute("ALTER PUBLICATION walferry ADD TABLE noise")
-    sink, metrics = MemorySink(), RelayMetrics()
+    sink, runtime = MemorySink(), RuntimeState()
     connection = await source.open()
 
-    async with running(relay_source(source), sink, metrics):
+    async with running(relay_source(source), sink, runtime):
         async with connection.transaction():
             await source.insert_event("order", "1")
             await source.execute("TRUNCATE outbox, noise CASCADE")
@@ -427,4 +428,4 @@ async def test_a17_truncate_is_counted_and_other_events_are_published(
         await reaches_the_end(source)
 
     assert [event.key for event in sink.events] == [b"1", b"2"]
-    assert skipped(metrics, "truncate") >= 2
+    assert skipped(runtime, "truncate") >= 2

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from cdc.errors import Undelivered
-from cdc.metrics import RelayMetrics
+from cdc.runtime_state import RuntimeState
 from cdc.testing import FaultScript, MemorySink
 from slots.lsn import Lsn
 from tests.integration.sources.slot.test_other_consumer import another_consumer
@@ -230,9 +230,9 @@ async def test_c11_clean_stop_does_not_resend_the_last_transaction(
     await source.create_outbox()
     await source.execute("CREATE TABLE noise (id int, filler text)")
     sink = MemorySink()
-    metrics = RelayMetrics()
+    runtime = RuntimeState()
 
-    async with running(relay_source(source), sink, metrics):
+    async with running(relay_source(source), sink, runtime):
         await source.insert_event("order", "once")
         end = await wal_end(source)
         await sink.wait_for(1)
@@ -242,7 +242,7 @@ async def test_c11_clean_stop_does_not_resend_the_last_transaction(
     for number in range(5):
         if number % 2:
             await source.execute(NOISE.format(10))
-        async with running(relay_source(source), sink, metrics):
+        async with running(relay_source(source), sink, runtime):
             marker = await source.insert_event("order", f"marker-{number}")
             await sink.wait_for(number + 2)
         assert sink.events[-1].event_id == marker

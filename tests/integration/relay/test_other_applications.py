@@ -10,6 +10,7 @@ from psycopg import sql
 from cdc.errors import StreamLost
 from cdc.metrics import RelayMetrics
 from cdc.outbox import TableName
+from cdc.runtime_state import RuntimeState
 from cdc.testing import MemorySink
 from tests.relays.in_process import relay_source, running
 from tests.servers.postgres import OUTBOX
@@ -22,8 +23,8 @@ if TYPE_CHECKING:
 A_DAY_MS = 86_400_000
 
 
-def skipped(metrics: RelayMetrics, kind: str) -> float:
-    value = metrics.registry.get_sample_value
+def skipped(runtime: RuntimeState, kind: str) -> float:
+    value = RelayMetrics(runtime).registry.get_sample_value
     return value("walferry_changes_skipped_total", {"kind": kind}) or 0.0
 
 
@@ -40,13 +41,13 @@ async def test_large_rollback_does_not_stop_the_relay(source: Source) -> None:
     await source.insert_event(key="rolled back")
     await connection.execute(f"RELEASE s; {large}; ROLLBACK".encode())
     event_id = await source.insert_event()
-    sink, metrics = MemorySink(), RelayMetrics()
+    sink, runtime = MemorySink(), RuntimeState()
 
-    async with running(relay_source(source), sink, metrics):
+    async with running(relay_source(source), sink, runtime):
         events = await sink.wait_for(1)
 
     assert [event.event_id for event in events] == [event_id]
-    assert (skipped(metrics, "stream_abort") > 0) == (source.version == "18")
+    assert (skipped(runtime, "stream_abort") > 0) == (source.version == "18")
 
 
 async def test_binary_message_does_not_stop_the_relay(source: Source) -> None:
@@ -70,13 +71,13 @@ async def test_origin_commit_time_is_reported_but_not_relied_on(
 ) -> None:
     """It can be arbitrary, or stay at the session's first transaction."""
     await source.create_outbox()
-    sink, metrics = MemorySink(), RelayMetrics()
+    sink, runtime = MemorySink(), RuntimeState()
     origin = source.slot
     connection = await source.open()
     await source.fetch("SELECT pg_replication_origin_create(%s)", origin)
     await source.fetch("SELECT pg_replication_origin_session_setup(%s)", origin)
     try:
-        async with running(relay_source(source), sink, metrics):
+        async with running(relay_source(source), sink, runtime):
             for at in ("2001-02-03 04:05:06.7+00", "infinity", "-infinity"):
                 async with connection.transaction():
                     await source.fetch(
@@ -95,7 +96,9 @@ async def test_origin_commit_time_is_reported_but_not_relied_on(
         b"9999-12-31T23:59:59.000000Z",
         b"0001-01-01T00:00:00.000000Z",
     ]
-    latency_s = metrics.registry.get_sample_value("walferry_commit_to_ack_seconds_sum")
+    latency_s = RelayMetrics(runtime).registry.get_sample_value(
+        "walferry_commit_to_ack_seconds_sum"
+    )
     assert latency_s is not None
     assert latency_s < A_DAY_MS / 1000
 

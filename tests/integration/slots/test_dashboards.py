@@ -11,6 +11,7 @@ from prometheus_client import generate_latest
 from cdc.audit.compare import Verdict
 from cdc.audit.report import Report
 from cdc.metrics import RelayMetrics
+from cdc.runtime_state import RuntimeState
 from tests.integration.slots.test_alert_rules import run_promtool
 from tests.unit.slots.test_deploy import exported
 
@@ -30,10 +31,11 @@ def expect(expression, value):
 
 
 def test_every_relay_panel_has_data_from_relay_and_audit(tmp_path):
-    metrics = RelayMetrics()
-    metrics.events.inc()
-    metrics.errors.labels(kind="sink").inc()
-    metrics.commit_to_ack.observe(0.02)
+    runtime = RuntimeState()
+    runtime.totals.events += 1
+    runtime.totals.errors["sink"] += 1
+    runtime.totals.add_latency(0.02)
+    metrics = RelayMetrics(runtime)
     report = Report(
         relay="shop", scope="", tolerated={}, counts=Counter([Verdict.VERIFIED])
     )

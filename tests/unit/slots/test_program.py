@@ -65,7 +65,7 @@ def test_closed_standard_stream_is_tolerated(closed: str) -> None:
 
 def test_prometheus_multiprocess_mode_is_ignored() -> None:
     """A multiprocess application may share its environment with a relay."""
-    counting = "import cdc.cli.command, cdc.metrics; cdc.metrics.RelayMetrics()"
+    counting = "import cdc.cli.command, prometheus_client as p; p.Gauge('up', '')"
     subprocess.run(
         [sys.executable, "-c", counting],
         env={"PROMETHEUS_MULTIPROC_DIR": "/nowhere"},

@@ -6,8 +6,8 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from cdc.errors import EventRefused
-from cdc.metrics import RelayMetrics
 from cdc.relay.draining import Draining
+from cdc.runtime_state import RuntimeState
 from cdc.sources.polling.streaming.session import PollSession
 
 if TYPE_CHECKING:
@@ -42,5 +42,5 @@ async def drain(lease: PollLease, sink: Sink) -> tuple[Position, Poll]:
         )
         or newest
     )
-    session = _PollDrain(state.config, sink, RelayMetrics(), on_state=lambda *_: None)
+    session = _PollDrain(state.config, sink, RuntimeState(), on_state=lambda *_: None)
     return await session.drain(lease, position, last), last

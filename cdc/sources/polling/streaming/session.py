@@ -39,10 +39,10 @@ from cdc.table.snapshot.reader import open_snapshot
 from cdc.wal import pgoutput
 
 if TYPE_CHECKING:
-    from cdc.metrics import RelayMetrics
     from cdc.position import Position, TransactionSample
     from cdc.relay.attempt import StartRecovery
     from cdc.relay.source import LiveSource
+    from cdc.runtime_state import RuntimeState
     from cdc.sinks import Sink
     from cdc.sources.polling.queries.poll import Poll
     from cdc.sources.polling.verification.lease import PollLease
@@ -104,9 +104,9 @@ class PollSession(Attempt):
             position = self._with_sink(missed.annotate(position))
             position = await lease.write(position)
             await lease.lock.announce(self._config.destination)
-            self._metrics.sessions.inc()
-            self._metrics.show_losses(position.losses)
-            self._metrics.confirmed(position.end_lsn)
+            self._runtime.totals.sessions += 1
+            self._runtime.losses = position.losses
+            self._runtime.confirmed_lsn = position.end_lsn
             stream = PollStream(lease, position.end_lsn, newest, missed, interval_s)
             mapping = replace(self._config.mapping, epoch=position.epoch)
             relations = _Relations(mapping)
@@ -117,9 +117,9 @@ class PollSession(Attempt):
                 refusals=refusals,
                 batch_bytes=self._sink.preferred_batch_bytes,
             )
-            source = ReplicationSource(stream, assembler, relations, self._metrics)
+            source = ReplicationSource(stream, assembler, relations, self._runtime)
             checkpointer = _Checkpointer(
-                lease.positions, position, source, self._metrics, stream
+                lease.positions, position, source, self._runtime, stream
             )
             self._wanted = lease.lock.wanted
             relay = self._start(source, checkpointer)
@@ -177,10 +177,10 @@ class _Checkpointer(Checkpointer):
         store: PositionStore,
         position: Position,
         source: LiveSource,
-        metrics: RelayMetrics,
+        runtime: RuntimeState,
         stream: PollStream,
     ) -> None:
-        super().__init__(store, position, source, metrics)
+        super().__init__(store, position, source, runtime)
         self._stream = stream
         self._sample: TransactionSample | None = None
         stream.on_finding = self._changed.set
@@ -210,7 +210,7 @@ class _Checkpointer(Checkpointer):
         position = acknowledged(sampled(position, self._sample), end_lsn)
         position = position.with_polling(poll=newest.id)
         position = self._stream.missed.annotate(position)
-        self._metrics.show_losses(position.losses)
+        self._runtime.losses = position.losses
         return position
 
 

@@ -7,10 +7,10 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Protocol
 
 from cdc.errors import EventRefused
-from cdc.metrics import RelayMetrics
 from cdc.relay.draining import Draining
 from cdc.relay.leadership import LOCK_WAIT_S, STOP_ALL
 from cdc.relay_states import State
+from cdc.runtime_state import RuntimeState
 from cdc.sources.slot.streaming.session import Cutoff, Session
 from slots.errors import SlotBusy
 
@@ -33,7 +33,7 @@ class SlotDrain(Draining, Session):
     """Takes the relay's lock, and publishes the events before a cutoff."""
 
     def __init__(self, config: RelayConfig, sink: Sink, cutoff: DrainCutoff) -> None:
-        super().__init__(config, sink, RelayMetrics(), on_state=self._refuse_standby)
+        super().__init__(config, sink, RuntimeState(), on_state=self._refuse_standby)
         self._lock_deadline = 0.0
         self.cutoff = self._cutoff = cutoff
 

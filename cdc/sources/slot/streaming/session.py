@@ -166,7 +166,7 @@ class Session(Attempt):
             if position is None:
                 # The slot appeared between two queries.
                 raise ServerUnavailable(f"slot {info.slot.name} was just created")
-            self._metrics.show_losses(position.losses)
+            self._runtime.losses = position.losses
             if info.slot.active:
                 raise slot_in_use(info.slot)
             backfill = Backfill(self._config, self._sink, self._start_recovery)
@@ -218,8 +218,8 @@ class Session(Attempt):
             if lease.stored is not None and lease.stored.term == PREPARED:
                 self._warn_of_earlier_rows(parse_stored(lease.stored))
             self.stream = stream
-            self._metrics.sessions.inc()
-            self._metrics.confirmed(lease.start)
+            self._runtime.totals.sessions += 1
+            self._runtime.confirmed_lsn = lease.start
             relations = RelationCache(
                 replace(config.mapping, epoch=position.epoch),
                 info,
@@ -238,9 +238,9 @@ class Session(Attempt):
                 batch_bytes=self._sink.preferred_batch_bytes,
                 on_foreign_insert=former.check_insert if former.left else None,
             )
-            batches = ReplicationSource(stream, assembler, relations, self._metrics)
+            batches = ReplicationSource(stream, assembler, relations, self._runtime)
             checkpointer = Checkpointer(
-                lease.positions, position, batches, self._metrics
+                lease.positions, position, batches, self._runtime
             )
             if lease.is_server_new:
                 assembler.when_verified(checkpointer.store_proof)

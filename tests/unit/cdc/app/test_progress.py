@@ -5,21 +5,21 @@ from __future__ import annotations
 import pytest
 
 from cdc.app.progress import Progress, RecentProgress
-from cdc.metrics import RelayMetrics
+from cdc.runtime_state import RuntimeState
 
 
 def test_progress_line_covers_only_the_time_since_the_previous_line() -> None:
-    metrics, clock = RelayMetrics(), iter([0.0, 10.0, 20.0, 30.0, 40.0])
-    progress = Progress(metrics, clock=lambda: next(clock))
+    runtime, clock = RuntimeState(), iter([0.0, 10.0, 20.0, 30.0, 40.0])
+    progress = Progress(runtime, clock=lambda: next(clock))
 
-    metrics.events.inc(1000)
-    metrics.commit_to_ack.observe(0.5)
-    metrics.commit_to_ack.observe(1.5)
+    runtime.totals.events += 1000
+    runtime.totals.add_latency(0.5)
+    runtime.totals.add_latency(1.5)
     assert progress.step() == {"events": 1000, "rate": 100, "lag_s": 1.0}
     assert progress.step() is None
 
-    metrics.events.inc(5)
-    metrics.commit_to_ack.observe(0.01)
+    runtime.totals.events += 5
+    runtime.totals.add_latency(0.01)
     lag_s = pytest.approx(0.01)
     assert progress.step() == {"events": 5, "rate": 0.5, "lag_s": lag_s}
     total = progress.total()
@@ -27,11 +27,11 @@ def test_progress_line_covers_only_the_time_since_the_previous_line() -> None:
 
 
 def test_idle_period_has_zero_rate_and_no_latency() -> None:
-    metrics, clock = RelayMetrics(), iter(range(0, 1000, 2))
-    recent = RecentProgress(metrics, clock=lambda: float(next(clock)))
+    runtime, clock = RuntimeState(), iter(range(0, 1000, 2))
+    recent = RecentProgress(runtime, clock=lambda: float(next(clock)))
 
-    metrics.events.inc(50)
-    metrics.commit_to_ack.observe(0.5)
+    runtime.totals.events += 50
+    runtime.totals.add_latency(0.5)
     recent.take()
     recent.take()
 

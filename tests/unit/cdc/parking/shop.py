@@ -12,10 +12,10 @@ import orjson
 from cdc.errors import (
     RecordRefused,
 )
-from cdc.metrics import RelayMetrics
 from cdc.parking.delivery import Parking
 from cdc.parking.log import ParkedLog
 from cdc.parking.policy import ParkingSettings
+from cdc.runtime_state import RuntimeState
 from cdc.testing import FaultScript, MemoryParking, MemorySink
 from slots.lsn import Lsn
 from tests.unit.cdc.relay.parts import (
@@ -52,13 +52,13 @@ class Shop:
     ) -> None:
         self.sink = MemorySink(faults)
         self.config = config(policy, **changes)
-        self.metrics = RelayMetrics()
+        self.runtime = RuntimeState()
         self.parking = self.started()
         self.stream = ScriptedStream()
 
     def started(self) -> Parking:
         """Start over like a new process, without any in-memory state."""
-        self.parking = Parking(self.config, self.sink, self.metrics)
+        self.parking = Parking(self.config, self.sink, self.runtime)
         return self.parking
 
     @asynccontextmanager
@@ -66,7 +66,7 @@ class Shop:
         """Run a session, and raise any error that ends it."""
         self.stream = stream = ScriptedStream(Lsn(at))
         async with self.sink, self.parking as parking:
-            subject = relay(stream, self.sink, self.metrics, parking=parking)
+            subject = relay(stream, self.sink, self.runtime, parking=parking)
             task = asyncio.create_task(subject.run(grace_s=5.0))
             try:
                 yield stream

@@ -10,6 +10,7 @@ from cdc.errors import (
     RecordTooLarge,
     SinkUnavailable,
 )
+from cdc.metrics import RelayMetrics
 from cdc.parking.delivery import Parking
 from cdc.testing import FaultScript
 from tests.unit.cdc.parking.shop import Shop, at, no_id, parked_shop
@@ -33,7 +34,7 @@ async def test_unmappable_row_is_parked_and_the_stream_continues() -> None:
 
     assert shop.ids() == ["id-1", "id-3"]
     assert shop.parked() == [None, "id-2"]
-    sample = shop.metrics.registry.get_sample_value
+    sample = RelayMetrics(shop.runtime).registry.get_sample_value
     assert sample("walferry_parked_events") == 2
     assert sample("walferry_events_refused_total", {"policy": "park"}) == 1
 
@@ -93,7 +94,7 @@ async def test_skipped_event_is_counted_and_confirmed() -> None:
 
     assert shop.ids() == ["id-1"]
     assert shop.parked() == []
-    refused = shop.metrics.registry.get_sample_value(
+    refused = RelayMetrics(shop.runtime).registry.get_sample_value(
         "walferry_events_refused_total", {"policy": "skip"}
     )
     assert refused == 1
@@ -148,7 +149,7 @@ async def test_size_limit_learned_from_the_broker_expires_while_idle(
 async def test_parking_limit_stops_the_relay_without_loss() -> None:
     """Each parked event takes memory."""
     shop = Shop()
-    shop.parking = Parking(shop.config, shop.sink, shop.metrics, most=2)
+    shop.parking = Parking(shop.config, shop.sink, shop.runtime, most=2)
     async with shop.session() as stream:
         stream.play(*transaction(1000, relation(), no_id(), event(1)))
         await shop.has_parked(2)

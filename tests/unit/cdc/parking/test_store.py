@@ -8,8 +8,8 @@ from cdc.errors import (
     SettingsError,
     SinkDenied,
 )
-from cdc.metrics import RelayMetrics
 from cdc.parking.delivery import Parking
+from cdc.runtime_state import RuntimeState
 from cdc.testing import MemorySink
 from slots.lsn import Lsn
 from tests.unit.cdc.parking.shop import Shop, at, config, parked_shop
@@ -29,8 +29,8 @@ async def test_stop_and_skip_policies_need_no_parking_store() -> None:
     sink = MemorySink()
     sink.parking = None
     with pytest.raises(SettingsError, match="no place to park"):
-        Parking(config(), sink, RelayMetrics())
-    parking = Parking(config("skip"), sink, RelayMetrics())
+        Parking(config(), sink, RuntimeState())
+    parking = Parking(config("skip"), sink, RuntimeState())
 
     async with parking:
         assert parking.remedy(at(1)) == ""
@@ -46,7 +46,7 @@ async def test_unreadable_store_is_ignored_if_nothing_was_parked() -> None:
         remedy = shop.parking.remedy(at(1))
     assert remedy.endswith(f": GRANT it and then cdc parked park {at(1)}")
     with pytest.raises(SinkDenied):
-        async with Parking(config(), shop.sink, RelayMetrics()):
+        async with Parking(config(), shop.sink, RuntimeState()):
             pass
 
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 import struct
 from typing import TYPE_CHECKING, Any, cast
 
-from cdc.metrics import RelayMetrics
 from cdc.outbox import DEFAULT_TOPIC, Columns, EventMapping, TableName, Template
 from cdc.relay.assembler import BATCH_BYTES, Assembler
 from cdc.relay.batching import ReplicationSource
 from cdc.relay.checkpoint import Checkpointer
 from cdc.relay.pump import Relay
+from cdc.runtime_state import RuntimeState
 from cdc.sources.slot.streaming.relations import RelationCache
 from cdc.table.catalog.source_config import SourceInfo
 from cdc.testing import MemoryPositions, ScriptedStream
@@ -97,7 +97,7 @@ def stored_position(end_lsn: int = 0, **changes: Any) -> Position:
 def relay(
     stream: ScriptedStream,
     sink: Sink,
-    metrics: RelayMetrics | None = None,
+    runtime: RuntimeState | None = None,
     *,
     window_bytes: int = 1 << 20,
     batch_bytes: int = BATCH_BYTES,
@@ -106,7 +106,7 @@ def relay(
     parking: Parking | None = None,
 ) -> Relay:
     mapping = MAPPING
-    metrics = metrics or RelayMetrics()
+    runtime = runtime or RuntimeState()
     # pgoutput identifies tables by oid, so the catalog is never queried.
     relations = RelationCache(mapping, facts(), cast("Any", None), _covered)
     position = stored_position(stream.confirmed)
@@ -117,14 +117,14 @@ def relay(
         refusals=parking.refusals(stream.confirmed, position) if parking else None,
         batch_bytes=batch_bytes,
     )
-    source = ReplicationSource(cast("Any", stream), assembler, relations, metrics)
+    source = ReplicationSource(cast("Any", stream), assembler, relations, runtime)
     return Relay(
         source=source,
         sink=sink,
         checkpointer=Checkpointer(
-            store or MemoryPositions(), position, source, metrics
+            store or MemoryPositions(), position, source, runtime
         ),
-        metrics=metrics,
+        runtime=runtime,
         window_bytes=window_bytes,
         parking=parking,
     )

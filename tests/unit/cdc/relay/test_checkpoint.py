@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Any, cast
 import pytest
 
 from cdc.errors import SinkUncertain
-from cdc.metrics import RelayMetrics
 from cdc.position import LastTransaction, Position, TransactionSample, parse
 from cdc.position.record import TableIdentity
 from cdc.relay.checkpoint import Checkpointer
+from cdc.runtime_state import RuntimeState
 from cdc.sinks import StoredPosition, WriteInterval
 from cdc.testing import MemoryPositions
 from slots.lsn import Lsn
@@ -52,10 +52,10 @@ class Watched(ScriptedStream):
         super().__init__()
         self.received(Lsn(1 << 62))
         self.store = store
-        self.metrics = RelayMetrics()
+        self.runtime = RuntimeState()
         source = cast("Any", self)
         self.subject = Checkpointer(
-            store, stored_position(100, **stored), source, self.metrics
+            store, stored_position(100, **stored), source, self.runtime
         )
 
     def acknowledge(self, position: Lsn) -> None:

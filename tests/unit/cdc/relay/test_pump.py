@@ -16,7 +16,7 @@ from cdc.errors import (
     StreamLost,
     Undelivered,
 )
-from cdc.metrics import RelayMetrics
+from cdc.runtime_state import RuntimeState
 from cdc.testing import FaultScript, MemorySink
 from slots.lsn import Lsn
 from tests.unit.cdc.relay.parts import (
@@ -129,9 +129,9 @@ async def test_a_transaction_without_events_moves_the_position() -> None:
 
 
 async def test_reading_pauses_while_the_window_is_full() -> None:
-    stream, metrics = ScriptedStream(), RelayMetrics()
+    stream, runtime = ScriptedStream(), RuntimeState()
     sink = MemorySink(FaultScript(hold={0}))
-    subject = relay(stream, sink, metrics, window_bytes=1)
+    subject = relay(stream, sink, runtime, window_bytes=1)
 
     async with running(subject):
         stream.play(

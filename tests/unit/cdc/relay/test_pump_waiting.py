@@ -10,6 +10,7 @@ import pytest
 
 from cdc.errors import Interrupted, RecordRefused, SinkUncertain, StreamLost
 from cdc.metrics import RelayMetrics
+from cdc.runtime_state import RuntimeState
 from cdc.testing import FaultScript, MemoryPositions, MemorySink
 from slots.lsn import Lsn
 from tests.unit.cdc.relay.parts import (
@@ -129,20 +130,24 @@ async def test_events_for_a_missing_topic_do_not_delay_other_batches() -> None:
 
 
 async def test_full_window_is_reported_in_the_metrics() -> None:
-    stream, sink, metrics = (
+    stream, sink, runtime = (
         ScriptedStream(),
         MemorySink(missing_topics=[MISSING]),
-        RelayMetrics(),
+        RuntimeState(),
     )
     full_s = "walferry_window_full_seconds"
 
-    async with running(relay(stream, sink, metrics, window_bytes=1)):
-        assert metrics.registry.get_sample_value(full_s) == 0
+    async with running(relay(stream, sink, runtime, window_bytes=1)):
+        assert RelayMetrics(runtime).registry.get_sample_value(full_s) == 0
         stream.play(*transaction(1000, relation(), mistyped(0)))
-        await eventually(lambda: metrics.registry.get_sample_value(full_s))
+        await eventually(
+            lambda: RelayMetrics(runtime).registry.get_sample_value(full_s)
+        )
 
         sink.create_topic(MISSING)
-        await eventually(lambda: metrics.registry.get_sample_value(full_s) == 0)
+        await eventually(
+            lambda: RelayMetrics(runtime).registry.get_sample_value(full_s) == 0
+        )
 
 
 async def test_stalled_sink_does_not_block_a_server_shutdown() -> None:

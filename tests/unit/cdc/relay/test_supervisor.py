@@ -31,6 +31,7 @@ from cdc.metrics import RelayMetrics
 from cdc.relay.retry import RetryPolicy
 from cdc.relay.supervisor import Supervisor, log_fields_of
 from cdc.relay_states import State
+from cdc.runtime_state import RuntimeState
 from slots.errors import (
     AuthenticationRefused,
     BadConnectionSettings,
@@ -95,7 +96,7 @@ class Attempt:
 
 
 def supervised(script: Script, patience: RetryPolicy = QUICK) -> Supervisor:
-    return Supervisor(script.attempt, patience, RelayMetrics())
+    return Supervisor(script.attempt, patience, RuntimeState())
 
 
 @pytest.mark.parametrize(
@@ -252,7 +253,7 @@ async def test_long_first_snapshot_does_not_hit_the_startup_timeout() -> None:
     subject = Supervisor(
         script.attempt,
         patience,
-        RelayMetrics(),
+        RuntimeState(),
         recovery=lambda exc: (
             Snapshot(False, lost, lambda *_: None)  # noqa: FBT003 - does not stream
             if isinstance(exc, FirstStart)
@@ -357,7 +358,7 @@ async def test_stop_reports_only_unacknowledged_events(end, code) -> None:
     subject = Supervisor(
         lambda started: Open(True, None, started),  # noqa: FBT003 - streams
         QUICK,
-        RelayMetrics(),
+        RuntimeState(),
     )
     run = asyncio.create_task(subject.run())
     await eventually(lambda: subject.state is State.STREAMING)
@@ -375,7 +376,7 @@ async def test_a_second_signal_does_not_wait_for_the_drain() -> None:
     subject = Supervisor(
         lambda started: Deaf(True, None, started),  # noqa: FBT003 - streams
         QUICK,
-        RelayMetrics(),
+        RuntimeState(),
     )
     run = asyncio.create_task(subject.run())
     await eventually(lambda: subject.state is State.STREAMING)
@@ -406,7 +407,7 @@ async def test_one_signal_in_a_resnapshot_is_a_clean_stop() -> None:
     subject = Supervisor(
         Script((False, FirstStart())).attempt,
         QUICK,
-        RelayMetrics(),
+        RuntimeState(),
         recovery=lambda _exc: made,
     )
     run = asyncio.create_task(subject.run())
@@ -432,7 +433,7 @@ async def test_transactions_that_block_a_new_slot_are_awaited() -> None:
     subject = Supervisor(
         Script((False, FirstStart())).attempt,
         replace(QUICK, startup_timeout_s=0.0),
-        RelayMetrics(),
+        RuntimeState(),
         recovery=recovery,
     )
     run = asyncio.create_task(subject.run())
@@ -447,14 +448,16 @@ async def test_transactions_that_block_a_new_slot_are_awaited() -> None:
 
 
 async def test_errors_are_counted_by_kind() -> None:
-    metrics = RelayMetrics()
+    runtime = RuntimeState()
     script = Script((True, StreamLost()), (True, CdcError("no way")))
 
-    await Supervisor(script.attempt, QUICK, metrics).run()
+    await Supervisor(script.attempt, QUICK, runtime).run()
 
     for kind in ("stream", "error"):
         name = "walferry_errors_total"
-        assert metrics.registry.get_sample_value(name, {"kind": kind}) == 1.0
+        assert (
+            RelayMetrics(runtime).registry.get_sample_value(name, {"kind": kind}) == 1.0
+        )
 
 
 class Waiting(Attempt):
@@ -468,12 +471,12 @@ class Waiting(Attempt):
 
 
 async def test_a_standby_is_shown_as_one_and_logged_once() -> None:
-    metrics = RelayMetrics()
-    subject = Supervisor(lambda on: Waiting(False, None, on), QUICK, metrics)  # noqa: FBT003 - does not stream
+    runtime = RuntimeState()
+    subject = Supervisor(lambda on: Waiting(False, None, on), QUICK, runtime)  # noqa: FBT003 - does not stream
     with capture_logs() as lines:
         run = asyncio.create_task(subject.run())
         await eventually(lambda: subject.state is State.STANDBY)
-        value = metrics.registry.get_sample_value
+        value = RelayMetrics(runtime).registry.get_sample_value
         assert value("walferry_state", {"state": "standby"}) == 1
         assert value("walferry_leader") == 0
         assert subject.reason == "led by pid 7"
@@ -489,7 +492,7 @@ async def test_standby_exits_at_the_wait_limit() -> None:
     subject = Supervisor(
         lambda on_state: Waiting(False, None, on_state),  # noqa: FBT003 - does not stream
         patience,
-        RelayMetrics(),
+        RuntimeState(),
     )
 
     assert await subject.run() is ExitCode.SLOT_WAIT
@@ -508,7 +511,7 @@ async def test_standby_retries_a_lost_server_indefinitely() -> None:
         return sessions[-1]
 
     patience = replace(QUICK, startup_timeout_s=0.005)
-    subject = Supervisor(attempt, patience, RelayMetrics())
+    subject = Supervisor(attempt, patience, RuntimeState())
     run = asyncio.create_task(subject.run())
     await eventually(lambda: subject.state is State.STANDBY)
 

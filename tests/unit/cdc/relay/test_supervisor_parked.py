@@ -21,6 +21,7 @@ from cdc.position import MismatchCause, SlotGone, SourceMismatch
 from cdc.relay.retry import RetryPolicy
 from cdc.relay.supervisor import Supervisor
 from cdc.relay_states import OPERATOR, State
+from cdc.runtime_state import RuntimeState
 from slots.errors import AuthenticationRefused, ServerUnavailable, SlotBusy, SlotLost
 from tests.unit.cdc.relay.parts import stored_position
 from tests.unit.cdc.relay.test_supervisor import Attempt, Script
@@ -83,9 +84,9 @@ class Running:
         recovery: Callable[[Exception], Attempt | None] = lambda _exc: None,
     ) -> None:
         self.script = Script(*entries)
-        self.metrics = RelayMetrics()
+        self.runtime = RuntimeState()
         self.subject = Supervisor(
-            self.script.attempt, patience, self.metrics, recovery=recovery
+            self.script.attempt, patience, self.runtime, recovery=recovery
         )
         self.task = asyncio.create_task(self.subject.run())
 
@@ -133,7 +134,7 @@ async def test_paused_state_names_the_problem(end: Exception, state: State) -> N
     assert running.subject.state is state
     assert running.subject.reason == str(end)
     assert running.subject.failure is end
-    value = running.metrics.registry.get_sample_value
+    value = RelayMetrics(running.runtime).registry.get_sample_value
     assert value("walferry_state", {"state": state.value}) == 1.0
 
     assert await running.stopped() is ExitCode.OPERATOR
@@ -236,7 +237,7 @@ async def test_paused_relay_becomes_a_standby_once_another_relay_leads() -> None
         sessions.append(kind(False, moved(), on_state))  # noqa: FBT003 - no stream
         return sessions[-1]
 
-    subject = Supervisor(attempt, PARKS, RelayMetrics())
+    subject = Supervisor(attempt, PARKS, RuntimeState())
     run = asyncio.create_task(subject.run())
 
     await eventually(lambda: subject.state is State.STANDBY or run.done())
@@ -412,7 +413,7 @@ async def test_error_during_the_drain_sets_the_exit_code() -> None:
     subject = Supervisor(
         lambda on_state: Unknown(True, None, on_state),  # noqa: FBT003 - streams
         PARKS,
-        RelayMetrics(),
+        RuntimeState(),
     )
     run = asyncio.create_task(subject.run())
     await eventually(lambda: subject.state is State.STREAMING)

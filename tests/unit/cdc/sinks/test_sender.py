@@ -13,6 +13,7 @@ from cdc.errors import (
     SinkUncertain,
     Undelivered,
 )
+from cdc.metrics import RelayMetrics
 from cdc.outbox import Event, batch_of
 from cdc.sinks import Sender, Throttled, Withdrawn
 from cdc.sinks.failures import Declined
@@ -82,7 +83,9 @@ async def confirmed(stream, end):
 
 
 def published(shop):
-    return shop.metrics.registry.get_sample_value("walferry_events_published_total")
+    return RelayMetrics(shop.runtime).registry.get_sample_value(
+        "walferry_events_published_total"
+    )
 
 
 @asynccontextmanager
