@@ -160,6 +160,19 @@ class MappingError(CdcError):
     exit_code = ExitCode.UNACKNOWLEDGED
 
 
+class InvalidRowValue(MappingError):
+    """A value of a row is not valid for its part of the event.
+
+    Attributes:
+        part: the part of the event, such as ``id``, ``topic`` or ``headers``.
+
+    """
+
+    def __init__(self, message: str = "", *, part: str = "", **details: Any) -> None:
+        super().__init__(message, **details)
+        self.part = part
+
+
 class ColumnMissing(MappingError):
     """A mapped column is missing from the table."""
 

@@ -38,6 +38,7 @@ from cdc.sources.registry import source_of
 from cdc.sources.slot.streaming.stream_errors import without_standby
 from cdc.wiring import retention_of, sink_of
 from slots.endpoint import Endpoint
+from slots.errors import ServerRefused, ServerUnavailable
 from slots.notify import AlarmLog, Webhook
 from slots.postgres import address
 from slots.program import echo
@@ -357,6 +358,9 @@ class Service:
             state=state,
             obstacles=self._readiness().obstacles("the relay"),
             is_blocked=state is State.RESNAPSHOT and bool(self._sink.troubles),
+            postgres_fails=isinstance(
+                self.supervisor.failure, ServerUnavailable | ServerRefused
+            ),
             losses=replace(runtime.losses, lost_topics=topics),
             parked=runtime.parked_events,
             alarms=watch.findings() if watch else (),

@@ -315,7 +315,7 @@ def _preview(settings: Settings) -> None:
     # Stop before anything is saved: init never overwrites saved settings, and a new
     # slot would start to retain WAL.
     if checks.rows and all(row.problem for row in checks.rows):
-        setting = setting_at_fault(checks.rows[0].problem, settings)
+        setting = setting_at_fault(checks.rows[0].invalid_part, settings)
         raise RequirementMissing(
             "no sampled row can be published with these settings; nothing was changed",
             hint=f"{f'change {setting}' if setting else 'fix the cause shown above'},"

@@ -161,7 +161,8 @@ class _Demo:
         phantom = len(set(counts) & set(self._written.rolled_back))
         repeated = sum(count - 1 for count in counts.values())
         self._picture.say(
-            f"{_events(len(committed))} committed, {self._runtime.totals.events} acknowledged,"
+            f"{_events(len(committed))} committed,"
+            f" {self._runtime.totals.events} acknowledged,"
             f" {missing} missing, {repeated} duplicated,"
             f" confirmed {self._runtime.confirmed_lsn}"
         )

@@ -11,7 +11,7 @@ from contextlib import suppress
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from cdc.errors import MappingError
+from cdc.errors import InvalidRowValue, MappingError
 from cdc.outbox.event import Event, with_detected_headers
 from cdc.outbox.event_position import position_header, transaction_prefix
 from cdc.outbox.fields import Binder, Field
@@ -282,13 +282,14 @@ class RowMapper:
         Raises MappingError if the missing value is required.
         """
         if not isinstance(event_id, bytes):
-            raise MappingError(
-                "its id is NULL, and consumers need an id to detect duplicates"
+            raise InvalidRowValue(
+                "its id is NULL, and consumers need an id to detect duplicates",
+                part="id",
             )
         if key is None:
             self.anomalies["no_key"] += 1
             if others[-1] is None:
-                raise MappingError("it has neither key nor payload")
+                raise InvalidRowValue("it has neither key nor payload", part="payload")
         return sum(len(sent(value) or b"") for value in (event_id, key, *others))
 
     def _named(self, values: Sequence[Value]) -> str:
@@ -304,7 +305,9 @@ class RowMapper:
             pairs = header_pairs(column)
         except ValueError as exc:
             if not self._is_lenient:
-                raise MappingError(f"its headers column is {exc}") from exc
+                raise InvalidRowValue(
+                    f"its headers column is {exc}", part="headers"
+                ) from exc
             self.anomalies["invalid_headers"] += 1
             return []
         if self._prebuilt_rejection and PREBUILT_HEADER in dict(pairs):

@@ -11,7 +11,7 @@ from binascii import unhexlify
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from cdc.errors import ColumnMissing, MappingError
+from cdc.errors import ColumnMissing, InvalidRowValue, MappingError
 from cdc.outbox import connect_json, times
 from cdc.outbox.envelope import PAYLOAD, Envelope, Member
 from cdc.outbox.topic import RowTemplate, sent
@@ -251,9 +251,10 @@ def _micros(value: bytes | None) -> bytes | None:
     """Like ``times.epoch_microseconds``, but the result must be a JSON number."""
     number = times.epoch_microseconds(value)
     if number is not None and number == value:
-        raise MappingError(
+        raise InvalidRowValue(
             f"the time {number.decode(errors='replace')!r} in its envelope is outside"
-            " the years 1 to 9999"
+            " the years 1 to 9999",
+            part="envelope",
         )
     return number
 
@@ -263,5 +264,8 @@ def _partition(value: bytes | None) -> int | None:
         return None
     if not value.isdigit() or len(value) > _PARTITION_DIGITS:
         shown = value[:40].decode(errors="replace")
-        raise MappingError(f"its partition column is {shown!r}, not a partition number")
+        raise InvalidRowValue(
+            f"its partition column is {shown!r}, not a partition number",
+            part="partition",
+        )
     return int(value)

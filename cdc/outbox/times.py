@@ -6,7 +6,7 @@ from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 from typing import Final
 
-from cdc.errors import MappingError
+from cdc.errors import InvalidRowValue
 from cdc.outbox.event import ColumnTime
 from cdc.wal.changes import NEWEST_US
 
@@ -50,9 +50,10 @@ def record_timestamp(value: bytes | None) -> ColumnTime | None:
     is_number = value.isdigit() and len(value) <= _BIGINT_DIGITS
     time_us = int(value) * US_PER_MS if is_number else _parse_us(value)
     if time_us is None or not 0 <= time_us <= NEWEST_US:
-        raise MappingError(
+        raise InvalidRowValue(
             f"its timestamp column is {value[:40].decode(errors='replace')!r}: expected"
-            " a time between 1970 and 9999, or milliseconds since 1970"
+            " a time between 1970 and 9999, or milliseconds since 1970",
+            part="timestamp",
         )
     return ColumnTime(time_us // US_PER_MS)
 

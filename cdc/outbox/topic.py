@@ -7,7 +7,7 @@ import string
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final, TypeAlias
 
-from cdc.errors import MappingError
+from cdc.errors import InvalidRowValue, MappingError
 from cdc.outbox.headers_column import PREBUILT_HEADER
 from cdc.wal.changes import UNCHANGED
 
@@ -196,13 +196,17 @@ class RowTemplate:
         topic = self.topics.get(key)
         if topic is None:
             if None in row:
-                raise MappingError("a column in its topic template is NULL")
+                raise InvalidRowValue(
+                    "a column in its topic template is NULL", part="topic"
+                )
             if self._prebuilt_rejection and PREBUILT_HEADER.encode() in row:
                 raise MappingError(self._prebuilt_rejection)
             topic = self._filled(values)
             wrong = self._rule(topic)
             if wrong is not None:
-                raise MappingError(f"topic {topic[:260]!r} is not legal: {wrong}")
+                raise InvalidRowValue(
+                    f"topic {topic[:260]!r} is not legal: {wrong}", part="topic"
+                )
             if len(self.topics) >= _MAX_CACHED:
                 self.topics.clear()
             self.topics[key] = topic

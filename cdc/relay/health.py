@@ -181,6 +181,8 @@ class Evidence:
     Attributes:
         obstacles: why events are not being delivered, the direct cause first.
         is_blocked: a recovery is waiting for the sink, instead of making progress.
+        postgres_fails: Postgres is unreachable or refuses the relay, as an obstacle
+            already says.
         parked_reason: why the oldest parked event was rejected, if known.
         alarms: the alarms of the slot or the backlog.
         retention: set while pruning is stalled.
@@ -190,6 +192,7 @@ class Evidence:
     state: str
     obstacles: Sequence[Problem] = ()
     is_blocked: bool = False
+    postgres_fails: bool = False
     losses: KnownLosses = field(default_factory=KnownLosses)
     parked: int = 0
     parked_reason: str = ""
@@ -278,10 +281,7 @@ def _new_alarms(evidence: Evidence) -> Iterable[Finding]:
     ignored = _OWN_KINDS | SERVER_KINDS
     if evidence.state in _MISMATCHED:
         ignored |= SLOT_GONE
-    # An unreachable server stops the relay and the source's monitor with one error.
-    errors = [one.reason for one in evidence.obstacles if one.reason != evidence.state]
-    return (
-        one
-        for one in evidence.alarms
-        if one.kind not in ignored and not any(error in one.text for error in errors)
-    )
+    if evidence.postgres_fails:
+        # That stops the source's monitor too.
+        ignored |= {Kind.READING_FAILED}
+    return (alarm for alarm in evidence.alarms if alarm.kind not in ignored)

@@ -10,21 +10,18 @@ if TYPE_CHECKING:
     from cdc.settings import Settings
 
 _SETTINGS: Final = {
-    "its id is NULL": "CDC_OUTBOX__COLUMNS__ID",
-    "its headers column": "CDC_OUTBOX__COLUMNS__HEADERS",
-    "its partition column": "CDC_OUTBOX__COLUMNS__PARTITION",
-    "its timestamp column": "CDC_OUTBOX__COLUMNS__TIMESTAMP",
-    "neither key nor payload": "CDC_OUTBOX__COLUMNS__PAYLOAD",
-    "in its envelope": "CDC_RECORD__ENVELOPE",
+    "id": "CDC_OUTBOX__COLUMNS__ID",
+    "headers": "CDC_OUTBOX__COLUMNS__HEADERS",
+    "partition": "CDC_OUTBOX__COLUMNS__PARTITION",
+    "timestamp": "CDC_OUTBOX__COLUMNS__TIMESTAMP",
+    "payload": "CDC_OUTBOX__COLUMNS__PAYLOAD",
+    "envelope": "CDC_RECORD__ENVELOPE",
 }
-_TOPIC: Final = ("its topic template", ": topic ")
 
 
-def setting_at_fault(problem: str, settings: Settings) -> str:
-    """Return the setting behind a row's problem; empty if no single one is."""
-    if any(words in problem for words in _TOPIC):
-        return topic_setting(settings)
-    return next((name for words, name in _SETTINGS.items() if words in problem), "")
+def setting_at_fault(part: str, settings: Settings) -> str:
+    """Return the setting that maps a part of the event; empty if there is none."""
+    return topic_setting(settings) if part == "topic" else _SETTINGS.get(part, "")
 
 
 def topic_setting(settings: Settings) -> str:

@@ -141,15 +141,13 @@ class RowChecks:
             verb = "maps to an event" if len(rows) == 1 else "map to events"
             return ok(_NAME, f"{counted(len(rows), 'sampled row')} of {name} {verb}")
         # One example for each reason.
-        examples = {
-            self._problem(row).rpartition(": ")[2]: self._problem(row) for row in bad
-        }
+        examples = {row.invalid_part or row.problem: self._problem(row) for row in bad}
         sampled = counted(len(rows), "sampled row")
         detail = f"{len(bad):,} of {sampled} of {name} would be rejected: " + "; ".join(
             list(examples.values())[:_SHOWN]
         )
         remedy = "correct these rows and the code that writes them"
-        faults = (setting_at_fault(one, self._settings) for one in examples.values())
+        faults = (setting_at_fault(row.invalid_part, self._settings) for row in bad)
         if names := sorted(set(filter(None, faults))):
             remedy = f"change {' and '.join(names)}, or {remedy}"
         if self._config.on_refused != "stop":
@@ -169,7 +167,7 @@ class RowChecks:
                 f"event {row.event.event_id} ({row.value_bytes} bytes):"
                 f" the sink's limit is {limit} bytes"
             )
-        return row.problem
+        return row.problem and f"event {row.event_id}: {row.problem}"
 
     def _is_ahead(self, row: SampledRow) -> bool:
         """Return whether a bad row is still ahead of the relay and will stop it.

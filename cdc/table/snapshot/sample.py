@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from psycopg import sql
 
-from cdc.errors import MappingError
+from cdc.errors import InvalidRowValue, MappingError
 from cdc.table.catalog.row_transactions import ROW_XID
 from cdc.table.snapshot.query import is_published, rows_of
 from slots.errors import QueryInterrupted
@@ -45,6 +45,9 @@ class SampledRow:
         event: the event, with a truncated value and without the relay's ``cdc.*``
             headers.
         value_bytes: the true size of that value.
+        event_id: the id of a row without an event.
+        problem: why there is no event.
+        invalid_part: the part of the event that caused it, if a single one did.
 
     """
 
@@ -52,7 +55,9 @@ class SampledRow:
     values: dict[str, bytes | None]
     event: Event | None = None
     value_bytes: int = 0
+    event_id: str = ""
     problem: str = ""
+    invalid_part: str = ""
 
 
 async def read_sample(
@@ -138,7 +143,11 @@ def _mapped(mapper: RowMapper, names: list[str], row: Values) -> SampledRow:
     except MappingError as exc:
         event_id, _ = mapper.id_and_key(values)
         return SampledRow(
-            xid=xid, values=kept, problem=f"event {event_id or 'NULL'}: {exc}"
+            xid=xid,
+            values=kept,
+            event_id=event_id or "NULL",
+            problem=str(exc),
+            invalid_part=exc.part if isinstance(exc, InvalidRowValue) else "",
         )
     return SampledRow(
         xid=xid,

@@ -145,11 +145,18 @@ def test_relays_own_alarms_and_server_advice_are_not_health_problems():
 def test_alarm_that_repeats_the_current_error_is_omitted():
     activity = Activity(state=State.SLOT_LOST, reason="refused", remedy="fix it")
     lag = alarm(Kind.LAG)
-    alarms = [alarm(Kind.LOST), alarm(Kind.READING_FAILED, "db: refused"), lag]
+    alarms = [alarm(Kind.LOST), alarm(Kind.READING_FAILED, "no login"), lag]
 
-    health = health_of(activity, alarms=alarms)
+    health = health_of(activity, alarms=alarms, postgres_fails=True)
 
     assert health.problems == [Problem("refused", "fix it"), Problem(lag.text, "look")]
+
+
+def test_alarm_is_kept_although_its_text_contains_the_current_error():
+    activity = Activity(state=State.RETRYING, reason="refused")
+    failed = alarm(Kind.READING_FAILED, "db: refused")
+
+    assert health_of(activity, alarms=[failed]).findings == (failed,)
 
 
 @pytest.mark.parametrize("count", [1, 500])
