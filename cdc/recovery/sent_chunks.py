@@ -62,6 +62,7 @@ class SentChunks:
 
     def __enter__(self) -> Self:
         self._sender.rejection_handler, self._sender.is_recovering = self, True
+        self._sender.recovery_parks = self._triage.settings.policy == "park"
         return self
 
     def __exit__(self, *exc: object) -> None:

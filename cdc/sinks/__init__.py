@@ -21,7 +21,7 @@ from cdc.sinks.deprecated import (
     Parks,
     TellsPositions,
 )
-from cdc.sinks.failures import Throttled
+from cdc.sinks.failures import Busy, Throttled
 from cdc.sinks.interface import (
     Connectable,
     Delivery,
@@ -52,6 +52,7 @@ __all__ = [
     "BUILT_IN",
     "AppendsOnce",
     "AsksBeforeSending",
+    "Busy",
     "Connectable",
     "CountsByTopic",
     "Delivery",

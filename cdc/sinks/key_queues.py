@@ -13,16 +13,24 @@ from heapq import heappop, heappush
 from typing import TYPE_CHECKING, Final, Generic, NamedTuple, TypeVar
 
 from cdc.sinks.concurrency import ConcurrencyLimit
+from cdc.sinks.failures import Busy, TimedOut
+from cdc.sinks.pace import LONGEST_INTERVAL_S, Pace
 
 if TYPE_CHECKING:
     from collections.abc import Hashable, Iterator
 
+    from cdc.errors import CdcError
     from cdc.outbox import Event
 
 BatchT = TypeVar("BatchT")
 
 OUTAGE_KEYS: Final = 10
 """A topic is down once this many new events have failed with no success since."""
+
+_BRIEF_BACKOFF_S: Final = 1.0
+
+_ASKING_KEYS: Final = 3
+"""A topic that is down pauses while this many of its keys have been told to wait."""
 
 MAX_TOPICS: Final = 1000
 """Topics come from rows, so whatever is remembered about idle ones needs a bound."""
@@ -49,24 +57,55 @@ class Topic(Generic[BatchT]):
         keys: the number of its queues, ready or not.
         failing: identifies the new events that have failed since the last success.
         has_failed: whether the latest request to finish failed.
+        asked_until: until when the latest new events were told to wait, if no request
+            has succeeded since.
+        paused_until: the end of a pause that the sink has demanded.
+        requested_at: when its latest request started.
         is_offered: whether it is in the heap of topics that are ready.
 
     """
 
     limit: ConcurrencyLimit
+    pace: Pace = field(default_factory=Pace)
     fresh: list[tuple[int, KeyQueue[BatchT]]] = field(default_factory=list)
     retries: list[tuple[int, KeyQueue[BatchT]]] = field(default_factory=list)
     keys: int = 0
     in_flight: int = 0
     failing: set[Hashable] = field(default_factory=set)
     has_failed: bool = False
-    is_paused: bool = False
+    asked_until: tuple[float, ...] = ()
+    paused_until: float = 0.0
+    requested_at: float = 0.0
     is_offered: bool = False
 
     @property
     def is_down(self) -> bool:
         """Whether its failures look like an outage."""
         return len(self.failing) >= OUTAGE_KEYS
+
+    def opens_at(self) -> float:
+        """Return the earliest time at which one of its ready keys may be sent."""
+        if self.has_failed and self.is_down:
+            asked = self.asked_until
+            return max(
+                self.paused_until,
+                self.requested_at + LONGEST_INTERVAL_S,
+                min(asked) if len(asked) == _ASKING_KEYS else 0.0,
+            )
+        return max(self.paused_until, self.requested_at + self.pace.interval_s)
+
+    def pop(self) -> KeyQueue[BatchT]:
+        """Remove and return the key to send next.
+
+        After a failure, an untried event goes first: its success would show that the
+        topic is not down. But a key that a rate limiter has just refused keeps its
+        turn, or newer events would overtake it again and again.
+        """
+        fresh, retries = self.fresh, self.retries
+        if fresh and retries and self.has_failed:
+            keeps_turn = retries[0][1].was_just_refused and not self.is_down
+            return heappop(retries if keeps_turn else fresh)[1]
+        return heappop(retries or fresh)[1]
 
 
 @dataclass(slots=True, eq=False)
@@ -81,6 +120,9 @@ class KeyQueue(Generic[BatchT]):
             ``since`` had succeeded when the latest one started.
         failures: failed attempts to send the first event.
         own_failures: those of them that are blamed on the event.
+        failed_at: the time of the first of them.
+        was_just_refused: whether the latest was ``Busy``, and the backoff is short.
+        backoff_s: the backoff after the latest, before the sender's limit and jitter.
 
     """
 
@@ -92,6 +134,9 @@ class KeyQueue(Generic[BatchT]):
     follows_success: bool = False
     failures: int = 0
     own_failures: int = 0
+    failed_at: float = 0.0
+    was_just_refused: bool = False
+    backoff_s: float = 0.0
 
 
 class KeyQueues(Generic[BatchT]):
@@ -104,6 +149,8 @@ class KeyQueues(Generic[BatchT]):
         limit: on the requests of all topics together.
         in_flight: the number of those requests.
         events: the number of queued events.
+        waiting: the topics that :meth:`take` has passed over because it was too early.
+            The caller removes each, and calls :meth:`offer` at the given time.
 
     """
 
@@ -116,6 +163,7 @@ class KeyQueues(Generic[BatchT]):
         self._per_topic = concurrency
         self.limit = ConcurrencyLimit(concurrency)
         self.in_flight = self.events = 0
+        self.waiting: dict[Topic[BatchT], float] = {}
 
     def __iter__(self) -> Iterator[KeyQueue[BatchT]]:
         return iter(self._queues.values())
@@ -132,24 +180,21 @@ class KeyQueues(Generic[BatchT]):
         queue = self._queues[key] = KeyQueue(key, topic, deque((queued,)))
         heappush(topic.fresh, (number, queue))
         if not topic.is_offered:
-            self._offer(topic)
+            self.offer(topic)
 
-    def take(self) -> KeyQueue[BatchT] | None:
+    def take(self, now: float) -> KeyQueue[BatchT] | None:
         """Return the next key to send, if one is ready and the limits allow it."""
         limit = self.limit
         if self.in_flight < limit.value:
-            topic = self._next_topic()
+            topic = self._next_topic(now)
         elif self.in_flight == limit.value < limit.maximum and not limit.is_slow:
-            topic = self._next_responsive_topic()
+            topic = self._next_responsive_topic(now)
         else:
             return None
         if topic is None:
             return None
-        # After a failure, prefer an untried event: its success would show that the
-        # topic is not down.
-        fresh, retries = topic.fresh, topic.retries
-        ready = (fresh or retries) if topic.has_failed else (retries or fresh)
-        queue = heappop(ready)[1]
+        queue = topic.pop()
+        topic.requested_at = now
         queue.request = request = next(self._requests)
         if not queue.failures:
             queue.since = request
@@ -158,7 +203,7 @@ class KeyQueues(Generic[BatchT]):
             queue.since = request
         self.in_flight += 1
         topic.in_flight += 1
-        self._offer(topic)
+        self.offer(topic)
         return queue
 
     def succeed(self, queue: KeyQueue[BatchT], *, is_slow: bool) -> None:
@@ -166,13 +211,18 @@ class KeyQueues(Generic[BatchT]):
         topic = queue.topic
         self.limit.succeeded(queue.request, is_slow=is_slow)
         topic.limit.succeeded(queue.request, is_slow=is_slow)
+        topic.pace.delivered(was_just_refused=queue.was_just_refused)
         if topic.has_failed:
-            topic.has_failed = False
+            topic.has_failed, topic.asked_until = False, ()
             topic.failing.clear()
         self.release(queue)
 
     def fail(
-        self, queue: KeyQueue[BatchT], *, timed_out: bool, witness: Hashable | None
+        self,
+        queue: KeyQueue[BatchT],
+        error: CdcError,
+        now: float,
+        witness: Hashable | None,
     ) -> None:
         """End a request that has failed.
 
@@ -183,9 +233,17 @@ class KeyQueues(Generic[BatchT]):
         if not queue.failures:
             if witness is not None and not topic.is_down:
                 topic.failing.add(witness)
-            if timed_out:
+            queue.failed_at = now
+            if isinstance(error, Busy):
+                asked = (*topic.asked_until, now + error.seconds)
+                topic.asked_until = asked[-_ASKING_KEYS:]
+            elif isinstance(error, TimedOut):
                 self.limit.timed_out(queue.request)
                 topic.limit.timed_out(queue.request)
+        if is_busy := isinstance(error, Busy):
+            topic.pace.refused(is_down=topic.is_down)
+        queue.backoff_s = topic.pace.backoff_after(queue.backoff_s, is_busy=is_busy)
+        queue.was_just_refused = is_busy and queue.backoff_s < _BRIEF_BACKOFF_S
         queue.failures += 1
         topic.has_failed = True
         self.release(queue)
@@ -195,29 +253,32 @@ class KeyQueues(Generic[BatchT]):
         self.in_flight -= 1
         queue.topic.in_flight -= 1
         if not queue.topic.is_offered:
-            self._offer(queue.topic)
+            self.offer(queue.topic)
 
     def retry(self, queue: KeyQueue[BatchT]) -> None:
         """Make a failed key ready again."""
         heappush(queue.topic.retries, (queue.events[0].number, queue))
-        self._offer(queue.topic)
+        self.offer(queue.topic)
 
-    def resume(self, topic: Topic[BatchT]) -> None:
-        """End a topic's pause."""
-        topic.is_paused = False
-        self._offer(topic)
+    def offer(self, topic: Topic[BatchT]) -> None:
+        """Let :meth:`take` consider a topic, if it has a key that is ready."""
+        if not topic.is_offered and (ready := topic.retries or topic.fresh):
+            topic.is_offered = True
+            heappush(self._ready, (ready[0][0], topic))
 
     def advance(self, queue: KeyQueue[BatchT]) -> Queued[BatchT]:
         """Remove and return a key's first event, and make its next one ready."""
         done, topic = queue.events.popleft(), queue.topic
         self.events -= 1
-        queue.failures = queue.own_failures = 0
+        if queue.failures:
+            queue.failures = queue.own_failures = 0
+            queue.was_just_refused, queue.backoff_s = False, 0.0
         if queue.events:
             number, event, _ = queue.events[0]
             queue.topic = following = self._join(event.topic)
             heappush(following.fresh, (number, queue))
             if not following.is_offered:
-                self._offer(following)
+                self.offer(following)
         else:
             del self._queues[queue.key]
         topic.keys -= 1
@@ -242,12 +303,7 @@ class KeyQueues(Generic[BatchT]):
         topic.keys += 1
         return topic
 
-    def _offer(self, topic: Topic[BatchT]) -> None:
-        if not topic.is_offered and (ready := topic.retries or topic.fresh):
-            topic.is_offered = True
-            heappush(self._ready, (ready[0][0], topic))
-
-    def _next_topic(self) -> Topic[BatchT] | None:
+    def _next_topic(self, now: float) -> Topic[BatchT] | None:
         """Pop topics until one may send. The others are offered again when they may."""
         while self._ready:
             topic = heappop(self._ready)[1]
@@ -256,18 +312,22 @@ class KeyQueues(Generic[BatchT]):
             if topic.has_failed and topic.is_down:
                 most = (most + 1) // 2
             busy = topic.in_flight
-            if busy < most and busy < topic.limit.value and not topic.is_paused:
-                return topic
+            if busy < most and busy < topic.limit.value:
+                if (opens_at := topic.opens_at()) <= now:
+                    return topic
+                self.waiting[topic] = opens_at
         return None
 
-    def _next_responsive_topic(self) -> Topic[BatchT] | None:
+    def _next_responsive_topic(self, now: float) -> Topic[BatchT] | None:
         """Return a topic without timeouts, which may exceed a lowered limit by one.
 
         Otherwise another topic's hanging request could hold the only connection.
         """
         passed = []
-        while (topic := self._next_topic()) and topic.limit.value < topic.limit.maximum:
+        while (
+            topic := self._next_topic(now)
+        ) and topic.limit.value < topic.limit.maximum:
             passed.append(topic)
-        for one in passed:
-            self._offer(one)
+        for unresponsive in passed:
+            self.offer(unresponsive)
         return topic

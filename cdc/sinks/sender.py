@@ -1,7 +1,8 @@
 """A base class for sinks that send each event in a request of its own.
 
 It provides order per key, backoff, and the rejection of single events while the others
-keep flowing. ``key_queues`` chooses what to send, and ``failures`` whom to blame.
+keep flowing. ``key_queues`` chooses what to send, ``pace`` how fast, and ``failures``
+when to give up on an event.
 """
 
 from __future__ import annotations
@@ -20,11 +21,12 @@ import structlog
 from cdc.errors import RecordRefused, SinkUnavailable, SinkUncertain
 from cdc.outbox.event import position_of, reference_of
 from cdc.sinks.failures import (
-    PARKED_ATTEMPTS,
+    Busy,
     Throttled,
     TimedOut,
-    blames_event,
-    is_final,
+    counts_against_event,
+    is_rejected,
+    stays_parked,
 )
 from cdc.sinks.interface import PartialDelivery, Sink, Taken, Trouble, Withdrawn
 from cdc.sinks.key_queues import MAX_TOPICS, OUTAGE_KEYS, KeyQueue, KeyQueues, Topic
@@ -40,9 +42,10 @@ if TYPE_CHECKING:
 
 __all__ = ["OUTAGE_KEYS", "Sender", "Throttled"]
 
-_FIRST_DELAY_S: Final = 0.1
-_OUTAGE_PAUSE_S: Final = 1.0
-"""While a topic is down, each round of its requests is followed by this pause."""
+_BUSY_PATIENCE_S: Final = 3.0
+"""Shorter waits are normal behind a rate limiter, so they are not reported."""
+
+_SLOWED_LOG_INTERVAL_S: Final = 60.0
 
 _MAX_QUEUED: Final = 5000
 """While every connection is busy, more queued events would only cost memory."""
@@ -87,6 +90,7 @@ class Sender(Sink):
         max_attempts: an event is rejected after this many ``SinkUncertain`` failures
             between which other events of its topic succeeded. 0 means never.
         is_recovering: set by the relay while it publishes rows from the table.
+        recovery_parks: set with ``is_recovering`` if rejected rows are parked.
 
     """
 
@@ -96,6 +100,7 @@ class Sender(Sink):
     max_attempts: int = 20
 
     is_recovering: bool = False
+    recovery_parks: bool = False
     orders_across_topics = True
     preferred_batch_bytes = 64 << 10
     _session: _Session | None = None
@@ -107,7 +112,9 @@ class Sender(Sink):
         Raises:
             RecordRefused: the destination will never accept this event.
             SinkUncertain: this attempt failed, possibly because of the event.
-            SinkUnavailable: it failed, and the event is not to blame.
+            SinkUnavailable: it failed, and the event is not to blame. The event is
+                retried without limit, and holds up no other topic.
+            Busy: like SinkUnavailable, and the topic slows down if this is frequent.
             Throttled: like SinkUnavailable, and all keys must wait.
             SinkDenied: the credentials were refused. This ends the session, as does
                 any other exception.
@@ -154,7 +161,7 @@ class Sender(Sink):
     @property
     def is_stalled(self) -> bool:
         """Whether several new events have failed, and none was delivered since."""
-        return bool(self._session and self.troubles and self._session.new_failures > 1)
+        return self._session is not None and self._session.is_stalled
 
 
 class _Session:
@@ -174,13 +181,19 @@ class _Session:
         self._published = self._started = 0
         self._last_batch = math.inf  # batches with a higher number are withdrawn
         self._progress_due = 0.0
-        self.new_failures = 0  # first attempts that failed since the last delivery
-        self._paused_until: dict[Topic[_Batch] | None, float] = {}  # None: all topics
+        self._new_failures = 0  # first attempts that failed since the last delivery
+        self._delivered_at = self._slowed_logged_at = -math.inf
+        self._paused_until = 0.0
         self._delayed: dict[Topic[_Batch], dict[_Queue, CdcError]] = {}
 
     @property
     def troubles(self) -> Sequence[str]:
-        return tuple(map(_trouble, islice(self._delayed.values(), _MAX_TROUBLES)))
+        return tuple(map(self._trouble, islice(self._delayed, _MAX_TROUBLES)))
+
+    @property
+    def is_stalled(self) -> bool:
+        is_flowing = self._loop.time() - self._delivered_at < _BUSY_PATIENCE_S
+        return bool(self._delayed) and self._new_failures > 1 and not is_flowing
 
     @property
     def _is_full(self) -> bool:
@@ -278,13 +291,15 @@ class _Session:
         """Start a worker for each ready key, up to the limit."""
         while queue := self._next():
             self._spawn(self._work(queue))
+        while self._queues.waiting:
+            self._wake_at(*self._queues.waiting.popitem())
         if not self._has_room.is_set() and not self._is_full:
             self._has_room.set()
 
     def _next(self) -> _Queue | None:
-        if self._failure is not None or None in self._paused_until:
+        if self._failure is not None or None in self._timers:  # all topics are paused
             return None
-        while queue := self._queues.take():
+        while queue := self._queues.take(self._loop.time()):
             if queue.events[0].batch.number <= self._last_batch:
                 return queue
             self._queues.release(queue)
@@ -317,7 +332,7 @@ class _Session:
         else:
             now = self._loop.time()
             self._queues.succeed(queue, is_slow=now - started_at > sink.timeout_s / 2)
-            self.new_failures = 0
+            self._new_failures, self._delivered_at = 0, now
             self._count(event.topic)
             self._advance(queue)
             self._settle(event, batch)
@@ -358,39 +373,36 @@ class _Session:
 
     def _failed(self, queue: _Queue, error: CdcError) -> None:
         number, _, batch = queue.events[0]
+        now, topic = self._loop.time(), queue.topic
+        is_final = isinstance(error, RecordRefused)
         # Neither parked events nor one key's oversized ones suggest an outage.
-        witness = None if batch.is_parked else queue.key if is_final(error) else number
-        self.new_failures += not queue.failures
-        self._queues.fail(queue, timed_out=isinstance(error, TimedOut), witness=witness)
-        if isinstance(error, RecordRefused) and is_final(error):
-            self._require_handler(queue, error)
-        if rejection := self._rejection(queue, error):
-            self._reject(queue, rejection)
-            return
-        topic = queue.topic
-        if isinstance(error, Throttled):
-            self._pause(topic if error.topic_only else None, error.seconds)
-        if topic.is_down:
-            self._pause(topic, _OUTAGE_PAUSE_S)
-        self._back_off(queue, error)
-
-    def _rejection(self, queue: _Queue, error: CdcError) -> RecordRefused | None:
-        """Count a failure if it is the event's; return why to give up, if at all."""
-        sink, is_parked = self._sink, queue.events[0].batch.is_parked
-        if not blames_event(
-            error, queue, is_parked=is_parked, is_recovering=sink.is_recovering
-        ):
-            return None
+        witness = None if batch.is_parked else queue.key if is_final else number
+        self._new_failures += not queue.failures
+        self._queues.fail(queue, error, now, witness)
         if isinstance(error, RecordRefused):
-            return error
+            self._require_handler(queue, error)
+        elif isinstance(error, Throttled) and error.topic_only:
+            topic.paused_until = max(topic.paused_until, now + error.seconds)
+        elif isinstance(error, Throttled):
+            self._paused_until = max(self._paused_until, now + error.seconds)
+            self._wake_at(None, self._paused_until)
+        if self._gives_up(queue, error, now):
+            self._reject(queue, _rejection(error, queue.failures))
+        else:
+            self._report_delay(queue, error, now)
+            self._back_off(queue, error.seconds if isinstance(error, Busy) else 0.0)
+
+    def _gives_up(self, queue: _Queue, error: CdcError, now: float) -> bool:
+        """Count a failure if it is the event's; return whether to stop retrying."""
+        sink = self._sink
+        if queue.events[0].batch.is_parked:
+            waited_s = now - queue.failed_at
+            return stays_parked(error, queue.failures, waited_s, sink.max_attempts)
+        parks = sink.is_recovering and sink.recovery_parks
+        if not counts_against_event(error, queue, recovery_parks=parks):
+            return False
         queue.own_failures += 1
-        most = (
-            min(sink.max_attempts, PARKED_ATTEMPTS) if is_parked else sink.max_attempts
-        )
-        if not 0 < most <= queue.own_failures:
-            return None
-        attempts = counted(queue.failures, "attempt")
-        return RecordRefused(f"{error}, in {attempts}", hint=error.hint)
+        return is_rejected(error, queue, sink.max_attempts)
 
     def _require_handler(self, queue: _Queue, error: RecordRefused) -> RejectionHandler:
         """Return the rejection handler, if it accepts the key's first event.
@@ -412,7 +424,9 @@ class _Session:
         while len(events) > 1 and handler.withhold(events[1].event):
             rejected.append(self._queues.remove_successor(queue))
         self._advance(queue)
-        self._spawn(self._settle_rejected([(one.event, one.batch) for one in rejected]))
+        self._spawn(
+            self._settle_rejected([(event, batch) for _, event, batch in rejected])
+        )
 
     async def _settle_rejected(self, events: Sequence[tuple[Event, _Batch]]) -> None:
         """Count rejected events as done, once the relay has stored them."""
@@ -423,17 +437,39 @@ class _Session:
                     batch.delivery.on_rejected()
                 self._settle(event, batch)
 
-    def _back_off(self, queue: _Queue, error: CdcError) -> None:
-        if queue.failures > 1 or queue.topic.is_down or isinstance(error, Throttled):
-            delayed = self._delayed.setdefault(queue.topic, {})
-            is_first = not delayed
-            delayed[queue] = error
+    def _report_delay(self, queue: _Queue, error: CdcError, now: float) -> None:
+        """Log a failure and add it to the troubles, unless it may be a passing one."""
+        topic = queue.topic
+        if isinstance(error, Busy):
+            is_lasting = now + error.seconds - queue.failed_at >= _BUSY_PATIENCE_S
+            is_due = now - self._slowed_logged_at > _SLOWED_LOG_INTERVAL_S
+            if topic.pace.interval_s and is_due:
+                self._slowed_logged_at, name = now, queue.events[0].event.topic
+                _log.info("delivery_slowed", topic=name, reason=str(error))
+        else:
+            is_lasting = queue.failures > 1 or isinstance(error, Throttled)
+        if is_lasting or topic.is_down:
+            is_first = topic not in self._delayed
+            self._delayed.setdefault(topic, {})[queue] = error
             if is_first:
-                trouble = _trouble(delayed)
+                trouble = self._trouble(topic)
                 _log.warning("delivery_delayed", trouble=trouble, remedy=trouble.remedy)
                 self._report_progress()
-        limit_s = _FIRST_DELAY_S * 2 ** min(queue.failures - 1, 30)
-        delay_s = min(limit_s, self._sink.max_delay_s) * random.uniform(0.5, 1)  # noqa: S311
+
+    def _trouble(self, topic: Topic[_Batch]) -> Trouble:
+        delayed = self._delayed[topic]
+        queue, error = next(iter(delayed.items()))
+        keys, event = counted(len(delayed), "key"), queue.events[0].event
+        return Trouble(
+            f"retrying {keys}; event {event.event_id} of topic {event.topic}: {error}",
+            "; ".join(filter(None, (error.hint, _way_past(self._sink, queue, error)))),
+        )
+
+    def _back_off(self, queue: _Queue, asked_s: float) -> None:
+        """Retry a key after its backoff, and no sooner than the destination asked."""
+        jitter = random.random()  # noqa: S311
+        backoff_s = min(queue.backoff_s, self._sink.max_delay_s) * (1 - jitter / 2)
+        delay_s = max(backoff_s, asked_s + min(asked_s, 1) * jitter)
         self._timers[queue] = self._loop.call_later(delay_s, self._retry, queue)
 
     def _retry(self, queue: _Queue) -> None:
@@ -441,40 +477,38 @@ class _Session:
         self._queues.retry(queue)
         self._dispatch()
 
-    def _pause(self, topic: Topic[_Batch] | None, seconds: float) -> None:
-        """Start no request of a topic, or of any topic, for at least this long."""
-        until = self._loop.time() + seconds
-        if topic in self._paused_until:
-            until = max(until, self._paused_until[topic])
-            self._timers[topic].cancel()
-        self._paused_until[topic] = until
-        self._timers[topic] = self._loop.call_at(until, self._resume, topic)
-        if topic is not None:
-            topic.is_paused = True
+    def _wake_at(self, topic: Topic[_Batch] | None, when: float) -> None:
+        """Resume a topic at this time; None stands for a pause of all topics."""
+        if timer := self._timers.get(topic):
+            timer.cancel()
+        self._timers[topic] = self._loop.call_at(when, self._wake, topic)
 
-    def _resume(self, topic: Topic[_Batch] | None) -> None:
-        del self._timers[topic], self._paused_until[topic]
+    def _wake(self, topic: Topic[_Batch] | None) -> None:
+        del self._timers[topic]
         if topic is not None:
-            self._queues.resume(topic)
+            self._queues.offer(topic)
         self._dispatch()
 
 
-def _trouble(delayed: dict[_Queue, CdcError]) -> Trouble:
-    queue, error = next(iter(delayed.items()))
-    keys, event = counted(len(delayed), "key"), queue.events[0].event
-    text = f"retrying {keys}; event {event.event_id} of topic {event.topic}: {error}"
-    return Trouble(text, _remedy(queue, error))
-
-
-def _remedy(queue: _Queue, error: CdcError) -> str:
-    """Add the way past an event whose topic is too quiet to show who is at fault."""
+def _way_past(sink: Sender, queue: _Queue, error: CdcError) -> str:
+    """Say how to continue without a waiting event; empty if that would not help."""
     _, event, batch = queue.events[0]
-    position = position_of(event.headers)
-    is_outage = queue.topic.is_down or isinstance(error, SinkUnavailable)
-    if is_outage or batch.is_parked or not position:
-        return error.hint
-    way_out = f"to continue without this event: cdc parked park {position}"
-    return "; ".join(filter(None, (error.hint, f"{way_out} and restart the relay")))
+    if queue.topic.is_down or batch.is_parked:
+        return ""
+    if position := position_of(event.headers):
+        helps = isinstance(error, Busy) or not isinstance(error, SinkUnavailable)
+        step = f"cdc parked park {position} and restart the relay"
+    else:
+        only_waits = sink.is_recovering and not sink.recovery_parks
+        helps = only_waits and isinstance(error, SinkUncertain)
+        step = "interrupt the recovery, and run it again with CDC_ON_REFUSED=park"
+    return f"to continue without this event: {step}" if helps else ""
+
+
+def _rejection(error: CdcError, failures: int) -> RecordRefused:
+    if isinstance(error, RecordRefused):
+        return error
+    return RecordRefused(f"{error}, in {counted(failures, 'attempt')}", hint=error.hint)
 
 
 def _reason(event: Event, error: RecordRefused) -> str:

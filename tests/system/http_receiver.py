@@ -17,7 +17,10 @@ from walferry.webhook import read_request
 
 # The receiver applies the event before it responds with this status.
 _FAILS_AFTER_COMMIT = 500
-FAILURES = (_FAILS_AFTER_COMMIT, _FAILS_AFTER_COMMIT, 307, 401, 403, 409, 429, 503, 504)
+FAILURES = (_FAILS_AFTER_COMMIT, _FAILS_AFTER_COMMIT, 307, 400, 403, 409, 422, 503, 504)
+
+_MAX_ATTEMPTS = 6
+"""Low enough that blaming an event for its topic's outage would lose it."""
 
 
 class _Proxy(RunProxy):
@@ -33,7 +36,8 @@ class _Proxy(RunProxy):
 class HttpReceiver(Broker):
     """Has a path for each topic. ``failures`` are the statuses of the next requests.
 
-    An oversized event gets the status ``rejection``, and a missing topic 404.
+    An oversized event gets the status ``rejection``, and a missing topic 404. An event
+    that gets a 503 is told "not now" more often than the relay's limit on failures.
     """
 
     def __init__(self):
@@ -43,7 +47,7 @@ class HttpReceiver(Broker):
         self._secret = "whsec_" + base64.b64encode(secrets.token_bytes(32)).decode()
         self._paths = set()
         self._has_size_limit = True
-        self._rejected_headers = {}
+        self._busy_statuses = {}
         self._records = []
 
     async def open(self, _servers):
@@ -56,8 +60,7 @@ class HttpReceiver(Broker):
             "CDC_OUTBOX__TOPIC": "{aggregatetype}",
             "CDC_HTTP_SINK__URL": f"http://{proxy.address}/{{topic}}",
             "CDC_HTTP_SINK__SIGNING_SECRETS": self._secret,
-            # Low enough that blaming an event for its topic's outage would lose it.
-            "CDC_HTTP_SINK__MAX_ATTEMPTS": "6",
+            "CDC_HTTP_SINK__MAX_ATTEMPTS": str(_MAX_ATTEMPTS),
         }
 
     async def create_topic(self, topic):
@@ -77,23 +80,17 @@ class HttpReceiver(Broker):
         headers = decoded(message.headers)
         if seen.target not in self._paths:
             return web.Response(status=404)
-        if len(seen.body) > SIZE_LIMIT and self._rejects_large(headers):
+        if len(seen.body) > SIZE_LIMIT and self._has_size_limit:
             return web.Response(status=self.rejection)
+        if busy := self._busy_statuses.get(headers["id"]):
+            return web.Response(status=busy.pop())
         status = self.failures.popleft() if self.failures else 204
+        if status == 503:
+            self._busy_statuses.setdefault(headers["id"], [429, *[503] * _MAX_ATTEMPTS])
         if status in {204, _FAILS_AFTER_COMMIT}:
             record = Record(message.topic, message.key.decode(), message.value, headers)
             self._records.append(record._replace(is_acknowledged=status == 204))
         return web.Response(status=status)
-
-    def _rejects_large(self, headers):
-        """The relay repeats a rejected request at once, without the detected headers.
-
-        Both get the same response, even if the limit is lifted between them.
-        """
-        rejected = self._rejected_headers.setdefault(headers["id"], set())
-        if self._has_size_limit:
-            rejected.update(name for name in headers if not name.startswith("cdc."))
-        return self._has_size_limit or not rejected <= headers.keys()
 
     def _note_lost_responses(self):
         """A key has one request in flight, so only its last response can be lost."""

@@ -11,7 +11,7 @@ from email.utils import parsedate_to_datetime
 from typing import TYPE_CHECKING, Final
 
 from cdc.errors import RecordRefused, SinkUncertain
-from cdc.sinks.failures import Declined, Throttled, TimedOut
+from cdc.sinks.failures import Busy, Declined, TimedOut
 
 if TYPE_CHECKING:
     from cdc.errors import CdcError
@@ -21,10 +21,18 @@ MAX_RETRY_AFTER_S: Final = 3600.0
 _SUCCESS: Final = range(200, 300)
 _REDIRECT: Final = range(300, 400)
 _TOO_LARGE: Final = (413, 414, 431)
+_HEADERS_TOO_LARGE: Final = 431
 _INVALID: Final = (400, 422)
 _TIMEOUT: Final = (408, 504)
-_TOO_MANY_REQUESTS: Final = 429
+_BUSY: Final = (429, 503)
 _SEE_LOG: Final = "the receiver's log has the cause"
+_IF_BUSY_PERSISTS: Final = (
+    "the relay keeps retrying; if this persists, check the receiver and its rate limit"
+)
+
+
+class HeadersTooLarge(RecordRefused):
+    """The request's headers exceed the receiver's limit."""
 
 
 def error_of(
@@ -37,16 +45,15 @@ def error_of(
     if status in _SUCCESS:
         return None
     message = f"{origin} responded with status {status}"
+    if retry_after or status in _BUSY:
+        if seconds := _seconds(retry_after, now_s):
+            message = f"{message}, and asked to wait {seconds:.0f} s"
+        return Busy(message, seconds, hint=_IF_BUSY_PERSISTS)
     if status in _TOO_LARGE:
-        return RecordRefused(message, hint="raise the receiver's size limit")
+        refusal = HeadersTooLarge if status == _HEADERS_TOO_LARGE else RecordRefused
+        return refusal(message, hint="raise the receiver's size limit")
     if status in _INVALID:
         return Declined(message, hint=_SEE_LOG)
-    seconds = _seconds(retry_after, now_s) or float(status == _TOO_MANY_REQUESTS)
-    if seconds:
-        message = f"{message}; pausing for {seconds:.0f} s"
-        throttled = Throttled(message, seconds, topic_only=True)
-        throttled.hint = "if this persists, lower CDC_HTTP_SINK__CONCURRENCY"
-        return throttled
     kind = TimedOut if status in _TIMEOUT else SinkUncertain
     return kind(message, hint=_remedy(status))
 

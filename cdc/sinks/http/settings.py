@@ -186,5 +186,6 @@ class HttpSinkSettings(Group):
         20,
         ge=0,
         description="an event is rejected after this many failures between which other"
-        " events of its topic succeeded; 0 retries indefinitely",
+        " events of its topic succeeded; 0 retries indefinitely. Statuses 429 and 503"
+        " never count",
     )

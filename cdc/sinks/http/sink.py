@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import structlog
 
 from cdc.check_result import failure, ok, warning
-from cdc.errors import RecordRefused, SettingsError, SinkUnavailable
+from cdc.errors import SettingsError, SinkUnavailable
 from cdc.outbox.event import without_detected_headers
 from cdc.sinks.failures import TimedOut
 from cdc.sinks.http import access
@@ -19,7 +19,7 @@ from cdc.sinks.http.request import (
     is_oversized,
     signature_headers,
 )
-from cdc.sinks.http.response import error_of
+from cdc.sinks.http.response import HeadersTooLarge, error_of
 from cdc.sinks.http.settings import fixed_headers, statuses
 from cdc.sinks.http.signing_secrets import NEW_SECRET, signing_keys, weakness
 from cdc.sinks.sender import Sender
@@ -123,16 +123,16 @@ class HttpSink(Sender):
         )
 
     async def send(self, event: Event) -> None:
-        """Send an event, dropping its optional headers if it is rejected with them.
+        """Send an event, dropping its optional headers if they are too large.
 
         The optional headers are those from an auto-detected headers column.
         """
         headers = self._headers(event)
         try:
             if is_oversized(headers) and _without_detected(event):
-                raise RecordRefused("they exceed the limits of common HTTP servers")  # noqa: TRY301
+                raise HeadersTooLarge("they exceed the limits of common HTTP servers")  # noqa: TRY301
             await self._request(event, headers)
-        except RecordRefused as exc:
+        except HeadersTooLarge as exc:
             if (plain := _without_detected(event)) is None:
                 raise
             await self._request(plain, self._headers(plain))

@@ -110,7 +110,7 @@ def logged(relay, name):
 
 
 async def test_rejections_cause_no_reconnect_and_no_duplicate(shop, receiver):
-    shop.responds(lambda n: 422 if n % 50 == 7 and n < 1000 else 200)
+    shop.responds(lambda n: 413 if n % 50 == 7 and n < 1000 else 200)
     async with shop.process(CDC_ON_REFUSED="park") as relay:
         await relay.streaming()
         await shop.commit(2000, keys=1000)
@@ -243,8 +243,24 @@ async def test_snapshot_parks_rejected_rows_in_order_and_resends_no_other(
     assert sorted(retried, key=lambda n: n % 400) == [7, 407, 807, 60, 460, 860, 1199]
 
 
-async def test_event_that_fails_in_a_quiet_topic_can_be_parked_as_the_log_says(shop):
-    shop.responds(lambda n: 404 if n == 9 else 200)
+async def test_recovery_that_waits_for_its_last_row_continues_as_the_log_says(shop):
+    shop.responds(lambda n: 422 if n == 9 else 200)
+    await shop.commit(10, keys=1)
+    await shop.source.drop_slot()
+    shop.overrides |= {"CDC_SNAPSHOT": "outbox", "CDC_HTTP_SINK__MAX_ATTEMPTS": "1"}
+    async with shop.process(CDC_ON_REFUSED="skip", CDC_GRACE_S="1") as relay:
+        await relay.logged(event="delivery_delayed")
+        remedy = logged(relay, "delivery_delayed")[0]["remedy"]
+        await relay.stop()
+
+    async with shop.process(**dict(re.findall(r"(CDC_\w+)=(\w+)", remedy))) as relay:
+        await relay.streaming()
+        await relay.shows("walferry_parked_events", 1)
+
+
+@pytest.mark.parametrize("status", [404, 503])
+async def test_waiting_event_can_be_parked_as_the_log_says(shop, status):
+    shop.responds(lambda n: status if n == 9 else 200)
     await shop.commit(10, keys=1)
     code, _, err = await shop.cdc("init")
     assert code == 0, err
@@ -308,6 +324,7 @@ async def test_restricted_role_can_park_after_a_stop(source_of, receiver, topic)
         code, _, err = await shop.cdc("init")
         assert code == 0, err
         shop.overrides["CDC_POSTGRES__DSN"] = make_conninfo(source.dsn, user=topic)
+        shop.overrides["CDC_HTTP_SINK__MAX_ATTEMPTS"] = "1"
         shop.responds(lambda n: 200 if n else 422)
         await shop.commit(10, keys=10)
         async with shop.process() as relay:

@@ -106,14 +106,16 @@ async def test_retry_after_header_delays_the_retry_and_the_idempotency_key_is_ke
     assert len({one.headers["idempotency-key"] for one in receiver.requests}) == 1
 
 
-@pytest.mark.parametrize("header", [("big", b"x" * 9000), ("content-type", b"no")])
-async def test_bad_header_is_dropped_if_autodetected_and_rejected_if_configured(
-    receiver, header
+@pytest.mark.parametrize("size", [3000, 7500])
+async def test_large_header_is_dropped_if_autodetected_and_rejected_if_configured(
+    receiver, size
 ):
     async def strict(seen):
-        return web.Response(status=422 if seen.headers["content-type"] == "no" else 200)
+        return web.Response(
+            status=431 if "walferry-header-big" in seen.headers else 200
+        )
 
-    receiver.respond = strict
+    receiver.respond, header = strict, ("big", b"x" * size)
     async with sink_for(receiver.url) as sink:
         with pytest.raises(RecordRefused):
             await sink.send(event(header))
@@ -121,6 +123,20 @@ async def test_bad_header_is_dropped_if_autodetected_and_rejected_if_configured(
 
     assert receiver.ids == ["e1"]
     assert "walferry-position" in receiver.requests[-1].headers
+
+
+@pytest.mark.parametrize("status", [400, 413, 414, 422])
+async def test_headers_are_dropped_for_no_other_reason(receiver, status):
+    async def refuse(_seen):
+        return web.Response(status=status)
+
+    receiver.respond = refuse
+    async with sink_for(receiver.url) as sink:
+        with pytest.raises((RecordRefused, SinkUncertain)):
+            await sink.send(with_detected_headers(2)(*event(("tenant", b"acme"))))
+
+    (seen,) = receiver.requests
+    assert seen.headers["walferry-header-tenant"] == "acme"
 
 
 async def test_endless_body_is_cut_off_and_invalid_response_is_an_unknown_outcome():
@@ -190,7 +206,7 @@ async def test_connection_is_reused_after_each_kind_of_response():
 async def test_connection_is_replaced_after_a_server_error_and_when_it_is_old(
     monkeypatch,
 ):
-    gone = b"HTTP/1.1 503 Gone\r\ncontent-length: 0\r\n\r\n"
+    gone = b"HTTP/1.1 502 Gone\r\ncontent-length: 0\r\n\r\n"
     async with scripted(gone, NO_CONTENT, NO_CONTENT) as (sink, connections):
         with pytest.raises(SinkUncertain):
             await sink.send(event())
@@ -228,7 +244,7 @@ async def test_late_response_is_not_mistaken_for_that_of_the_next_request(receiv
 
     async def late(seen):
         await is_abandoned.wait()
-        return web.Response(status=200 if seen.body == b"first" else 422)
+        return web.Response(status=200 if seen.body == b"first" else 413)
 
     receiver.respond = late
     async with sink_for(receiver.url) as sink:

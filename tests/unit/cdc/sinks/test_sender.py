@@ -15,7 +15,7 @@ from cdc.errors import (
 )
 from cdc.metrics import RelayMetrics
 from cdc.outbox import Event, batch_of
-from cdc.sinks import Sender, Throttled, Withdrawn
+from cdc.sinks import Busy, Sender, Throttled, Withdrawn
 from cdc.sinks.failures import Declined
 from cdc.sinks.key_queues import MAX_TOPICS
 from cdc.sinks.sender import OUTAGE_KEYS
@@ -243,8 +243,9 @@ async def test_declined_event_is_not_blamed_for_a_receiver_that_recovers(policy)
     assert sorted(shop.ids()) == ["id-1", "id-2", "id-3", "id-4"]
 
 
-async def test_declined_event_is_parked_after_one_later_success():
+async def test_declined_event_is_parked_after_one_later_success_with_a_limit_of_one():
     shop = shop_with()
+    shop.sink.max_attempts = 1
     shop.sink.errors["id-1"] = Declined("422")
     async with shop.session() as stream:
         play(stream, "a")
@@ -267,7 +268,7 @@ async def test_run_of_oversized_events_under_one_key_is_not_an_outage():
 @pytest.mark.parametrize("error", [Declined("422"), SinkUncertain("404")])
 async def test_parked_events_that_still_fail_stay_parked_without_other_traffic(error):
     shop, count = shop_with(), 3 * OUTAGE_KEYS
-    shop.sink.errors = {f"id-{n + 1}": Declined("422") for n in range(count)}
+    shop.sink.errors = {f"id-{n + 1}": RecordRefused("413") for n in range(count)}
     async with shop.session() as stream:
         await confirmed(stream, play(stream, range(count + 1)))
         shop.sink.errors = {"*": error}
@@ -324,9 +325,11 @@ def hanging(_event):
         failing(SinkUncertain("502")),
         failing(Declined("400")),
         failing(Throttled("429", 60, topic_only=True)),
+        failing(Busy("503")),
+        failing(SinkUnavailable("no such queue")),
         hanging,
     ],
-    ids=["502", "400", "429", "hanging"],
+    ids=["502", "400", "429", "503", "missing", "hanging"],
 )
 @pytest.mark.parametrize("interval_s", [1, 45])
 async def test_topic_that_is_down_delays_no_other_and_is_not_rejected(

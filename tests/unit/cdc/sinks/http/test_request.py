@@ -13,11 +13,11 @@ from cdc.errors import RecordRefused, SinkUncertain
 from cdc.outbox import Event
 from cdc.settings import Settings
 from cdc.settings.redacted import effective, secrets_of
-from cdc.sinks import Throttled
+from cdc.sinks import Busy
 from cdc.sinks.failures import Declined, TimedOut
 from cdc.sinks.http.endpoint import parse_url
 from cdc.sinks.http.request import headers_of, is_oversized, signature_headers
-from cdc.sinks.http.response import error_of
+from cdc.sinks.http.response import HeadersTooLarge, error_of
 from cdc.sinks.http.settings import HttpSinkSettings, fixed_headers, statuses
 from cdc.sinks.http.signing_secrets import signing_keys as keys_of
 from walferry import UsageError
@@ -228,11 +228,12 @@ def test_receiver_warns_once_about_a_short_secret(caplog):
     ("codes", "kind"),
     [
         ((200, 202, 204), type(None)),
-        ((413, 414, 431), RecordRefused),
+        ((413, 414), RecordRefused),
+        ((431,), HeadersTooLarge),
         ((400, 422), Declined),
-        ((301, 401, 403, 404, 405, 409, 410, 500, 502, 503), SinkUncertain),
+        ((301, 401, 403, 404, 405, 409, 410, 500, 502), SinkUncertain),
         ((408, 504), TimedOut),
-        ((429,), Throttled),
+        ((429, 503), Busy),
     ],
 )
 def test_each_status_maps_to_its_error(codes, kind):
@@ -246,11 +247,13 @@ def test_each_status_maps_to_its_error(codes, kind):
         ("9" * 400, 3600),
         ("Thu, 01 Jan 1970 00:01:00 GMT", 50),
         ("Thu Jan  1 00:01:00 1970", 50),
-        *((text, 1) for text in ("0", "-5", "nan", "Thu, 01 Jan 1970 00:00:00 GMT")),
+        *((text, 0) for text in ("0", "-5", "nan", "Thu, 01 Jan 1970 00:00:00 GMT")),
     ],
 )
-def test_retry_after_header_is_parsed(text, seconds):
-    assert error_of(ORIGIN, 429, text, now_s=10).seconds == seconds
+def test_any_status_with_retry_after_means_not_now(text, seconds):
+    for status in (400, 413, 429, 500):
+        error = error_of(ORIGIN, status, text, now_s=10)
+        assert (type(error), error.seconds) == (Busy, seconds)
 
 
 def signed(age_s=0):

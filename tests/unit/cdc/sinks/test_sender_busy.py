@@ -1,0 +1,165 @@
+"""A sender whose destination says "not now", or is being deployed."""
+
+import asyncio
+import random
+
+import pytest
+
+from cdc.errors import RecordRefused, SinkUnavailable, SinkUncertain
+from cdc.sinks import Busy
+from cdc.sinks.failures import Declined
+from tests.unit.cdc.parking.shop import at
+from tests.unit.cdc.sinks.test_sender import (
+    Gateway,
+    confirmed,
+    failing,
+    play,
+    shop_with,
+)
+from tests.waiting import eventually
+
+pytestmark = pytest.mark.usefixtures("virtual_time", "seeded_jitter")
+
+
+@pytest.fixture
+def seeded_jitter():
+    state = random.getstate()
+    random.seed(0)
+    yield
+    random.setstate(state)
+
+
+def now():
+    return asyncio.get_running_loop().time()
+
+
+def limited(per_s, work_s):
+    """Return a route that, like nginx, allows no burst and refuses at once."""
+    free_at = 0
+
+    async def route(_event):
+        nonlocal free_at
+        await asyncio.sleep(0.001)
+        if now() < free_at:
+            raise Busy("503")
+        free_at = now() + 1 / per_s
+        await asyncio.sleep(work_s)
+
+    return route
+
+
+def failing_if(condition, error):
+    async def route(event):
+        if condition(int(event.event_id)):
+            raise error
+        await asyncio.sleep(0.02)
+
+    return route
+
+
+@pytest.mark.parametrize(
+    ("per_s", "keys", "work_s"),
+    [(10, 1, 0.003), (10, 3, 0.003), (10, 200, 0.003), (10, 200, 0.5), (2, 200, 0.02)],
+)
+async def test_rate_follows_a_limiter_and_recovers_without_it(per_s, keys, work_s):
+    async with Gateway(order=limited(per_s, work_s)) as sink:
+        sink.max_attempts, began = 1, now()
+        sent = [await sink.emit("order", key=b"%d" % (n % keys)) for n in range(200)]
+        await asyncio.sleep(1)
+        for delivery in sent:
+            assert not sink.is_stalled
+            await delivery
+
+        assert 200 / (now() - began) > 0.7 * per_s
+        assert sink.attempts.total() < 200 * (3 if per_s == 10 else 5)
+
+        sink.routes.clear()
+        began = now()
+        await (await sink.emit("order", 500))
+        assert now() - began < 3
+
+
+@pytest.mark.parametrize(
+    "error", [Busy("503"), Busy("503", 15), SinkUnavailable("no connection")]
+)
+async def test_waiting_tenant_is_not_rejected_and_delays_no_other(error):
+    route = failing_if(lambda n: n < 200 and n % 4 == 0, error)
+    async with Gateway(order=route) as sink:
+        sink.max_attempts = 1
+        backlog = await sink.emit("order", 200)
+        for _ in range(100):
+            await asyncio.sleep(1)
+            assert await sink.latency("order") < 0.1
+
+        assert len(sink.arrived) == 250
+        assert sink.troubles
+        sink.routes.clear()
+        await backlog
+        assert not sink.troubles
+
+
+@pytest.mark.parametrize(("events", "requests"), [(1, 1), (1000, 10)])
+async def test_key_waits_as_asked_and_the_topic_if_many_are_asked(events, requests):
+    async with Gateway(order=failing(Busy("429", 60))) as sink:
+        backlog = await sink.emit("order", events)
+        await asyncio.sleep(1)
+        sink.routes.clear()
+        await asyncio.sleep(58)
+
+        assert not sink.arrived
+        assert requests <= sink.attempts.total() <= requests + sink.concurrency
+        await asyncio.wait_for(backlog, 10)
+
+
+async def test_rolling_deploy_rejects_nothing():
+    chance = random.Random(1)  # noqa: S311
+    route = failing_if(lambda _: chance.random() < 0.5, Declined("422"))
+    async with Gateway(order=route) as sink:
+        await (await sink.emit("order", 500))
+
+    assert len(sink.arrived) == 500
+
+
+@pytest.mark.parametrize("error", [Declined("422"), SinkUncertain("500"), Busy("503")])
+@pytest.mark.parametrize("parks", [False, True])
+async def test_last_row_of_a_recovery_is_given_up_only_to_be_parked(error, parks):
+    async with Gateway(order=failing_if(lambda n: n == 4, error)) as sink:
+        sink.is_recovering, sink.recovery_parks = True, parks
+        rows = await sink.emit("order", 5)
+        await asyncio.sleep(10)
+        assert not rows.done()
+        await asyncio.sleep(20 if isinstance(error, Declined) and parks else 1000)
+
+        if parks and not isinstance(error, Busy):
+            assert isinstance(rows.exception(), RecordRefused)
+        else:
+            assert not rows.done()
+
+
+@pytest.mark.parametrize("error", [Busy("503"), Busy("503", 3600), SinkUnavailable("")])
+async def test_parked_event_that_must_still_wait_does_not_hold_the_position(error):
+    shop = shop_with()
+    shop.sink.max_delay_s = 1
+    shop.sink.errors["id-1"] = RecordRefused("413")
+    async with shop.session() as stream:
+        await confirmed(stream, play(stream, "a"))
+        shop.sink.errors["id-1"] = error
+        request = await shop.ask("retry")
+        await asyncio.sleep(15)
+
+        assert [*(await shop.answer(request))["left"]] == [at(1000)]
+        await confirmed(stream, play(stream, "b", first=2))
+
+    assert shop.parked() == ["id-1"]
+
+
+async def test_waiting_event_is_reported_with_the_command_that_parks_it():
+    shop = shop_with("stop")
+    shop.sink.errors["id-1"] = Busy("503")
+    async with shop.session() as stream:
+        end = play(stream, "a")
+        (trouble,) = await eventually(lambda: shop.sink.troubles)
+        shop.sink.errors.clear()
+        await confirmed(stream, end)
+
+    assert f"cdc parked park {at(1000)}" in trouble.remedy
