@@ -11,6 +11,7 @@ from cdc.outbox import Columns, EventMapping, Template, parse_tables
 from cdc.outbox.mapping import Encoding
 from cdc.relay.destination import Destination
 from cdc.relay.leadership import RelayConfig
+from cdc.relay.retry import RetryPolicy
 from cdc.retention import Retention
 from cdc.settings import column_names
 from cdc.settings.redacted import by_name
@@ -98,6 +99,11 @@ def relay_of(settings: Settings) -> RelayConfig:
         destination=_destination(settings),
         handover_s=settings.handover_s,
         keep_s=settings.retention.keep_s,
+        retry=RetryPolicy(
+            startup_timeout_s=settings.startup_timeout_s,
+            backoff_initial_s=settings.backoff.initial_s,
+            backoff_max_s=settings.backoff.max_s,
+        ),
     )
 
 

@@ -2,8 +2,9 @@
 
 A resnapshot publishes the rows that a lost slot missed, a backfill those of a newly
 added table, and a replay those that an operator selects. All three use
-:mod:`cdc.recovery.publisher`; start there. ``triage`` decides which rows are sent,
-``published_ids`` knows which the sink already holds, ``compaction`` finds those
-that are outdated, and ``parked`` implements the commands for parked (dead-lettered)
-events.
+:mod:`cdc.recovery.publisher`; start there.
+
+``selection`` reads the rows, and ``triage`` decides which are sent: ``published_ids``
+knows which the sink already holds, and ``compaction`` finds those that are outdated.
+``delivery`` sends them, and ``retries`` says for how long it keeps trying.
 """

@@ -13,18 +13,17 @@ from cdc.errors import SinkDenied
 from cdc.parking.outcomes import is_unique
 from cdc.recovery.bloom_filter import BloomFilter
 from cdc.recovery.compaction.newer_values import Decision
-from cdc.recovery.read_back import read_back
+from cdc.recovery.read_back import ReadBack, read_back
 from cdc.sinks import RecordReader
 from cdc.wal import xids
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
+    from collections.abc import Collection
 
     from cdc.outbox import Event
     from cdc.recovery.candidate import Candidate
     from cdc.recovery.compaction.newer_values import NewerValues
     from cdc.recovery.disk_set import DiskSet, Member
-    from cdc.recovery.read_back import Boundary
     from cdc.sinks import PublishedIdReader, Record
 
 _LONG_ID: Final = 26
@@ -40,16 +39,11 @@ class PublishedIds:
         reader: an open reader of the sink.
         known: a temporary set on disk, for what is read from the sink.
         newer: decides whether a compacted topic has a newer value than a row.
-        since_ms: older records are not read; Unix time.
+        reading: how much of each topic to read; by default, all of it.
         epochs: the relay's epochs whose transaction ids are this server's; ``cdc
             switch`` adds one. After the relay's first epoch, even ids as long as a ULID
             may have been used before.
         run_id: this run's id, which an earlier attempt may have used.
-
-    Attributes:
-        boundary: records from before this moment need not be read, unless the topic is
-            compacted.
-        on_read: called with the number of records in each chunk that is read back.
 
     """
 
@@ -59,20 +53,18 @@ class PublishedIds:
         known: DiskSet,
         newer: NewerValues,
         *,
-        since_ms: int = 0,
+        reading: ReadBack | None = None,
         epochs: Collection[int] = (0,),
         run_id: str = "",
     ) -> None:
         self._reader = reader
         self._has_records = isinstance(reader, RecordReader)
         self._known = known
-        self._since_ms = since_ms
+        self._since_ms, self._boundary, self._on_read = reading or ReadBack()
         self._epoch = max(epochs)
         self._own_epochs = {f"{one:04X}" for one in epochs}
         self._run_id = run_id.encode()
         self._newer = newer
-        self.boundary: Boundary | None = None
-        self.on_read: Callable[[int], None] = lambda _records: None
         self._is_compacted: dict[str, bool] = {}
         self._ids = BloomFilter()
 
@@ -113,7 +105,7 @@ class PublishedIds:
             async for ids in reader.ids(topic, since_ms=since_ms):
                 self._ids.add(ids)
                 self._known.add((topic, event_id) for event_id in ids)
-                self.on_read(len(ids))
+                self._on_read(len(ids))
         if is_compacted:
             await self._newer.rank_rows(topic, self._marks, self._looks_replayed)
         self._is_compacted[topic] = is_compacted
@@ -124,7 +116,7 @@ class PublishedIds:
         if is_compacted:
             await self._newer.read_copies()
         # Older records of a compacted topic tell which values are superseded.
-        boundary = None if is_compacted else self.boundary
+        boundary = None if is_compacted else self._boundary
         async for records in read_back(reader, topic, self._since_ms, boundary):
             self._ids.add([record.event_id for record in records])
             self._known.add([self._mark_of(topic, record) for record in records])
@@ -135,7 +127,7 @@ class PublishedIds:
                     for record in records
                     if not record.position and len(record.event_id) < _LONG_ID
                 )
-            self.on_read(len(records))
+            self._on_read(len(records))
 
     def _looks_replayed(self, event: Event) -> bool:
         return bool(self._known.count(("replayed", *self._content(event.topic, event))))

@@ -7,17 +7,24 @@ transaction id proves, without any clock, that it precedes all selected rows.
 
 from __future__ import annotations
 
-from contextlib import aclosing
+from collections import Counter
+from contextlib import aclosing, suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from cdc.errors import SinkDenied
+from cdc.parking.outcomes import is_unique
 from cdc.wal import xids
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator
+    from collections.abc import AsyncGenerator, Callable, Hashable
 
+    from cdc.outbox import Event, EventMapping
     from cdc.position import Position
     from cdc.sinks import Record, RecordReader
     from cdc.table.snapshot.survey import Survey
+
+SKEW_MS: Final = 300_000
+"""The clocks of the server, the relay and the brokers may differ by this much."""
 
 _PROBED_OFFSETS: Final = 100
 _OPEN_TRANSACTION_MS: Final = 10_000
@@ -51,6 +58,27 @@ class Boundary(NamedTuple):
         )
 
 
+class ReadBack(NamedTuple):
+    """How much of each topic to read.
+
+    Attributes:
+        since_ms: older records are not read; Unix time.
+        boundary: records from before this moment need not be read either, unless the
+            topic is compacted.
+        on_read: called with the number of records in each chunk.
+
+    """
+
+    since_ms: int = 0
+    boundary: Boundary | None = None
+    on_read: Callable[[int], None] = lambda _records: None
+
+
+def earliest_timestamp(mapping: EventMapping, at_ms: int) -> int:
+    """Return the earliest record timestamp of events published since a time."""
+    return 0 if mapping.columns.timestamp else max(0, at_ms - SKEW_MS)
+
+
 def boundary_of(position: Position, survey: Survey) -> Boundary | None:
     """Return a moment before which none of the selected rows was committed.
 
@@ -79,6 +107,43 @@ async def read_back(
         async with aclosing(reading):
             async for records in reading:
                 yield records
+
+
+async def missing_events(
+    reader: RecordReader, events: list[Event], mapping: EventMapping
+) -> list[Event]:
+    """Return which of a recovery's unacknowledged events must be sent again.
+
+    These are the ones that the sink is not seen to hold, and the later events of their
+    keys. Compaction may have removed an event, and its key must not end up with it.
+    """
+    marks = [_mark(event.topic, event) for event in events]
+    wanted, found = set(marks), Counter["Hashable"]()
+    since_ms = earliest_timestamp(mapping, events[0].timestamp_ms)
+    for topic in {event.topic for event in events}:
+        with suppress(SinkDenied):  # read access is optional
+            async for records in reader.records(topic, since_ms=since_ms):
+                seen = (_mark(topic, record) for record in records)
+                found.update(mark for mark in seen if mark in wanted)
+    missing, resent_keys = [], set()
+    for event, mark in zip(events, marks, strict=True):
+        key = event.topic, event.key, event.partition_key
+        if found[mark] and key not in resent_keys:
+            found[mark] -= 1
+            continue
+        missing.append(event)
+        if event.key is not None:
+            resent_keys.add(key)
+    return missing
+
+
+def _mark(topic: str, event: Event | Record) -> Hashable:
+    """Identify an event as one run has sent it; a numeric id alone is not enough."""
+    headers = dict(event.headers)
+    mark = topic, event.event_id, event.key, headers.get("cdc.replay")
+    return (
+        mark if is_unique(event.event_id) else (mark, headers.get("type"), event.value)
+    )
 
 
 async def _starts(

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import TYPE_CHECKING
 from uuid import UUID
 
@@ -16,6 +17,7 @@ from cdc.errors import SettingsError
 from cdc.parking.entry import Outcome
 from cdc.position import horizon_at
 from cdc.recovery.publisher import RowPublisher, suggesting_park
+from cdc.recovery.retries import with_restarts
 from cdc.relay.leadership import stored_position
 from cdc.table.snapshot.bounds import Bounds, parse_range
 from cdc.table.snapshot.reader import open_snapshot
@@ -99,6 +101,17 @@ async def replay(
     The relay may keep running, except for ``unproven``, which the source supplies.
     """
     config = config if request.table is None else _only(request.table, config)
+    attempt = partial(_attempt, config, sink, request, unproven)
+    return await with_restarts(attempt, on_progress, config.retry)
+
+
+async def _attempt(
+    config: RelayConfig,
+    sink: Sink,
+    request: ReplayRequest,
+    unproven: Callable[[RowPublisher], Awaitable[Progress]],
+    on_progress: Callable[[Progress], None],
+) -> tuple[str, Progress]:
     run = RowPublisher(
         config=config, sink=sink, on_progress=on_progress, dry_run=request.dry_run
     )

@@ -96,6 +96,24 @@ class StreamState(NamedTuple):
         return bool(is_known) and entry.position < self.passed
 
 
+class Exclusions(NamedTuple):
+    """What is known, before any row is read, about the rows that must not be sent.
+
+    Attributes:
+        backlog: table, id and key of the rows that the stream will deliver.
+        published: the events that the sink holds, if they are to be omitted.
+        blocking: every row with the key of one of these parked events is withheld.
+        unread: the positions of the parked events whose rows will not be read. Such an
+            event gets a new position whenever the previous one of its key does.
+
+    """
+
+    backlog: DiskSet | None = None
+    published: PublishedIds | None = None
+    blocking: Collection[Entry] = ()
+    unread: Collection[str] = ()
+
+
 class Triage:
     """Selects the events to send, one chunk at a time, and records the others.
 
@@ -106,11 +124,10 @@ class Triage:
         stream: the stored position and where streaming will resume. None without the
             relay's lock; nothing is parked or skipped then.
         retries: rows with these outcomes are tried again.
+        exclusions: by default, none.
 
     Attributes:
-        backlog: table, id and key of the rows that the stream will deliver.
-        published: the events that the sink holds, if they are to be omitted.
-        present: counts the rows that were omitted for that reason.
+        present: counts the rows that were omitted because the sink holds them.
         withheld: counts the other rows that were not published, by outcome.
         recovered: the parking store's entries for events that this run sends, or finds
             in the sink. They can be marked as published once everything is
@@ -125,7 +142,10 @@ class Triage:
         outcomes: Outcomes,
         stream: StreamState | None = None,
         retries: Collection[Outcome] = (),
+        *,
+        exclusions: Exclusions | None = None,
     ) -> None:
+        self._backlog, self._published, blocking, unread = exclusions or Exclusions()
         self._store = store
         self.settings = settings
         self._outcomes = outcomes
@@ -136,45 +156,34 @@ class Triage:
         self._resumes = "" if stream is None else stream.resumes
         self._blocked = Keys(are_ordered=settings.parks_key)
         self._parked_from_table = Keys(are_ordered=settings.parks_key)
-        self._unread = UnreadEvents({})
+        self._unread = UnreadEvents(store.log.events if unread else {}, unread)
         self._rejections = Rejections()
         self._rows: list[Candidate] = []
-        self.backlog: DiskSet | None = None
-        self.published: PublishedIds | None = None
         self.present = 0
         self.withheld = Counter[str]()
         self.recovered: list[Entry] = []
+        for entry in blocking:
+            self._blocked.add(store.log.events[entry.position])
 
-    def block(self, parked: Iterable[Entry]) -> None:
-        """Withhold every row that has the key of one of these parked events."""
-        for entry in parked:
-            self._blocked.add(self._store.log.events[entry.position])
-
-    def note_unread(self, positions: Collection[str]) -> None:
-        """Record the positions of the parked events whose rows this run will not read.
-
-        Such an event gets a new position whenever the previous one of its key does.
-        """
-        self._unread = UnreadEvents(self._store.log.events, positions)
-
-    async def select(self, piece: Piece) -> list[Event]:
-        """Return the events of a chunk to send; call :meth:`record` afterwards.
+    async def select(self, piece: Piece) -> tuple[list[Candidate], list[Event]]:
+        """Return a chunk's rows, for :meth:`record`, and the events to send first.
 
         Raises MappingError for an invalid row if the policy is to stop.
         """
+        self._close_chunk()
         rows = list(map(Candidate, repeat(piece.table), piece, piece.xids))
         if self._outcomes.entries:
             for row in rows:
                 row.entry = self._outcomes.claim(row.event, piece.table, row.xid)
-        if self.backlog:
-            take, table = self.backlog.take, piece.table
+        if self._backlog:
+            take, table = self._backlog.take, piece.table
             rows = [
                 row
                 for row in rows
                 if not take((table, row.event.event_id, row.event.key))
             ]
             self.withheld += {Outcome.PENDING.value: len(piece) - len(rows)}
-        if (published := self.published) is not None:
+        if (published := self._published) is not None:
             may_have = published.may_have
             rows = [
                 row
@@ -182,7 +191,7 @@ class Triage:
                 if not (may_have(row.event) and await self._is_present(row, published))
             ]
         self._rows = rows
-        return self._sendable()
+        return rows, self._sendable()
 
     async def _is_present(self, row: Candidate, published: PublishedIds) -> bool:
         entry = row.entry
@@ -196,12 +205,14 @@ class Triage:
         self.recovered += [entry] if entry else []
         return True
 
-    def reject(self, rejection: RecordRefused) -> list[Event] | None:
-        """Withhold the rejected events; return the rest of the current chunk.
+    def reject(self, rejection: RecordRefused) -> bool:
+        """Withhold the current chunk's rejected rows, and those that they block.
 
-        Returns None if the rejection names no new event, so that a retry would fail.
+        Returns False if the rejection names no new event, so that a retry would fail.
         """
-        return self._sendable() if self._rejections.learn(rejection) else None
+        if is_new := self._rejections.learn(rejection):
+            self._sendable()
+        return is_new
 
     def _sendable(self) -> list[Event]:
         """Return the current chunk's events to send; set ``reason`` on the others."""
@@ -230,17 +241,17 @@ class Triage:
         """Return whether a withheld row is parked, and so blocks its key."""
         return self._outcome(row) is Outcome.PARKED
 
-    def detach(self) -> list[Candidate]:
-        """Return the current chunk's rows, so that the next chunk can be selected."""
+    def _close_chunk(self) -> None:
+        """Let the current chunk's parked rows block their keys in later chunks."""
         rows, self._rows = self._rows, []
         for row in rows:
             if row.reason and self.parks(row):
                 self._blocked.add(self.head(row))
-        return rows
 
-    async def record(self, chunk: list[Candidate] | None = None) -> None:
-        """Park or skip the withheld rows of a detached chunk, or of the current one."""
-        chunk = self.detach() if chunk is None else chunk
+    async def record(self, chunk: list[Candidate]) -> None:
+        """Park or skip the withheld rows of a chunk whose other rows are delivered."""
+        if chunk is self._rows:
+            self._close_chunk()
         rows = [row for row in chunk if row.reason or row.entry]
         self.recovered += [row.entry for row in rows if row.entry and not row.reason]
         rejected, moved, followers = [], [], dict[str, str]()

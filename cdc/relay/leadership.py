@@ -21,6 +21,7 @@ from cdc.position import (
     parse,
 )
 from cdc.relay.lock import lock_holder
+from cdc.relay.retry import RetryPolicy
 from cdc.settings.polling import PollingSettings
 from cdc.sinks import StoredPosition
 from slots.errors import SlotBusy
@@ -74,6 +75,7 @@ class RelayConfig:
         destination: where events go, which the leader shows to its standbys.
         handover_s: how long to stand by for a leader with another destination.
         keep_s: the age at which the relay deletes published rows; None if it does not.
+        retry: the backoff and the startup timeout of a recovery.
 
     """
 
@@ -91,6 +93,7 @@ class RelayConfig:
     destination: Destination | None = None
     handover_s: float | None = None
     keep_s: float | None = None
+    retry: RetryPolicy = field(default_factory=RetryPolicy)
 
     @property
     def parking(self) -> ParkingSettings:

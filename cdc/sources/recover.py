@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
+from functools import partial
 from typing import TYPE_CHECKING
 
 from cdc.errors import OperatorNeeded
 from cdc.position.diagnosis import MismatchCause, Step, steps_for
 from cdc.recovery.progress import Progress
 from cdc.recovery.publisher import RowPublisher, suggesting_park
+from cdc.recovery.retries import with_restarts
 from cdc.recovery.situation import count_missing, count_unproven
 from cdc.sources.pause import relays_paused
 from cdc.sources.registry import source_of
@@ -25,6 +27,7 @@ if TYPE_CHECKING:
 
     from cdc.recovery.situation import Situation
     from cdc.settings import Settings
+    from cdc.sinks import Sink
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -80,6 +83,9 @@ class Recover:
         self._config = self._source.config
         self._request = request
         self._bounds = request.bounds or {STORED: ""}
+        # A sink learns its broker's limits from failures, so a step keeps its sink.
+        self._sinks: dict[Step, Sink] = {}
+        self._has_begun = False
         if request.skips:
             self._bounds = {"since": datetime.now(UTC).isoformat()}
 
@@ -160,29 +166,61 @@ class Recover:
         on_line: Callable[[str], None],
     ) -> int:
         """Run a plan's steps, and return how many events they published."""
-        published, planned = 0, plan.situation.diagnosis
+        retry, attempt = self._config.retry, partial(self._attempt, plan, on_line)
+        if plan.skips:  # a second attempt might skip more than the plan has shown
+            return await attempt(on_progress)
+        return await with_restarts(
+            attempt, on_progress, retry, startup_s=retry.startup_timeout_s
+        )
+
+    async def _attempt(
+        self,
+        plan: RecoveryPlan,
+        on_line: Callable[[str], None],
+        on_progress: Callable[[Progress], None],
+    ) -> int:
+        published = 0
         async with relays_paused(self._config):
             found = await self._diagnose(self._bounds)
-            diagnosis = replace(found.diagnosis, has_unproven=planned.has_unproven)
-            if planned.cause is not None and diagnosis.cause is None:
+            if not (steps := self._steps_left(plan, found)):
                 on_line("the relay has recovered in the meantime")
-                return 0
-            if self._steps(replace(found, diagnosis=diagnosis)) != plan.steps:
-                raise OperatorNeeded(
-                    "the situation has changed since this plan was made",
-                    hint="for a new plan: cdc recover",
-                )
-            for step in plan.steps:
+            self._has_begun = True
+            for step in steps:
                 count, lines = await self._take(step, found, on_progress)
                 published += count
                 for line in lines:
                     on_line(line)
         return published
 
+    def _steps_left(self, plan: RecoveryPlan, found: Situation) -> tuple[Step, ...]:
+        """Return the steps that are still needed; raise if the plan does not fit."""
+        planned = plan.situation.diagnosis
+        now = replace(found.diagnosis, has_unproven=Step.REPLAY in plan.steps)
+        steps = self._steps(replace(found, diagnosis=now))
+        if not self._has_begun:
+            if planned.cause is not None and now.cause is None:
+                return ()
+            fits = steps == plan.steps
+        else:
+            # The last attempt may have been cut off by a failover.
+            fits = (
+                now.cause in (None, MismatchCause.UNFINISHED, planned.cause)
+                and (now.is_same_history or not planned.is_same_history)
+                and set(steps) <= set(plan.steps)
+            )
+        if not fits:
+            raise OperatorNeeded(
+                "the situation has changed since this plan was made",
+                hint="for a new plan: cdc recover",
+            )
+        return steps
+
     async def _take(
         self, step: Step, found: Situation, on_progress: Callable[[Progress], None]
     ) -> tuple[int, list[str]]:
-        source, config, sink = self._source, self._config, sink_of(self._settings)
+        if step not in self._sinks:
+            self._sinks[step] = sink_of(self._settings)
+        source, config, sink = self._source, self._config, self._sinks[step]
         match step:
             case Step.RESNAPSHOT:
                 request = ResnapshotRequest(

@@ -182,6 +182,7 @@ class Survey(NamedTuple):
         restored_seq: rows up to this ``seq`` are known to come from another cluster.
         restarted: the tables whose ``seq`` has restarted within these rows.
         may_have_copies: false if no row of any table can have a copied ``txid``.
+        has_unsequenced: one cause of ``disorder`` is rows without ``txid`` and ``seq``.
 
     """
 
@@ -194,6 +195,7 @@ class Survey(NamedTuple):
     restored_seq: int = 0
     restarted: Sequence[TableName] = ()
     may_have_copies: bool = True
+    has_unsequenced: bool = False
 
     @property
     def approximation(self) -> str:
@@ -281,6 +283,7 @@ def survey_of(
         for summary in summaries
         if (count := sum(group.unsequenced for group in summary.selected)) > 1
     ]
+    has_unsequenced = bool(disorder)
     if sum(bool(summary.selected) for summary in summaries) > 1:
         disorder.append("the tables are published one after the other")
     groups = [group for summary in summaries for group in summary.groups]
@@ -295,6 +298,7 @@ def survey_of(
         extents={one.table.relation.oid or 0: one.extent for one in summaries},
         restored_seq=max(_numbers(one.restored_seq for one in groups), default=0),
         may_have_copies=any(group.may_have_copies for group in groups),
+        has_unsequenced=has_unsequenced,
     )
 
 

@@ -113,7 +113,7 @@ async def _publish(
         # Rows of the transactions that have ended by now will get receipts. The replay
         # takes its snapshot after this, so it sees all of those rows.
         receipts = await state.receipts.covering_ended(state.connection)
-    async with replace(run, leading=lease.leading) as leader:
+    async with replace(run, lease=lease) as leader:
         proven, progress = await publish_unproven(
             leader,
             state.connection,

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 from dataclasses import replace
 from datetime import UTC, datetime
-from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from cdc.errors import SinkDenied
@@ -50,7 +49,8 @@ async def recover_requeued(
         config=lease.state.config,
         sink=sink,
         on_progress=ProgressLog(),
-        leading=partial(lease.leading, before_send=lease.lock.check),
+        lease=lease,
+        before_send=lease.lock.check,
     )
     await share_run_id(lease, run, position)
     with suggesting_park():

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from dataclasses import replace
-from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from cdc.errors import ColumnMissing, EventRefused, MappingError, RecordRefused
@@ -233,7 +232,8 @@ async def publish_existing_rows(
         config=state.config,
         sink=sink,
         on_progress=ProgressLog(),
-        leading=partial(lease.leading, before_send=lease.lock.check),
+        lease=lease,
+        before_send=lease.lock.check,
     )
     oids = state.outbox.oids.values()
     with suggesting_park():

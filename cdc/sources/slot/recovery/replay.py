@@ -56,7 +56,7 @@ async def replay_unproven(run: RowPublisher) -> Progress:
     async with _leading(run) as (lease, info, position):
         connection = lease.connection
         backlog = partial(read_backlog, connection, run.config, info, position)
-        async with replace(run, leading=lease.leading) as leader:
+        async with replace(run, lease=lease) as leader:
             proven, progress = await publish_unproven(
                 leader, connection, position, info.tables.values(), backlog=backlog
             )

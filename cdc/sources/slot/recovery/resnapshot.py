@@ -184,7 +184,7 @@ class Resnapshot:
                 config=self._config,
                 sink=self._sink,
                 on_progress=self._on_progress,
-                leading=lease.leading,
+                lease=lease,
                 dry_run=self._request.dry_run,
             )
             await stack.enter_async_context(run)

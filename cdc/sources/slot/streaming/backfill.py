@@ -92,7 +92,7 @@ class Backfill:
             config=replace(self._config, source=source),
             sink=self._sink,
             on_progress=ProgressLog(),
-            leading=lease.leading,
+            lease=lease,
         )
         backlog = partial(read_backlog, connection, self._config, info, position)
         with suggesting_park("cdc replay --unproven --yes"):

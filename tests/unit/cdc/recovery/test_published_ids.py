@@ -17,6 +17,7 @@ from cdc.recovery.compaction.newer_values import Decision, NewerValues
 from cdc.recovery.compaction.transactions import Transactions
 from cdc.recovery.disk_set import DiskSet
 from cdc.recovery.published_ids import PublishedIds
+from cdc.recovery.read_back import ReadBack
 from cdc.sinks import Record, RecordReader, Retained
 from cdc.table.snapshot.reader import Piece
 from tests.unit.cdc.position.positions import position
@@ -106,7 +107,7 @@ async def test_record_of_an_interrupted_resnapshot_counts_for_only_one_row_with_
     known,
 ):
     topic = Topic("1", headers=[("cdc.replay", b"run")])
-    published = published_ids(topic, known, since_ms=17, run_id="run")
+    published = published_ids(topic, known, reading=ReadBack(17), run_id="run")
 
     assert [await omits(published, event("1"), 7) for _ in range(2)] == [True, False]
     assert topic.reads == [("t", 17, None)]

@@ -6,7 +6,7 @@ from cdc.outbox import Event
 from cdc.position import TransactionSample
 from cdc.recovery.bloom_filter import BloomFilter
 from cdc.recovery.disk_set import DiskSet
-from cdc.recovery.read_back import Boundary, boundary_of, read_back
+from cdc.recovery.read_back import Boundary, ReadBack, boundary_of, read_back
 from cdc.sinks import Record, RecordReader, Retained
 from cdc.table.snapshot.survey import Survey
 from tests.unit.cdc.position.positions import position
@@ -72,8 +72,11 @@ async def test_compacted_topic_is_always_read_back_with_the_safety_margin(
 ):
     counts, event = [], Event("1500", "t", b"k", b"v", [], 0, None, 1)
     with DiskSet() as known:
-        published = published_ids(SeekableLog(is_compacted=is_compacted), known)
-        published.boundary, published.on_read = BOUNDARY, counts.append
+        published = published_ids(
+            SeekableLog(is_compacted=is_compacted),
+            known,
+            reading=ReadBack(0, BOUNDARY, counts.append),
+        )
         assert published.may_have(event)
         assert await omits(published, event, 1500)
 

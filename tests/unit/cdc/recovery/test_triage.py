@@ -11,10 +11,10 @@ from cdc.parking.outcomes import Outcomes
 from cdc.parking.policy import ParkingSettings
 from cdc.parking.store import ParkingStore
 from cdc.position import Covered
-from cdc.recovery.triage import StreamState, Triage, UnreadEvents
+from cdc.recovery.triage import Exclusions, StreamState, Triage, UnreadEvents
 from cdc.testing import MemorySink
 from slots.lsn import Lsn
-from tests.unit.cdc.recovery.test_publisher import piece_of
+from tests.unit.cdc.recovery.test_delivery import piece_of
 from tests.unit.cdc.relay.parts import MAPPING, stored_position
 
 SETTINGS = ParkingSettings("shop", MAPPING, "park")
@@ -38,14 +38,20 @@ async def recover(sink, names, *, stream_at, rejected="", stored=STORED, unread=
     """Recover rows one chunk at a time; return the parked ids in retry order."""
     async with ParkingStore(sink, "shop") as store:
         stream = StreamState(stored, Lsn(stream_at))
-        triage = Triage(store, SETTINGS, Outcomes(stored, store.log), stream)
-        triage.note_unread([at for at, name in store.log.ids.items() if name in unread])
+        positions = [at for at, name in store.log.ids.items() if name in unread]
+        triage = Triage(
+            store,
+            SETTINGS,
+            Outcomes(stored, store.log),
+            stream,
+            exclusions=Exclusions(unread=positions),
+        )
         for name in names:
             event = row(name)
-            await triage.select(
+            rows, _ = await triage.select(
                 piece_of([reject(event, "bad") if name in rejected else event])
             )
-            await triage.record()
+            await triage.record(rows)
         return [entry.event_id for entry in Outcomes(stored, store.log).entries]
 
 

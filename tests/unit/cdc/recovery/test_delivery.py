@@ -1,4 +1,4 @@
-"""The publisher sends new rows in order, within its window, and awaits them all."""
+"""A recovery sends new rows in order, within its window, and retries as the stream."""
 
 from __future__ import annotations
 
@@ -12,15 +12,27 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cdc.errors import RecordRefused, SinkUncertain
+from cdc.errors import (
+    RecordRefused,
+    SinkDenied,
+    SinkUnavailable,
+    SinkUncertain,
+    StreamLost,
+)
 from cdc.outbox import Event
 from cdc.parking.outcomes import Outcomes
+from cdc.parking.store import ParkingStore
 from cdc.recovery.compaction.newer_values import Decision
+from cdc.recovery.delivery import RowDelivery
 from cdc.recovery.progress import Progress
-from cdc.recovery.publisher import RowPublisher
-from cdc.recovery.triage import Triage
+from cdc.recovery.retries import DELIVERY_LIMIT_S, DeliveryStalled
+from cdc.recovery.sink_connection import SinkConnection
+from cdc.recovery.triage import Exclusions, Triage
+from cdc.relay.lease import LeaderLease
+from cdc.sinks import Sender
 from cdc.table.snapshot.reader import Piece
 from cdc.testing import FaultScript, MemorySink
+from slots.errors import ServerUnavailable
 from tests.relays.in_process import relay_source
 from tests.waiting import eventually
 
@@ -33,9 +45,11 @@ if TYPE_CHECKING:
 ROW_BYTES = 100
 
 
-def rows(*numbers: int, size_bytes: int = ROW_BYTES) -> list[Event]:
+def rows(*numbers: int, key=None, size_bytes: int = ROW_BYTES) -> list[Event]:
     return [
-        Event(str(number), "t", None, None, [], 0, None, size_bytes)
+        Event(
+            str(number), "t", key, None, [("id", b"%d" % number)], 0, None, size_bytes
+        )
         for number in numbers
     ]
 
@@ -68,19 +82,18 @@ class Pieces:
 
 
 class Subject:
-    """A publisher whose sink already holds some events; without a sink, a dry run."""
+    """A delivery whose sink already holds some events; without a sink, a dry run."""
 
-    def __init__(self, sink, known=(), *, window_bytes=1000, **options):
+    def __init__(
+        self, sink, known=(), *, on_progress=lambda _: None, lease=None, **config
+    ):
         names = ("dsn", "slot", "plugin", "publication")
         source = SimpleNamespace(**dict.fromkeys(names, "unused"))
         self._held = {event.event_id for event in known}
-        self._publisher = RowPublisher(
-            config=relay_source(source, window_bytes=window_bytes),
-            sink=sink or MemorySink(),
-            dry_run=sink is None,
-            **options,
-        )
-        self.progress = self._publisher.progress
+        self._config = replace(relay_source(source, window_bytes=1000), **config)
+        self._connection = SinkConnection(sink or MemorySink(), lease)
+        self._on_progress = on_progress
+        self.progress = Progress(is_dry_run=sink is None)
 
     def may_have(self, _event):
         return True
@@ -89,11 +102,13 @@ class Subject:
         return Decision.OMIT if row.event.event_id in self._held else Decision.SEND
 
     async def publish(self, pieces):
-        async with self._publisher as publisher:
-            store = publisher.store
-            triage = Triage(store, publisher.config.parking, Outcomes(None, store.log))
-            triage.published = self
-            await publisher.send(pieces, triage)
+        config, connection = self._config, self._connection
+        async with connection, ParkingStore(connection.sink, "shop") as store:
+            outcomes, held = Outcomes(None, store.log), Exclusions(published=self)
+            triage = Triage(store, config.parking, outcomes, exclusions=held)
+            await RowDelivery(
+                connection, config, triage, self.progress, self._on_progress
+            ).run(pieces)
         return self.progress
 
 
@@ -108,7 +123,6 @@ class LateSink(MemorySink):
 
     Attributes:
         weights: the bytes in flight after each accepted batch.
-        awaited: the bytes in flight each time a delivery was awaited.
 
     """
 
@@ -116,7 +130,6 @@ class LateSink(MemorySink):
         super().__init__()
         self.in_flight_bytes = 0
         self.weights: list[int] = []
-        self.awaited: list[int] = []
 
     async def publish(self, batch: EventBatch) -> Delivery:
         assert batch.events
@@ -126,8 +139,8 @@ class LateSink(MemorySink):
         return LateDelivery(self, batch)
 
     async def settle(self, batch: EventBatch) -> None:
-        self.awaited.append(self.in_flight_bytes)
-        await asyncio.sleep(0)
+        for _ in range(20):  # long enough for the window to fill
+            await asyncio.sleep(0)
         self.in_flight_bytes -= batch.size_bytes
         self.events += batch.events
 
@@ -150,7 +163,6 @@ SIZES = st.lists(st.lists(st.integers(1, 300), max_size=5), max_size=12)
 def test_bytes_in_flight_never_exceed_the_window_plus_one_chunk(
     sizes: list[list[int]], window_bytes: int, known: set[int]
 ) -> None:
-    """The window is also used fully: nothing is awaited while there is room."""
     numbers = iter(range(1000))
     pieces = [
         [one for size in piece for one in rows(next(numbers), size_bytes=size)]
@@ -158,17 +170,10 @@ def test_bytes_in_flight_never_exceed_the_window_plus_one_chunk(
     ]
     holding, sink = MemorySink(), LateSink()
     holding.events = rows(*known)
-    awaited_for_room = 0
-
-    async def read() -> AsyncGenerator[Any, None]:
-        nonlocal awaited_for_room
-        for piece in pieces:
-            yield piece_of(piece)
-            awaited_for_room = len(sink.awaited)
 
     async def publish() -> Progress:
         subject = Subject(sink, holding.events, window_bytes=window_bytes)
-        return await subject.publish(read())
+        return await subject.publish(Pieces(*pieces).read())
 
     progress = asyncio.run(publish())
 
@@ -181,8 +186,6 @@ def test_bytes_in_flight_never_exceed_the_window_plus_one_chunk(
     assert sink.in_flight_bytes == 0
     for in_flight_bytes, size_bytes in zip(sink.weights, sent, strict=True):
         assert in_flight_bytes - size_bytes < window_bytes
-    for in_flight_bytes in sink.awaited[:awaited_for_room]:
-        assert in_flight_bytes >= window_bytes
     assert progress.published == len(sink.events)
     assert progress.size_bytes == sum(sent)
     assert progress.present == progress.rows - progress.published
@@ -203,7 +206,7 @@ async def test_only_rows_missing_from_the_sink_are_published() -> None:
     progress = await subject.publish(pieces.read())
 
     assert ids(sink.events[3:]) == [2, 5, 6]
-    assert figures == [(2, 1, 0, 0), (4, 3, 0, 0), (6, 3, 0, 0), (6, 3, 3, 300)]
+    assert figures == [(2, 1, 0, 0), (4, 3, 1, 100), (6, 3, 1, 100), (6, 3, 3, 300)]
     assert progress == subject.progress
 
 
@@ -229,31 +232,166 @@ async def test_full_window_pauses_reading() -> None:
 
     async with asyncio.TaskGroup() as tasks:
         publishing = tasks.create_task(subject.publish(pieces.read()))
-        await eventually(lambda: pieces.taken == 4)
+        await eventually(lambda: pieces.taken == 3)
         sink.release()
-        await eventually(lambda: pieces.taken == 7)
+        await eventually(lambda: pieces.taken == 6)
         assert not publishing.done()
         sink.release()
 
     assert ids(sink.events) == list(range(10))
 
 
+@pytest.mark.usefixtures("virtual_time")
 @pytest.mark.parametrize("window_bytes", [1, 1000])
-async def test_failed_delivery_is_raised_and_not_counted(
-    window_bytes: int,
-) -> None:
-    """Immediately if the window is full, otherwise after the last row."""
-    sink = MemorySink(FaultScript(fail={1: SinkUncertain("gone")}))
-    pieces = Pieces(rows(1, 2), rows(3), rows(4), rows(5))
-    subject = Subject(sink, window_bytes=window_bytes)
+@pytest.mark.parametrize("policy", ["stop", "park"])
+@pytest.mark.parametrize("fault", ["refuse", "fail", "lose_answer"])
+@pytest.mark.parametrize("error", [SinkUncertain, SinkUnavailable])
+async def test_failed_delivery_is_resumed_without_duplicates(
+    window_bytes, policy, fault, error
+):
+    sink = MemorySink(FaultScript(**{fault: {1: error(), 3: error()}}))
+    subject = Subject(sink, window_bytes=window_bytes, on_refused=policy)
 
-    with pytest.raises(SinkUncertain, match="gone"):
+    progress = await subject.publish(
+        Pieces(rows(1, 2), rows(3), rows(4), rows(5)).read()
+    )
+
+    assert sorted(ids(sink.events)) == [1, 2, 3, 4, 5]
+    assert (progress.published, progress.size_bytes) == (5, 5 * ROW_BYTES)
+
+
+@pytest.mark.usefixtures("virtual_time")
+@pytest.mark.parametrize("is_readable", [True, False])
+async def test_resent_event_is_followed_by_the_later_ones_of_its_key(is_readable):
+    sink = MemorySink(FaultScript(fail={0: SinkUncertain()}))
+    sink.events = rows(2, key=b"k")  # as if compaction had removed the first
+    sink.record_reader = sink.record_reader if is_readable else None
+
+    await Subject(sink).publish(Pieces(rows(1, 2, key=b"k")).read())
+
+    assert ids(sink.events) == [2, 1, 2]
+
+
+@pytest.mark.usefixtures("virtual_time")
+async def test_record_of_another_run_does_not_count_as_delivery():
+    sink = MemorySink(FaultScript(fail={0: SinkUncertain()}))
+    sink.events = [rows(1)[0]._replace(headers=[("cdc.replay", b"earlier")])]
+
+    await Subject(sink).publish(Pieces(rows(1)).read())
+
+    assert ids(sink.events) == [1, 1]
+
+
+@pytest.mark.usefixtures("virtual_time")
+async def test_failure_does_not_interrupt_a_read_from_the_table():
+    sink = MemorySink(FaultScript(fail={0: SinkUncertain()}))
+
+    async def slow_cursor():
+        for number in range(3):
+            yield piece_of(rows(number))
+            await asyncio.sleep(1)
+
+    await Subject(sink).publish(slow_cursor())
+
+    assert ids(sink.events) == [0, 1, 2]
+
+
+class RestartingSink(MemorySink):
+    """Fails its second batch, and then refuses connections for a time."""
+
+    def __init__(self, down_s, error=SinkUnavailable):
+        super().__init__(FaultScript(fail={1: error()}))
+        self._up_at, self._error = time.monotonic() + down_s, error
+
+    async def __aenter__(self):
+        if self.entered and time.monotonic() < self._up_at:
+            raise self._error("restarting")
+        return await super().__aenter__()
+
+
+@pytest.mark.usefixtures("virtual_time")
+@pytest.mark.parametrize("error", [SinkUnavailable, SinkDenied])
+async def test_restart_or_rotation_of_credentials_is_waited_for(error):
+    sink = RestartingSink(DELIVERY_LIMIT_S - 30, error)
+
+    await Subject(sink, window_bytes=1).publish(Pieces(rows(1), rows(2)).read())
+
+    assert ids(sink.events) == [1, 2]
+
+
+@pytest.mark.usefixtures("virtual_time")
+async def test_lasting_outage_ends_the_recovery_with_its_cause():
+    subject = Subject(RestartingSink(DELIVERY_LIMIT_S + 30), window_bytes=1)
+    pieces = Pieces(rows(1), rows(2), rows(3))
+
+    with pytest.raises(DeliveryStalled, match="restarting"):
         await subject.publish(pieces.read())
 
-    assert 3 not in ids(sink.events)
-    assert subject.progress.published == len(sink.events)
-    assert pieces.is_closed
-    assert pieces.taken == (3 if window_bytes == 1 else 4)
+    assert (subject.progress.published, pieces.is_closed) == (1, True)
+
+
+@pytest.mark.parametrize("error", [SinkDenied, StreamLost])
+async def test_wrong_credentials_and_a_lost_lock_are_not_retried(error):
+    sink = MemorySink(FaultScript(fail={0: error()}))
+
+    with pytest.raises(error):
+        await Subject(sink).publish(Pieces(rows(1)).read())
+
+    assert sink.entered == 1
+
+
+class LostLease(LeaderLease):
+    history, write = "", None
+
+    async def confirm(self):
+        raise ServerUnavailable("lost")
+
+
+@pytest.mark.usefixtures("virtual_time")
+async def test_recovery_that_has_lost_its_lock_does_not_fence_the_new_leader():
+    sink = MemorySink(FaultScript(fail={0: SinkUncertain("fenced")}))
+
+    with pytest.raises(ServerUnavailable):
+        await Subject(sink, lease=LostLease()).publish(Pieces(rows(1)).read())
+
+    assert sink.entered == 1
+
+
+@pytest.mark.usefixtures("virtual_time")
+async def test_rejected_row_blocks_its_key_across_chunks_and_reconnects():
+    rejection = RecordRefused("bad", event_position="id:2")
+    sink = MemorySink(FaultScript(fail={0: rejection, 1: SinkUncertain()}))
+    pieces = Pieces(rows(1, 2, 3, key=b"k"), [*rows(4, key=b"k"), *rows(5)])
+
+    progress = await Subject(sink, on_refused="park").publish(pieces.read())
+
+    assert (ids(sink.events), progress.withheld) == ([1, 5], {"rejected": 3})
+
+
+class RotatingSender(Sender):
+    """Rejects event 2, and later refuses its credentials once, for event 4."""
+
+    def __init__(self):
+        self.events, self._has_rotated = [], False
+
+    async def send(self, event):
+        if event.event_id == "2":
+            raise RecordRefused("too large")
+        if event.event_id == "4" and not self._has_rotated:
+            await asyncio.sleep(10)
+            self._has_rotated = True
+            raise SinkDenied
+        self.events.append(event)
+
+
+@pytest.mark.usefixtures("virtual_time")
+async def test_sender_that_reconnects_withholds_only_the_rows_after_a_rejected_one():
+    sink, pieces = RotatingSender(), Pieces([*rows(1, 2, 3, key=b"k"), *rows(4)])
+
+    progress = await Subject(sink, on_refused="park").publish(pieces.read())
+
+    assert set(ids(sink.events)) == {1, 4}
+    assert (progress.published, progress.withheld) == (2, {"rejected": 2})
 
 
 async def test_rejected_batch_stops_publishing() -> None:
@@ -273,7 +411,7 @@ async def test_cancellation_closes_the_row_reader() -> None:
     publishing = asyncio.create_task(
         Subject(sink, window_bytes=1).publish(pieces.read())
     )
-    await eventually(lambda: pieces.taken == 2)
+    await eventually(lambda: pieces.taken == 1)
 
     publishing.cancel()
     await asyncio.wait({publishing})
@@ -310,11 +448,9 @@ def test_rate_is_averaged_since_the_start() -> None:
     assert Progress(began_at=time.monotonic()).rate() == 0
 
 
-async def test_unacknowledged_event_times_out(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+@pytest.mark.usefixtures("virtual_time")
+async def test_unacknowledged_event_times_out() -> None:
     """Its topic may not exist, and the snapshot must not stay open forever."""
-    monkeypatch.setattr("cdc.recovery.publisher.DELIVERY_LIMIT_S", 0.01)
     subject = Subject(MemorySink(FaultScript(hold={1})), window_bytes=1)
     with pytest.raises(SinkUncertain, match="nothing was acknowledged for"):
         await subject.publish(Pieces(rows(1), rows(2)).read())

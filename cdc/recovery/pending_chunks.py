@@ -1,0 +1,132 @@
+"""The chunks of rows that a recovery has read, and may have to send again.
+
+After a failure, the stream gets its unacknowledged events from the slot again. A cursor
+cannot rewind, so a recovery keeps them in memory instead.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import deque
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+from cdc.outbox import batch_of
+from cdc.position.window import Window
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+    from cdc.outbox import Event, EventBatch
+    from cdc.position import LastTransaction
+    from cdc.position.window import SentBatch
+    from cdc.recovery.candidate import Candidate
+    from slots.lsn import Lsn
+
+_MAX_CHUNKS: Final = 64
+"""Withheld rows do not count toward the window, but stay in memory with their chunk."""
+
+
+@dataclass(slots=True)
+class _Chunk:
+    rows: list[Candidate]
+    batch: EventBatch
+    number: int = 0
+    """The number that the window gives its batch; 0 if there is nothing to send."""
+
+
+class PendingChunks:
+    """A ``Source`` for the pump. A chunk stays until all up to it are acknowledged.
+
+    Attributes:
+        window: the batches in flight on the current connection.
+        changed: set at each acknowledgement.
+        waiting_since: when the sink last made progress, or was given work while it had
+            none; on the monotonic clock.
+        has_delivered: the sink has acknowledged something.
+
+    """
+
+    def __init__(self, window_bytes: int) -> None:
+        self._window_bytes = window_bytes
+        self._chunks: deque[_Chunk] = deque()
+        self._unsent: asyncio.Queue[EventBatch] = asyncio.Queue()
+        self._queued = self._newest_acknowledged = 0
+        self.window = Window(window_bytes)
+        self.changed = asyncio.Event()
+        self.waiting_since = time.monotonic()
+        self.has_delivered = False
+
+    def __bool__(self) -> bool:
+        return bool(self._chunks)
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the oldest chunk must be delivered before another is read."""
+        size_bytes = sum(chunk.batch.size_bytes for chunk in self._chunks)
+        return len(self._chunks) >= _MAX_CHUNKS or size_bytes >= self._window_bytes
+
+    def add(self, rows: list[Candidate], events: list[Event]) -> None:
+        """Queue a chunk, of whose rows only ``events`` are to be sent."""
+        if not self._chunks:
+            self.waiting_since = time.monotonic()
+        self._chunks.append(_Chunk(rows, batch_of(events)))
+        self._queue(self._chunks[-1])
+
+    def pop_delivered(self) -> Iterator[list[Candidate]]:
+        """Remove and yield the delivered chunks, in the order in which they came."""
+        while self._chunks:
+            oldest = self.window.oldest
+            delivered = oldest.number - 1 if oldest else self._newest_acknowledged
+            if self._chunks[0].number > delivered:
+                return
+            yield self._chunks.popleft().rows
+
+    def events(self) -> list[Event]:
+        """Return the events that may be undelivered, except for rejected ones."""
+        events = []
+        for chunk in self._chunks:
+            rejected = {id(row.event) for row in chunk.rows if row.reason}
+            events += [
+                event for event in chunk.batch.events if id(event) not in rejected
+            ]
+        return events
+
+    def rewind(self, missing: Iterable[Event]) -> None:
+        """Start over on a new connection, with only these of :meth:`events`."""
+        wanted = set(map(id, missing))
+        self.window, self._unsent = Window(self._window_bytes), asyncio.Queue()
+        self._queued = self._newest_acknowledged = 0
+        for chunk in self._chunks:
+            events = [event for event in chunk.batch.events if id(event) in wanted]
+            if len(events) < len(chunk.batch.events):
+                self.waiting_since = time.monotonic()
+            chunk.batch, chunk.number = batch_of(events), 0
+            self._queue(chunk)
+
+    def _queue(self, chunk: _Chunk) -> None:
+        if chunk.batch.events:
+            self._queued += 1
+            chunk.number = self._queued
+            self._unsent.put_nowait(chunk.batch)
+
+    def on_acknowledged(
+        self, _end: Lsn, _last: LastTransaction | None, sent: SentBatch | None
+    ) -> None:
+        """Note that a batch, or a part of it, is durable."""
+        if sent is not None:
+            self._newest_acknowledged = max(self._newest_acknowledged, sent.number)
+            self.waiting_since, self.has_delivered = time.monotonic(), True
+            self.changed.set()
+
+    async def next_batch(self, *, linger_s: float) -> EventBatch:
+        """Wait for the events of the next chunk."""
+        del linger_s
+        return await self._unsent.get()
+
+    def interrupt(self) -> None:
+        """Do nothing: a chunk does not wait for more events."""
+
+    def acknowledge(self, position: Lsn) -> None:
+        """Do nothing: a table has no position to confirm."""

@@ -1,0 +1,76 @@
+"""Lets a sender reject single rows of a recovery, while the others keep flowing."""
+
+from __future__ import annotations
+
+from itertools import count
+from typing import TYPE_CHECKING
+
+from cdc.parking.policy import BEHIND
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+    from typing import Self
+
+    from cdc.outbox import Event
+    from cdc.parking.order import ParkedHead
+    from cdc.recovery.candidate import Candidate
+    from cdc.recovery.triage import Triage
+    from cdc.sinks import Sender
+
+
+class RowRejections:
+    """A sender's ``RejectionHandler``, for the duration of a ``with`` block.
+
+    A rejection only marks its row, which is parked or skipped once its chunk is done.
+    """
+
+    def __init__(self, sender: Sender, triage: Triage) -> None:
+        self._sender = sender
+        self._triage = triage
+        self._numbers = count()
+        # Each row in flight and its number, by id(event): event ids may repeat.
+        self._rows: dict[int, tuple[Candidate, int]] = {}
+        self._blocked_after: dict[ParkedHead, int] = {}
+
+    def __enter__(self) -> Self:
+        self._sender.rejection_handler, self._sender.is_recovering = self, True
+        self._sender.recovery_parks = self._triage.settings.policy == "park"
+        return self
+
+    def __exit__(self, *exc: object) -> None:
+        self._sender.rejection_handler, self._sender.is_recovering = None, False
+
+    def track(self, rows: Iterable[Candidate]) -> None:
+        """Note rows, in the order in which they were read, before they are sent."""
+        self._rows.update((id(row.event), (row, next(self._numbers))) for row in rows)
+
+    def forget(self, rows: Iterable[Candidate]) -> None:
+        """Release rows that will not be sent again."""
+        for row in rows:
+            del self._rows[id(row.event)]
+
+    def accepts(self, event: Event) -> bool:
+        """Return whether the recovery may continue without this event."""
+        del event
+        return self._triage.settings.policy != "stop"
+
+    def reject(self, event: Event, reason: str) -> None:
+        """Mark a row as rejected; if it is to be parked, block its key."""
+        triage, (row, number) = self._triage, self._rows[id(event)]
+        row.reason = reason
+        if triage.parks(row) and triage.settings.parks_key and event.key is not None:
+            self._blocked_after[triage.head(row)] = number
+
+    def withhold(self, event: Event) -> bool:
+        """Withhold an event if an earlier one with its key is parked; True if so."""
+        if not self._blocked_after:
+            return False
+        row, number = self._rows[id(event)]
+        # After a reconnect, the rows before a parked one may be sent again.
+        is_blocked = number > self._blocked_after.get(self._triage.head(row), number)
+        if is_blocked:
+            row.reason = BEHIND
+        return is_blocked
+
+    async def flush(self) -> None:
+        """Do nothing: a recovery stores its position after the last chunk."""

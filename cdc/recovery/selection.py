@@ -1,0 +1,167 @@
+"""The rows that one pass of a recovery reads, and the evidence for omitting some."""
+
+from __future__ import annotations
+
+from contextlib import aclosing
+from dataclasses import dataclass, replace
+from itertools import filterfalse
+from typing import TYPE_CHECKING
+
+from cdc.parking.outcomes import Outcomes
+from cdc.recovery.compaction.copies import Copies
+from cdc.recovery.compaction.newer_values import NewerValues
+from cdc.recovery.compaction.transactions import Transactions
+from cdc.recovery.published_ids import PublishedIds
+from cdc.recovery.read_back import ReadBack, boundary_of, earliest_timestamp
+from cdc.table.snapshot.bounds import Unproven
+from cdc.table.snapshot.inserts import read_inserts
+from cdc.table.snapshot.reader import open_snapshot
+from slots.postgres import connect
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator, Callable, Collection
+
+    from cdc.parking.entry import Entry
+    from cdc.parking.log import ParkedLog
+    from cdc.recovery.disk_set import DiskSet
+    from cdc.recovery.triage import StreamState
+    from cdc.relay.leadership import RelayConfig
+    from cdc.sinks import PublishedIdReader
+    from cdc.table.snapshot.bounds import Bounds
+    from cdc.table.snapshot.inserts import Insert
+    from cdc.table.snapshot.reader import Piece, Snapshot
+    from cdc.table.snapshot.survey import Survey
+
+
+@dataclass(frozen=True, slots=True)
+class SelectedRows:
+    """The rows of a snapshot that are within the bounds; ``survey`` summarizes them."""
+
+    config: RelayConfig
+    snapshot: Snapshot
+    bounds: Bounds
+    survey: Survey
+    run_id: str
+
+    def pieces(self) -> AsyncGenerator[Piece, None]:
+        """Yield the rows as events, including those that cannot be mapped."""
+        return self._read(self.snapshot, self.bounds, self.survey)
+
+    def published_ids(
+        self,
+        reader: PublishedIdReader,
+        known: DiskSet,
+        stream: StreamState,
+        skipped: Collection[Entry],
+        on_read: Callable[[int], None],
+    ) -> PublishedIds:
+        """Prepare to find the rows that the sink holds.
+
+        ``known`` is scratch space, and ``skipped`` the events that are tried again.
+        """
+        # An UPDATE or a table rewrite makes old rows look recent.
+        latest_ms = self.snapshot.at_ms if stream.since_ms is None else stream.since_ms
+        oldest_ms = min(self.survey.oldest_ms, latest_ms)
+        since_ms, boundary = earliest_timestamp(self.config.mapping, oldest_ms), None
+        if since_ms and self.bounds.horizon is not None:
+            boundary = boundary_of(stream.position, self.survey)
+        return PublishedIds(
+            reader,
+            known,
+            self._newer_values(known, stream, skipped),
+            reading=ReadBack(since_ms, boundary, on_read),
+            epochs=stream.position.own_epochs,
+            run_id=self.run_id,
+        )
+
+    async def parked_events(
+        self, log: ParkedLog, stream: StreamState
+    ) -> tuple[set[Entry], set[Entry]]:
+        """Return the parked events that block their whole key, and the unread ones.
+
+        An unread event has no row among those selected. If it is the first of its key,
+        it blocks that key from the first row on. An event whose row is selected blocks
+        only the rows after that one.
+        """
+        heads, outcomes = log.events, Outcomes(stream.position, log)
+        parked = [entry for entry in outcomes.entries if entry.position in heads]
+        firsts = {heads[entry.position][:2]: entry for entry in reversed(parked)}
+        unread = {*firsts.values(), *filterfalse(stream.has_passed, parked)}
+        if unread:
+            among = replace(self.bounds, ids={entry.event_id for entry in unread})
+            async for piece in self._read(self.snapshot, among, None):
+                unread -= {
+                    outcomes.claim(event, piece.table, xid)
+                    for event, xid in zip(piece, piece.xids, strict=True)
+                }
+        blocking = unread.intersection(firsts.values())
+        if self.survey.disorder:
+            # Their rows may sort after rows that committed later.
+            blocking.update(filter(stream.has_passed, parked))
+        return blocking, unread
+
+    def _newer_values(
+        self, known: DiskSet, stream: StreamState, skipped: Collection[Entry]
+    ) -> NewerValues:
+        bounds, survey = self.bounds, self.survey
+        rows = bounds.unproven or Unproven()
+        gaps = set().union(*(rows.gaps or stream.gaps or {}).values())
+        transactions = Transactions(
+            known,
+            stream.position,
+            gaps=gaps,
+            horizon=bounds.horizon,
+            skipped=skipped,
+            pending_from=stream.passed if rows.gaps else "",
+        )
+        copies = Copies(
+            known,
+            gaps,
+            horizon=bounds.horizon,
+            selects_gaps=bounds.unproven is not None,
+            selects_unpolled=bool(rows.position and rows.position.polling.poll),
+        )
+        # A single row is not checked for a restart of seq.
+        is_ordered = survey.rows > 1 and not (
+            survey.may_have_copies or survey.approximation
+        )
+        return NewerValues(
+            known,
+            transactions,
+            copies,
+            inserts=None if is_ordered else self._inserts,
+            reread=None if survey.disorder else self._reread,
+        )
+
+    def _read(
+        self, snapshot: Snapshot, bounds: Bounds, survey: Survey | None
+    ) -> AsyncGenerator[Piece, None]:
+        source, mapping = self.config.source, self.config.mapping
+        return snapshot.events(
+            source, mapping, bounds, run_id=self.run_id, survey=survey
+        )
+
+    async def _reread(self) -> AsyncGenerator[Piece, None]:
+        # A key's newest row may be outside the selected xid ranges, or be published but
+        # not yet confirmed.
+        known = None if self.bounds.unproven else self.survey.for_later_snapshot()
+        bounds = replace(self.bounds, unproven=None)
+        async with (
+            await connect(self.config.target) as connection,
+            open_snapshot(connection, None) as snapshot,
+            aclosing(self._read(snapshot, bounds, known)) as pieces,
+        ):
+            async for piece in pieces:
+                yield piece
+
+    async def _inserts(self) -> AsyncGenerator[Insert, None]:
+        source, mapping = self.config.source, self.config.mapping
+        async with (
+            await connect(self.config.target) as connection,
+            open_snapshot(connection, None) as snapshot,
+        ):
+            selection = await snapshot.select(source, mapping, self.bounds)
+            selection = replace(selection, restored_seq=self.survey.restored_seq)
+            async with aclosing(read_inserts(connection, selection, mapping)) as rows:
+                async for row in rows:
+                    yield row

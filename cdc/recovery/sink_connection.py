@@ -1,0 +1,83 @@
+"""A recovery's connections to the sink, which are replaced after any failure."""
+
+from __future__ import annotations
+
+from contextlib import AsyncExitStack, asynccontextmanager
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Callable
+    from types import TracebackType
+    from typing import Self
+
+    from cdc.relay.lease import LeaderLease
+    from cdc.sinks import PublishedIdReader, Sink
+
+
+class SinkConnection:
+    """Keeps a sink open during an ``async with`` block.
+
+    Args:
+        sink: not open yet.
+        lease: the relay's lock, if it is held. The sink then fences earlier leaders.
+        before_send: see :class:`cdc.sinks.Sink`.
+
+    """
+
+    def __init__(
+        self,
+        sink: Sink,
+        lease: LeaderLease | None = None,
+        before_send: Callable[[], None] | None = None,
+    ) -> None:
+        self.sink = sink
+        self._lease = lease
+        self._before_send = before_send
+        self._reader: PublishedIdReader | None = None
+        self._writing, self._reading = AsyncExitStack(), AsyncExitStack()
+
+    async def __aenter__(self) -> Self:
+        await self._open()
+        return self
+
+    async def __aexit__(
+        self,
+        kind: type[BaseException] | None,
+        exc: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        await self._writing.__aexit__(kind, exc, traceback)
+
+    @asynccontextmanager
+    async def reading(self) -> AsyncIterator[PublishedIdReader | None]:
+        """Keep the sink's reader open too; yield None if it has none."""
+        self._reader = self.sink.record_reader or self.sink.published_ids
+        try:
+            async with self._reading:
+                await self._open_reader()
+                yield self._reader
+        finally:
+            self._reader = None
+
+    async def disconnect(self) -> None:
+        """Close the sink and its reader, abandoning what is unacknowledged."""
+        await self._reading.aclose()
+        await self._writing.aclose()
+
+    async def reconnect(self) -> None:
+        """Open new connections; raise if the relay's lock has been lost."""
+        await self.disconnect()
+        if self._lease is not None:
+            # The failure may be that a new leader has fenced us. Do not fence it back.
+            await self._lease.confirm()
+        await self._open()
+        await self._open_reader()
+
+    async def _open(self) -> None:
+        if self._lease is not None:
+            self._lease.leading(self.sink, self._before_send)
+        await self._writing.enter_async_context(self.sink)
+
+    async def _open_reader(self) -> None:
+        if self._reader is not None:
+            await self._reading.enter_async_context(self._reader)
