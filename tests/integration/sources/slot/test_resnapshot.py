@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from cdc.errors import OperatorNeeded, RequirementMissing, SinkUncertain
+from cdc.errors import OperatorNeeded, RequirementMissing, StreamLost
 from cdc.outbox import Columns, TableName
 from cdc.position import SourceMismatch, parse
 from cdc.sources.slot.recovery.resnapshot import Resnapshot, ResnapshotRequest
@@ -127,9 +127,9 @@ async def test_crashed_resnapshot_is_resumed(outbox: Source) -> None:
     await outbox.drop_slot()
     for number in range(5):
         await outbox.insert_event(key=f"missed-{number}")
-    broken = MemorySink(FaultScript(lose_answer={0: SinkUncertain("no answer")}))
+    broken = MemorySink(FaultScript(lose_answer={0: StreamLost("lock lost")}))
     broken.events = list(sink.events)
-    with pytest.raises(SinkUncertain):
+    with pytest.raises(StreamLost):
         await resnapshot_of(relay, broken, store).run()
     assert stored(store).recovery.unfinished is not None
 
@@ -153,8 +153,8 @@ async def test_slot_recreated_by_someone_else_is_not_dropped_without_confirmatio
     await streamed(outbox, relay, sink, store)
     await outbox.drop_slot()
     await outbox.insert_event(key="missed")
-    broken = MemorySink(FaultScript(lose_answer={0: SinkUncertain("no answer")}))
-    with pytest.raises(SinkUncertain):
+    broken = MemorySink(FaultScript(lose_answer={0: StreamLost("lock lost")}))
+    with pytest.raises(StreamLost):
         await resnapshot_of(relay, broken, store).run()
     await outbox.drop_slot()
     await outbox.create_slot()
