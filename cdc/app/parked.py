@@ -101,7 +101,7 @@ class ParkedEvents:
         await self._place.make()
         async with self._opened() as outcomes:
             stop = outcomes.position.last_stop if outcomes.position else None
-            reason = stop.cause if stop and position in stop.remedy else ""
+            reason = stop.cause if stop and stop.is_at(position) else ""
             await self._request("park", [position], reason=reason)
 
     async def ask(

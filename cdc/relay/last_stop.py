@@ -53,30 +53,31 @@ def stop_of(
     if exc is None:
         reason = "stopped on request" + f" while failing: {during}" * bool(during)
         process = ", ".join(filter(None, [signal, process]))
-        return LastStop(
-            term, now_ms, "requested", _with_process(reason, process), "", ""
-        )
+        stop = LastStop(term, now_ms, "requested", "", "", "")
+        return _because(stop, reason, process)
     # The text of an unknown error may hold a secret.
     reason, remedy = f"internal error: {type(exc).__name__}", "see the relay's log"
     section = CdcError.section
     if isinstance(exc, CdcError | SlotError):
         reason, section = str(exc), exc.section
         remedy = exc.hint if len(exc.hint) <= _TEXT_LIMIT else remedy
-    reason, remedy = _with_process(reason, process), printable(redacted(remedy))
-    return LastStop(term, now_ms, kind_of(exc), reason, remedy, runbook(section))
+    remedy = printable(redacted(remedy))
+    stop = LastStop(term, now_ms, kind_of(exc), "", remedy, runbook(section))
+    if isinstance(exc, CdcError):
+        stop = stop._replace(event_position=exc.event_position)
+    return _because(stop, reason, process)
 
 
-def _with_process(reason: str, process: str) -> str:
-    return f"{printable(redacted(reason))[:_TEXT_LIMIT]} ({printable(process)})"
+def _because(stop: LastStop, cause: str, process: str) -> LastStop:
+    return stop.because(printable(redacted(cause))[:_TEXT_LIMIT], printable(process))
 
 
 def summarized(stop: LastStop | None) -> LastStop | None:
     """Shorten the record of the last stop, since every position write repeats it."""
     if stop is None:
         return None
-    reason, bracket, process = stop.reason.rpartition(" (")
-    reason = reason[:_SUMMARY_LIMIT] + bracket + process[:_SUMMARY_LIMIT]
-    return stop._replace(reason=reason, remedy="", runbook="")
+    short = stop.because(stop.cause[:_SUMMARY_LIMIT], stop.process[:_SUMMARY_LIMIT])
+    return short._replace(remedy="", runbook="", event_position="")
 
 
 async def claim_term(positions: PositionStore, position: Position) -> None:

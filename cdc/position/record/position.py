@@ -18,6 +18,9 @@ VERSION: Final = 1
 POLLING_VERSION: Final = 2
 """Used by a polling relay: older releases would mistake its event numbers for LSNs."""
 
+_OLD_STOP_FIELDS: Final = 6
+"""Older releases refuse a longer ``last_stop``, but ignore a member with a new name."""
+
 _SNAPSHOT: Final = re.compile(r"[0-9]+:[0-9]+:([0-9]+(,[0-9]+)*)?")
 
 
@@ -37,7 +40,12 @@ class LastTransaction(NamedTuple):
 
 
 class LastStop(NamedTuple):
-    """Why the relay last stopped; ``kind`` is the error's kind, or ``requested``."""
+    """Why the relay last stopped; ``kind`` is the error's kind, or ``requested``.
+
+    ``reason`` ends with the ``process`` that stopped: its host and process id.
+    ``event_position`` is the ``cdc.position`` of the event that stopped it, if one did.
+    Releases before 0.5.0 stored neither field.
+    """
 
     term: int
     at_ms: int
@@ -45,11 +53,24 @@ class LastStop(NamedTuple):
     reason: str
     remedy: str
     runbook: str
+    process: str = ""
+    event_position: str = ""
 
     @property
     def cause(self) -> str:
-        """The reason, without the host and process id in parentheses at its end."""
-        return self.reason.rsplit(" (", 1)[0]
+        """The reason, without the process."""
+        return self.reason.removesuffix(f" ({self.process})")
+
+    def is_at(self, event_position: str) -> bool:
+        """Return whether the relay has stopped at this event."""
+        if self.process:
+            return event_position == self.event_position
+        return event_position in self.remedy  # a record of an earlier release
+
+    def because(self, cause: str, process: str) -> "LastStop":
+        """Return a copy with this cause and process."""
+        reason = f"{cause} ({process})" if process else cause
+        return self._replace(reason=reason, process=process)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -145,6 +166,9 @@ class Position:
     def document(self) -> bytes:
         """Return the record as JSON."""
         members = {"version": VERSION, **members_of(self)}
+        if stop := members["last_stop"]:
+            members["last_stop"] = stop[:_OLD_STOP_FIELDS]
+            members["last_stop_details"] = stop[_OLD_STOP_FIELDS:]
         if self.polling.poll is None:
             for one in fields(PollingState):
                 del members[one.name]
@@ -170,6 +194,8 @@ def parse(document: bytes) -> Position:
             )
         if found["version"] != version:
             raise ValueError(f"version {found['version']!r} is not {version}")
+        if found.get("last_stop") is not None:
+            found["last_stop"] += found.get("last_stop_details", ["", ""])
         position: Position = record_of(Position, found)
         overlap = position.recovery.overlap
         if overlap and not _SNAPSHOT.fullmatch(overlap.snapshot):

@@ -1,11 +1,14 @@
 """The record of why a relay stopped."""
 
+import json
 import os
 
 import pytest
 
 from cdc.errors import RecordRefused
+from cdc.position import parse
 from cdc.relay.last_stop import stop_of, summarized
+from tests.unit.cdc.relay.parts import stored_position
 
 
 @pytest.mark.parametrize("text", ["too large", "rejected (413) by the receiver (eu)"])
@@ -14,3 +17,25 @@ def test_cause_is_the_error_without_the_process(text):
 
     assert str(os.getpid()) in stop.reason
     assert stop.cause == summarized(stop).cause == text
+
+
+def test_stored_stop_knows_its_event_whatever_the_remedy_says():
+    stop = stop_of(RecordRefused("no", hint="not 0-2", event_position="0-1"), term=1)
+
+    stored = parse(stored_position(5, last_stop=stop).document()).last_stop
+
+    assert stored == stop
+    assert stored.is_at("0-1")
+    assert not stored.is_at("0-2")
+
+
+def test_stop_is_shared_with_earlier_releases():
+    stop = stop_of(RecordRefused("no (413)", hint="cdc parked park 0-1"), term=1)
+    members = json.loads(stored_position(5, last_stop=stop).document())
+    assert len(members["last_stop"]) == 6
+    del members["last_stop_details"]
+
+    earlier = parse(json.dumps(members).encode()).last_stop
+
+    assert earlier.cause == summarized(earlier).reason == stop.reason
+    assert earlier.is_at("0-1")
