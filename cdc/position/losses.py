@@ -11,6 +11,7 @@ from operator import itemgetter
 from typing import TYPE_CHECKING, Final
 
 from cdc.position.record import LostTopic
+from cdc.wal import xids
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -32,6 +33,20 @@ def lost_topics(
 def with_lost_topics(position: Position, noticed: Mapping[str, int]) -> Position:
     """Return the position with the topics that its sink has found to be lost."""
     return position.with_losses(lost_topics=lost_topics(position.losses, noticed))
+
+
+def may_have_pruned_last_row(
+    position: Position, *, keep_s: float | None, now_s: float
+) -> bool:
+    """Return whether walferry itself may have deleted the last published event's row.
+
+    It deletes only rows below the horizon. Without ``keep_s``, nothing more is known,
+    because ``cdc prune --keep`` may run from cron.
+    """
+    last, horizon = position.last_transaction, position.coverage.horizon
+    if last is None or (horizon is not None and not xids.precedes(last.xid, horizon)):
+        return False
+    return keep_s is None or now_s - last.committed_at_us / 1_000_000 >= keep_s
 
 
 def inherit_losses(

@@ -72,7 +72,9 @@ class Relay:
     async def follow(self, remedy: str, **changes: str) -> str:
         """Run the command at the end of a remedy, and agree to a recovery's plan."""
         arguments = shlex.split(remedy.rpartition("cdc ")[2])
-        arguments += ["--yes"] * (arguments == ["recover"])
+        arguments += ["--yes"] * (
+            arguments[0] == "recover" and "--yes" not in arguments
+        )
         return await self.succeeds(*arguments, **changes)
 
     async def slot_at(self) -> Lsn:

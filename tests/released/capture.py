@@ -226,6 +226,7 @@ async def http_relay(env, database):
         database.execute("SELECT pg_drop_replication_slot('http')")
         database.execute(INSERT, ["order", "lost"])
         database.execute("DELETE FROM outbox")
+        env |= {"CDC_RETENTION__KEEP_S": "3600"}  # so walferry did not delete them
         await asyncio.to_thread(python, "-m", "cdc.cli", "resnapshot", "--yes", env=env)
     assert position(database, "http")["outage"]
     return sorted(

@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 from slots.lsn import Lsn
 from slots.text import counted
 
-_ACCEPT: Final = "clear this alarm with `cdc adopt --accept-losses`"
+_ACCEPT: Final = "clear this alarm with `cdc recover --accept-losses`"
 
 
 class DeletedRows(NamedTuple):
@@ -41,8 +41,8 @@ class DeletedRows(NamedTuple):
         """Say what an operator can do."""
         if not self.rows:
             return (
-                f"reconcile your consumers, then {_ACCEPT}; for rows that were copied"
-                " to the new table, also run: cdc replay --unproven --yes"
+                f"reconcile your consumers, then {_ACCEPT}, which also publishes the"
+                " rows that were copied to the new table"
             )
         return (
             f"reconcile your consumers, then {_ACCEPT}; let only walferry delete outbox"
@@ -108,8 +108,8 @@ class Outage(NamedTuple):
     def text(self) -> str:
         """Say what may be missing."""
         return (
-            "rows that were both inserted and deleted while there was no slot are not"
-            f" published, and it is unknown whether there were any: between {self}"
+            "rows that were inserted and deleted while there was no slot were not"
+            f" published, and there may have been some between {self}"
         )
 
     @property
@@ -117,13 +117,13 @@ class Outage(NamedTuple):
         """Say what an operator can do."""
         return (
             "if only walferry deletes outbox rows, there were none; otherwise reconcile"
-            " your consumers; to clear this alarm, run: cdc adopt --accept-losses"
+            " your consumers; to clear this alarm, run: cdc recover --accept-losses"
         )
 
     def __str__(self) -> str:
         since, until = _utc(self.since_ms), _utc(self.until_ms)
-        begins = "an unknown position" if self.since_lsn is None else self.since_lsn
-        return f"{begins}, {since}, and {self.until_lsn}, {until}"
+        begins = "up" if self.since_lsn is None else f"from {self.since_lsn}"
+        return f"{since} and {until} (WAL {begins} to {self.until_lsn})"
 
 
 class SkippedRows(NamedTuple):
@@ -144,7 +144,10 @@ class SkippedRows(NamedTuple):
     @property
     def remedy(self) -> str:
         """Say what an operator can do."""
-        return f"to leave them, {_ACCEPT}; to publish them, run: cdc recover"
+        return (
+            "to leave them, run `cdc recover --skip-missing --accept-losses`; to"
+            " publish them, run: cdc recover"
+        )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

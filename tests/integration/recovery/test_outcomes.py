@@ -223,7 +223,6 @@ async def test_approximate_order_does_not_overtake_a_parked_event(shop):
         (bad,) = await stream(shop, (BAD, "k"), **PARK)
         late = (await (await slow.execute(insert, ["k"])).fetchone())["id"]
     await shop.source.drop_slot()
-    await shop.source.disconnect()  # or the resnapshot waits for its statistics
 
     await run(shop, "resnapshot --yes", **PARK)
 
@@ -251,7 +250,7 @@ async def test_resnapshot_omits_rewritten_rows_with_derived_ids(shop):
     missed, deleted = [await shop.source.insert_event(key="k") for _ in range(2)]
     await shop.source.execute("DELETE FROM outbox WHERE id = %s", deleted)
 
-    assert "not proven complete" in await run(shop, "resnapshot --yes")
+    assert "there was no slot" in await run(shop, "resnapshot --yes")
     assert of_key(shop, "k") == [derived, missed]
 
 
@@ -266,7 +265,8 @@ async def test_resnapshot_of_a_table_without_seq_warns_if_rows_were_removed(
     await shop.source.execute(cleanup)
     await shop.source.disconnect()
 
-    is_warned = "not proven complete" in await run(shop, "resnapshot --yes")
+    out = await run(shop, "resnapshot --yes", CDC_RETENTION__KEEP_S="1h")
+    is_warned = "not proven complete" in out
     assert (
         is_warned
         == (shop.position().losses.outage is not None)

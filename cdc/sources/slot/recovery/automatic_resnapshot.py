@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 from cdc.errors import FirstStart
 from cdc.position import MismatchCause, SourceMismatch
 from cdc.position.diagnosis import needs_operator
-from cdc.sources.slot.recovery.resnapshot import NO_SIGN, ResnapshotRequest
+from cdc.sources.slot.recovery.resnapshot import IF_DELETED, ResnapshotRequest
 from cdc.sources.slot.recovery.resnapshot_plan import FIRST
 from slots.text import counted
 
@@ -82,7 +82,7 @@ def report_lines(report: Report) -> list[str]:
     if report.outage is not None and report.is_alarm:
         lines += [f"not proven complete: {report.outage.text}", report.outage.remedy]
     elif report.outage is not None:
-        lines.append(NO_SIGN)
+        lines.append(f"there was no slot between {report.outage}; {IF_DELETED}")
     return lines
 
 

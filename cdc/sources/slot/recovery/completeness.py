@@ -1,21 +1,22 @@
 """Looks for signs that rows were deleted while there was no slot.
 
 Such a row is lost. There is none if ``seq`` has no holes, but rollbacks leave holes
-too. So an alarm takes evidence that something other than walferry deletes outbox rows:
-a recently published row is gone, or Postgres has counted deletions although the relay
-does not prune.
+too. A missing row or Postgres' count of deletions is reason enough to keep a slot that
+is still readable. It is not enough for an alarm, because walferry prunes rows itself,
+and a failover or a restore can take them back.
 """
 
 from __future__ import annotations
 
-import asyncio
 import time
 from typing import TYPE_CHECKING, Final
 
 from psycopg import sql
 
 from cdc.position.gaps import NO_END
+from cdc.position.losses import may_have_pruned_last_row
 from cdc.recovery.other_server import has_last_row
+from cdc.sources.slot.verification.history_check import missing_proof
 from cdc.table.snapshot.query import rows_of
 
 if TYPE_CHECKING:
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
 
     from cdc.position import Position
     from cdc.relay.leadership import RelayConfig
+    from cdc.sources.slot.verification.lease import RelayState
     from cdc.table.snapshot.survey import FullSurvey, TableSummary
     from slots.postgres import Connection
 
@@ -48,28 +50,32 @@ SELECT COALESCE(pg_catalog.bool_or(
   FROM pg_catalog.unnest(%s::oid[]) AS t (oid), LATERAL (
        SELECT t.oid UNION SELECT relid FROM pg_catalog.pg_partition_tree(t.oid)) AS c
 """
-# An idle session reports its statistics after ten seconds (PGSTAT_IDLE_INTERVAL). On
-# Postgres 14 it does so only at its next statement.
-_UNREPORTED_S: Final = """
-SELECT GREATEST(0, extract(epoch FROM
-           pg_catalog.max(LEAST(state_change, pg_catalog.to_timestamp(%s / 1000.0)))
-           + interval '10.5 s' - pg_catalog.now()))::float8
-  FROM pg_catalog.pg_stat_activity
- WHERE datname = pg_catalog.current_database() AND usesysid IS NOT NULL
-   AND application_name !~ '^walferry '
-"""
 
 
 async def deletes_rows(
     connection: Connection, config: RelayConfig, known: Position | None
 ) -> bool:
-    """Return whether the last published row is gone, although it was not due."""
+    """Return whether the last published row is gone before retention removed it."""
     if known is None or known.last_transaction is None:
         return False
     age_s = time.time() - known.last_transaction.committed_at_us / 1_000_000
     if config.keep_s is not None and age_s >= config.keep_s:
         return False
     return await has_last_row(connection, config, known) is False
+
+
+async def is_foreign_deletion(state: RelayState, planned: Position) -> bool:
+    """Return whether neither pruning nor a rewind explains what ``deletes_rows`` found.
+
+    ``planned`` is the position that the recovery starts from. It has a new epoch if the
+    server's history is not the one that the relay has read.
+    """
+    known = state.position()
+    if known is None or known.epoch != planned.epoch:
+        return False
+    if may_have_pruned_last_row(known, keep_s=state.config.keep_s, now_s=time.time()):
+        return False
+    return not await missing_proof(state, known)
 
 
 def first_concurrent_xid(position: Position) -> int:
@@ -96,18 +102,8 @@ async def tables_in_doubt(connection: Connection, full: FullSurvey) -> list[int]
     ]
 
 
-async def had_deletes(
-    connection: Connection, tables: Sequence[int], *, until_ms: int | None
-) -> bool:
-    """Return whether the server's statistics have counted deletions in these tables.
-
-    With ``until_ms``, this waits for backends to report what they did until then.
-    """
-    if until_ms is not None and not await had_deletes(
-        connection, tables, until_ms=None
-    ):
-        ((wait_s,),) = await connection.rows(_UNREPORTED_S, [until_ms])
-        await asyncio.sleep(wait_s)
+async def had_deletes(connection: Connection, tables: Sequence[int]) -> bool:
+    """Return whether the server's statistics have counted deletions in these tables."""
     return await connection.row(_HAD_DELETES, [list(tables)]) == (True,)
 
 

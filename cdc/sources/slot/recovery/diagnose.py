@@ -67,7 +67,7 @@ async def _compared(state: RelayState, known: Position) -> Situation:
     deletes = is_intact and await deletes_rows(connection, config, known)
     if diagnosis.is_same_history and config.keep_s is None:
         tables = [table.oid for table in state.server.catalog.tables]
-        deletes |= await had_deletes(connection, tables, until_ms=None)
+        deletes |= await had_deletes(connection, tables)
     return Situation(
         diagnosis=replace(diagnosis, deletes_rows=deletes),
         reason=str(mismatch),

@@ -35,7 +35,7 @@ from cdc.relay.leadership import LOCK_WAIT_S
 from cdc.sources.slot.recovery.completeness import (
     deletes_rows,
     first_concurrent_xid,
-    had_deletes,
+    is_foreign_deletion,
     tables_in_doubt,
 )
 from cdc.sources.slot.recovery.new_slot import (
@@ -76,9 +76,8 @@ _NS_PER_MS: Final = 1_000_000
 _MAX_PAST_RESNAPSHOTS: Final = 16
 """Past resnapshots are part of the position, which is written often."""
 
-NO_SIGN: Final = (
-    "the rows of the outage were read from the table, and nothing suggests that the"
-    " application deletes outbox rows"
+IF_DELETED: Final = (
+    "if your application deleted new outbox rows then, their events were not published"
 )
 
 _log = structlog.get_logger("cdc.recovery")
@@ -263,6 +262,7 @@ class Resnapshot:
         is_deleting = await deletes_rows(
             lease.connection, self._config, lease.position()
         )
+        is_foreign = is_deleting and await is_foreign_deletion(lease, plan.position)
         slot = await self._check_first(plan, lease, is_deleting=is_deleting)
         position, begun = self._marked_unfinished(plan, run.run_id)
         run.run_id = begun.run_id
@@ -304,8 +304,7 @@ class Resnapshot:
         is_alarm = outage is not None and (
             outage.until_ms != begun.began_at_ms
             or any(one.end > horizon for one in left_out.values())
-            or (bool(doubts) and is_deleting)
-            or await self._had_deletes(lease, doubts, taken.at_ms)
+            or (bool(doubts) and is_foreign)
         )
         if outage is not None and (is_alarm or doubts):
             outage = outage._replace(until_lsn=begins_at, until_ms=taken.at_ms)
@@ -335,16 +334,6 @@ class Resnapshot:
             )
         _log_outage(outage, is_alarm=is_alarm)
         return replace(report, begins_at=begins_at, outage=outage, is_alarm=is_alarm)
-
-    async def _had_deletes(
-        self, lease: Lease, tables: list[int], until_ms: int
-    ) -> bool:
-        """Return whether the statistics show deletions that are not the relay's."""
-        if not tables or self._config.keep_s is not None:
-            return False
-        # After a failover, delivery matters more than the last seconds of statistics.
-        waits_ms = None if lease.is_server_new else until_ms
-        return await had_deletes(lease.connection, tables, until_ms=waits_ms)
 
     def _slot_timeout_s(self, position: Position) -> float:
         """Return how long slot creation may wait for open transactions.
@@ -415,7 +404,7 @@ def _log_outage(outage: Outage | None, *, is_alarm: bool) -> None:
     if outage is not None and is_alarm:
         _log.warning("outage_left", window=str(outage), remedy=outage.remedy)
     elif outage is not None:
-        _log.info("outage_covered", window=str(outage), reason=NO_SIGN)
+        _log.info("outage_covered", window=str(outage), reason=IF_DELETED)
 
 
 async def _publish(

@@ -68,7 +68,9 @@ async def test_outage_alarm_outlasts_a_switch_until_it_is_accepted(source, tmp_p
     await eventually(is_released)
     await source.execute("SELECT pg_drop_replication_slot(%s)", source.slot)
     await source.execute("TRUNCATE outbox")
-    await relay.succeeds("resnapshot", "--yes", CDC_SOURCE="slot")
+    await relay.succeeds(
+        "resnapshot", "--yes", CDC_SOURCE="slot", CDC_RETENTION__KEEP_S="1h"
+    )
     await relay.succeeds("switch", "polling", "--force", "--yes")
     async with relay.process() as process:
         alarm = await process.logged(alarm="outage")
@@ -95,10 +97,10 @@ async def test_deleted_rows_alarm_outlasts_a_switch_until_it_is_accepted(relay):
     async with relay.process(**slot) as process:
         alarm = await process.logged(alarm="rows_deleted")
         assert await process.stop() == 0
-    command = re.search("`(cdc adopt.*?)`", alarm["remedy"])[1]
+    command = re.search("`(cdc recover.*?)`", alarm["remedy"])[1]
     assert "was dropped" in await relay.follow(command, **slot)
     assert "was dropped" not in (await relay.cdc("status", **slot))[1]
-    assert "nothing to accept" in await relay.follow(command, **slot)
+    assert "was dropped" not in await relay.follow(command, **slot)
     async with relay.process(**slot):
         await relay.has(await relay.source.insert_event())
 

@@ -228,7 +228,7 @@ async def test_outage_alarm_outlasts_another_cluster_until_it_is_accepted(
     await shop.source.slot_at_rest()
     await shop.source.execute("SELECT pg_drop_replication_slot(%s)", shop.source.slot)
     await shop.source.execute("TRUNCATE outbox")
-    await shop.succeeds("resnapshot", "--yes")
+    await shop.succeeds("resnapshot", "--yes", CDC_RETENTION__KEEP_S="1h")
     waiting = await elsewhere.source.insert_event()
 
     await adopted(elsewhere)

@@ -13,6 +13,7 @@ from cdc.testing import FaultScript, MemoryPositions, MemorySink
 from slots.errors import ServerUnavailable
 from tests.relays.in_process import relay_source, running
 from tests.relays.to_file import FileRelay
+from tests.waiting import eventually
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -42,16 +43,18 @@ async def test_outage_is_reported_until_it_is_accepted(
     shop = FileRelay(source=source, path=tmp_path / "events")
 
     def process() -> RelayProcess:
-        return shop.process(CDC_ON_SLOT_LOSS="resnapshot", CDC_ALARMS__INTERVAL_S="1")
+        return shop.process(
+            CDC_ON_SLOT_LOSS="resnapshot",
+            CDC_ALARMS__INTERVAL_S="1",
+            CDC_RETENTION__KEEP_S="1h",
+        )
 
     await shop.run_once()
     begins = str(shop.position().end_lsn)
     await source.drop_slot()
-    gone = await source.insert_event(key="inserted and deleted again")
-    await source.execute("DELETE FROM outbox WHERE id::text = %s", gone)
+    await source.insert_event(key="inserted and deleted again")
+    await source.execute("DELETE FROM outbox")
     missed = await source.insert_event(key="missed")
-    if source.version == "14":
-        await source.disconnect()  # an idle session never reports its statistics
     async with process() as relay:
         await relay.streaming()
         await shop.has(missed)
@@ -63,7 +66,7 @@ async def test_outage_is_reported_until_it_is_accepted(
         await relay.streaming()
         remedy = await shows_outage(relay, begins)
 
-        assert (await shop.follow(remedy)).startswith("accepted: ")
+        await shop.follow(remedy)
 
         await relay.streaming()
         assert (await relay.status())["outage"] == ""
@@ -71,6 +74,35 @@ async def test_outage_is_reported_until_it_is_accepted(
         await shop.has(await source.insert_event(key="after"))
         assert await relay.stop() == 0
     assert len(shop.ids()) == len(set(shop.ids()))
+
+
+async def test_rows_that_cdc_prune_has_deleted_raise_no_alarm(source_of, tmp_path):
+    """It runs from cron, and a rollback leaves a hole in ``seq`` without a slot."""
+    source = await source_of("18")
+    shop = FileRelay(source=source, path=tmp_path / "events")
+    await shop.succeeds("init", "--yes")
+    async with shop.process() as relay:
+        await shop.has(await source.insert_event())
+        xid = await source.value("SELECT xmin::text::int8 FROM outbox")
+
+        async def is_prunable():
+            await source.execute("SELECT pg_logical_emit_message(true, '', '')")
+            return (shop.position().coverage.horizon or 0) > xid
+
+        await eventually(is_prunable, 30)
+        assert await relay.stop() == 0
+    await shop.succeeds("prune", "--keep", "0s", "--yes")
+    assert await source.value("SELECT count(*) FROM outbox") == 0
+    left_at = shop.position().end_lsn
+    await source.drop_slot()
+    await source.execute("SELECT nextval('outbox_seq_seq')")
+    missed = await source.insert_event()
+
+    async with shop.process(CDC_ON_SLOT_LOSS="resnapshot") as relay:
+        await relay.streaming()
+        assert shop.position().losses.outage is None
+        assert str(left_at) in (await relay.logged(event="outage_covered"))["window"]
+        await shop.has(missed)
 
 
 async def test_a_resnapshot_that_loses_its_lock_ends_at_once(

@@ -3,8 +3,13 @@
 import pytest
 
 from cdc.position import parse
-from cdc.position.losses import MAX_LOST_TOPICS, inherit_losses, with_lost_topics
-from cdc.position.record import DeletedRows, Outage, PollId
+from cdc.position.losses import (
+    MAX_LOST_TOPICS,
+    inherit_losses,
+    may_have_pruned_last_row,
+    with_lost_topics,
+)
+from cdc.position.record import DeletedRows, LastTransaction, Outage, PollId
 from slots.lsn import Lsn
 from tests.unit.cdc.position.positions import position
 
@@ -57,3 +62,23 @@ def test_outage_inherited_from_another_cluster_names_no_lsn_ahead_of_the_slot():
 
     assert on_slot == Outage(None, Lsn(100), 0, 1000)
     assert polling == Outage(None, Lsn(900), 0, 1000)
+
+
+@pytest.mark.parametrize(
+    ("horizon", "keep_s", "may_have"),
+    [
+        (77, None, False),
+        ((1 << 32) + 77, 1, False),
+        (78, None, True),
+        (None, None, True),
+        (78, 60, True),
+        (78, 61, False),
+    ],
+)
+def test_row_may_be_pruned_below_the_horizon_unless_it_is_too_young(
+    horizon, keep_s, may_have
+):
+    last = LastTransaction(Lsn(90), 77, 1_000_000)
+    known = position(100, horizon=horizon, last_transaction=last)
+
+    assert may_have_pruned_last_row(known, keep_s=keep_s, now_s=61) == may_have

@@ -280,10 +280,10 @@ def test_resnapshot_overlap_contains_exactly_the_xids_visible_in_its_snapshot(
 
 def test_outage_message_gives_its_lsns_and_times() -> None:
     outage = Outage(Lsn(16), Lsn(32), 0, 60_000)
-    assert "unknown whether there were any" in outage.text
-    assert "between 0/10, 1970-01-01 00:00:00 UTC, and 0/20, 1970-01-01" in outage.text
-    assert outage.remedy.endswith(": cdc adopt --accept-losses")
-    assert "between an unknown position" in outage._replace(since_lsn=None).text
+    for fact in ("0/10", "0/20", "1970-01-01 00:00:00 UTC", "1970-01-01 00:01:00 UTC"):
+        assert fact in outage.text
+    assert outage.remedy.endswith(": cdc recover --accept-losses")
+    assert "None" not in outage._replace(since_lsn=None).text
 
 
 def test_error_names_the_version_of_a_position_from_a_newer_release():

@@ -170,4 +170,4 @@ def test_dropped_table_is_a_loss_of_unknown_size():
     loss = DeletedRows(0, 0, 1000)
 
     assert "dropped" in loss.text
-    assert "replay --unproven" in loss.remedy
+    assert "cdc recover" in loss.remedy
