@@ -18,7 +18,7 @@ _HAPPENED: Final = {
     MismatchCause.MOVED: "The stream has a gap",
     MismatchCause.CLUSTER: "This is another server",
     MismatchCause.DATABASE: "This is another database, such as a restored dump",
-    MismatchCause.TIMELINE: "A standby that was behind has been promoted",
+    MismatchCause.TIMELINE: "The server lacks WAL that the relay has read",
     MismatchCause.PUBLICATION: "The publication may have omitted rows",
     MismatchCause.REPLACED: "An outbox table was replaced",
     MismatchCause.UNFINISHED: "An earlier recovery was interrupted",

@@ -47,6 +47,14 @@ def recover(
         bool,
         typer.Option("--accept-losses", help="Also clear the alarms for lost events."),
     ] = False,
+    accept_older_timeline: Annotated[
+        bool,
+        typer.Option(
+            "--accept-older-timeline",
+            help="Continue on a restored backup from before a failover. Never use this"
+            " on an old primary that has come back.",
+        ),
+    ] = False,
     wait: Wait = "60s",
     park: Park = False,
     dry_run: DryRun = False,
@@ -68,6 +76,7 @@ def recover(
         bounds=bounds,
         skips=skip_missing,
         accepts_losses=accept_losses,
+        accepts_older_timeline=accept_older_timeline,
         slot_timeout_s=wait_seconds(wait),
     )
     settings = settings_with(park=park)

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import enum
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from cdc.position.record import TableIdentity
 
@@ -18,6 +18,12 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from cdc.position.record import Position
+
+TO_OLDER_TIMELINE: Final = "cdc recover --accept-older-timeline"
+OLDER_TIMELINE_REMEDY: Final = (
+    "if this is the old primary, shut it down, and let the relay reach the current one;"
+    f" only if a backup was restored and the application uses it: {TO_OLDER_TIMELINE}"
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -106,6 +112,23 @@ def compare(
         reason = f"database {database} was recreated or replaced since {relay} read it"
         return Comparison(Change.OTHER_DATABASE, reason)
     return compare_tables(recorded_tables(position), catalog)
+
+
+def older_timeline(position: Position, *, system_id: str, timeline: int) -> str:
+    """Say that a server is on an older timeline than the position; empty if it is not.
+
+    Timelines of different clusters are not comparable: ``pg_upgrade`` starts at 1. A
+    value that a managed service hides is empty or 0.
+    """
+    known = position.identity
+    if not (system_id and system_id == known.system_id):
+        return ""
+    if not 0 < timeline < known.timeline:
+        return ""
+    return (
+        f"the server is on timeline {timeline}, which is older than the relay's"
+        f" timeline {known.timeline}: the old primary, or a restored backup"
+    )
 
 
 def compare_tables(recorded: Sequence[TableIdentity], catalog: Catalog) -> Comparison:

@@ -11,7 +11,15 @@ from typing import TYPE_CHECKING
 
 from cdc.errors import OperatorNeeded
 from cdc.position.diagnosis import Diagnosis, MismatchCause, steps_for
-from cdc.position.identity import Catalog, Change, Comparison, compare
+from cdc.position.identity import (
+    OLDER_TIMELINE_REMEDY,
+    TO_OLDER_TIMELINE,
+    Catalog,
+    Change,
+    Comparison,
+    compare,
+    older_timeline,
+)
 from cdc.position.publication_changes import (
     NAME,
     STORAGE,
@@ -37,8 +45,10 @@ Postgres 17 and later report it; before that, a primary has no other reason.
 
 _MB = 1 << 20
 _MAX_SLOT_NAME = 63
+_SKIP = "cdc recover --skip-missing"
 _IF_SHARED = "if another relay or program needs this slot"
 _IF_OTHER = "if this is another relay (a copy for staging, another shard)"
+_OWN_NAME = {"CDC_NAME=...": f"{_IF_OTHER}: give it its own name and slot"}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -110,7 +120,7 @@ def on_own_slot(position: Position) -> str:
     suffix = f"_{int(position.end_lsn):x}"
     slot = position.identity.slot[: _MAX_SLOT_NAME - len(suffix)] + suffix
     name = shell_command(position.name)
-    return f"CDC_NAME={name} CDC_SLOT__NAME={slot} cdc resnapshot"
+    return f"CDC_NAME={name} CDC_SLOT__NAME={slot} cdc recover"
 
 
 class SourceMismatch(OperatorNeeded):
@@ -173,21 +183,34 @@ class SourceMismatch(OperatorNeeded):
 
     @property
     def loss(self) -> str:
-        """Identifies a slot loss that would recur; empty after a restart or failover.
+        """Identifies a slot loss that would recur; empty if no setting prevents it.
 
-        A server whose standby has no copy of the slot loses it at every failover, and
-        no limit can be raised to prevent that.
+        Every failover loses the slot if the standby has no copy of it, or only the
+        invalid one from its own time as the primary. Some servers also drop their slots
+        when they restart.
         """
         known, server = self.position.identity, self.server
-        is_same_run = server is None or (server.timeline, server.started_us) == (
-            known.timeline,
-            known.server_started_us,
-        )
+        if server is not None and server.timeline != known.timeline:
+            return ""
+        is_same_run = server is None or server.started_us == known.server_started_us
         if self.cause is MismatchCause.INVALIDATED or (
             self.cause is MismatchCause.DROPPED and is_same_run
         ):
             return f"{self.cause}:{self.reason}"
         return ""
+
+    @property
+    def gap_end(self) -> Lsn | None:
+        """The LSN that ``cdc adopt --accept-gap`` takes; None if it does not apply."""
+        if not self.is_same_history or self.cause is MismatchCause.UNFINISHED:
+            return None
+        return self.resumes_at or self.position.end_lsn
+
+    @property
+    def commands(self) -> list[str]:
+        """The choices for the log, where scripts look for ``cdc adopt`` and its LSN."""
+        adopt = f"cdc adopt --accept-gap {self.gap_end}"
+        return [adopt if choice == _SKIP else choice for choice in self.choices]
 
     @property
     def diagnosis(self) -> Diagnosis:
@@ -227,10 +250,9 @@ class SourceMismatch(OperatorNeeded):
         steps = steps_for(self.diagnosis)
         choices = {"cdc recover": ", then ".join(step.effect for step in steps)}
         if not self.is_same_history:
-            choices["CDC_NAME=..."] = f"{_IF_OTHER}: give it its own name and slot"
-        elif self.cause is not MismatchCause.UNFINISHED:
-            accepted = self.resumes_at or self.position.end_lsn
-            choices[f"cdc adopt --accept-gap {accepted}"] = "skip the missing events"
+            choices |= _OWN_NAME
+        elif self.gap_end is not None:
+            choices[_SKIP] = "skip the missing events"
             if self.cause is MismatchCause.MOVED:
                 choices[on_own_slot(self.position)] = (
                     f"{_IF_SHARED}: leave it, and recover on a new slot; keep these"
@@ -243,6 +265,32 @@ class SlotGone(SourceMismatch):
     """The slot was dropped or invalidated while a position is known."""
 
     kind = "slot_lost"
+
+
+class OlderTimeline(SourceMismatch):
+    """The server is on an older timeline than the one that the relay has read."""
+
+    def _hint(self) -> str:
+        return OLDER_TIMELINE_REMEDY
+
+    def _choices(self) -> dict[str, str]:
+        return {
+            "pg_ctl stop": "if this is the old primary: shut it down, and let the relay"
+            " reach the current one",
+            TO_OLDER_TIMELINE: "only if a backup was restored, and the application uses"
+            " it: continue on this server",
+            **_OWN_NAME,
+        }
+
+
+def refuse_older_timeline(position: Position, server: ServerState) -> None:
+    """Raise OlderTimeline if the server may be a primary that has been replaced."""
+    if reason := older_timeline(
+        position, system_id=server.system_id, timeline=server.timeline
+    ):
+        raise OlderTimeline(
+            reason, cause=MismatchCause.TIMELINE, position=position, server=server
+        )
 
 
 def verify(position: Position, server: ServerState) -> None:
@@ -423,7 +471,9 @@ def _verify_slot(position: Position, server: ServerState) -> None:
     if slot.is_lost:
         reason, advice = slot.invalidation_reason, ""
         why = f" ({reason})" if reason else ""
-        if reason in (None, WAL_REMOVED):
+        if server.timeline != position.identity.timeline:
+            why += f" on the server that was promoted to timeline {server.timeline}"
+        elif reason in (None, WAL_REMOVED):
             # Suggest 1.5 times the WAL written since.
             enough_mb = wal_bytes * 3 // 2 // _MB + 1
             advice = f"; raise max_slot_wal_keep_size to at least {enough_mb}MB"

@@ -76,6 +76,8 @@ class RelayConfig:
         handover_s: how long to stand by for a leader with another destination.
         keep_s: the age at which the relay deletes published rows; None if it does not.
         retry: the backoff and the startup timeout of a recovery.
+        accepts_older_timeline: an operator has confirmed that a server on an older
+            timeline is a restored backup, and not the old primary.
 
     """
 
@@ -94,6 +96,7 @@ class RelayConfig:
     handover_s: float | None = None
     keep_s: float | None = None
     retry: RetryPolicy = field(default_factory=RetryPolicy)
+    accepts_older_timeline: bool = False
 
     @property
     def parking(self) -> ParkingSettings:

@@ -463,7 +463,7 @@ def log_fields_of(exc: BaseException, place: str = "") -> dict[str, object]:
         facts["at"] = place
     if isinstance(exc, SourceMismatch):
         facts["stored_lsn"] = str(exc.position.end_lsn)
-        facts["choices"] = list(exc.choices)
+        facts["choices"] = exc.commands
     if isinstance(exc, DecodingFailed) and exc.commit_lsn is not None:
         facts["commit_lsn"] = str(exc.commit_lsn)
     return facts

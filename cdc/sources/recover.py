@@ -38,6 +38,7 @@ class RecoverRequest:
         bounds: ``since`` or ``all``; empty to start from the stored position.
         skips: continue without publishing the missing events.
         accepts_losses: also clear the alarms for lost events.
+        accepts_older_timeline: the server may be on an older timeline than the relay.
         slot_timeout_s: how long a new slot may wait for open transactions.
 
     """
@@ -45,6 +46,7 @@ class RecoverRequest:
     bounds: Mapping[str, str]
     skips: bool = False
     accepts_losses: bool = False
+    accepts_older_timeline: bool = False
     slot_timeout_s: float = 60.0
 
 
@@ -80,7 +82,9 @@ class Recover:
     def __init__(self, settings: Settings, request: RecoverRequest) -> None:
         self._settings = settings
         self._source = source_of(settings)
-        self._config = self._source.config
+        self._config = self._source.config = replace(
+            self._source.config, accepts_older_timeline=request.accepts_older_timeline
+        )
         self._request = request
         self._bounds = request.bounds or {STORED: ""}
         # A sink learns its broker's limits from failures, so a step keeps its sink.

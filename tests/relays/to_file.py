@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -111,7 +112,7 @@ class FileRelay(Relay):
 
 def accepted_gap(stderr: str) -> str:
     """Return the LSN that a stopped relay suggests for ``--accept-gap``."""
-    _, found, rest = stderr.rpartition("cdc adopt --accept-gap ")
-    if not found:
+    offered = re.findall(r"cdc adopt --accept-gap ([0-9A-F]+/[0-9A-F]+)", stderr)
+    if not offered:
         pytest.fail(f"no gap is offered:\n{stderr}")
-    return rest.split()[0]
+    return offered[-1]

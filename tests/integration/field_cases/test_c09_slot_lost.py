@@ -103,7 +103,7 @@ def has_screen(text: str, shop: FileRelay) -> None:
     assert "WAL since then" in text
     assert "Nothing is published until you choose" in text
     assert "  cdc recover\n" in text
-    assert f"  cdc adopt --accept-gap {position.end_lsn}\n" in text
+    assert "  cdc recover --skip-missing\n" in text
 
 
 async def test_c09_a_slot_lost_by_the_wal_limit_stops_the_relay_at_once(

@@ -11,11 +11,13 @@ from psycopg import sql
 from cdc.errors import PollMismatch, RequirementMissing, RowsLeftBehind
 from cdc.position import Identity, Position
 from cdc.position.identity import (
+    OLDER_TIMELINE_REMEDY,
     Catalog,
     Change,
     Comparison,
     compare,
     identified,
+    older_timeline,
     recorded_tables,
 )
 from cdc.position.record import Receipts, TableIdentity
@@ -114,6 +116,16 @@ class PollState:
             database=self.server.database,
         )
 
+    def refuse_older_timeline(self) -> None:
+        """Raise PollMismatch if the server may be a primary that has been replaced."""
+        system_id, timeline = self.server.system_id, self.server.timeline
+        if self.stored and (
+            reason := older_timeline(
+                self.stored, system_id=system_id, timeline=timeline
+            )
+        ):
+            raise PollMismatch(reason, hint=OLDER_TIMELINE_REMEDY)
+
     async def ends(self) -> tuple[Poll, Poll] | None:
         """Return the oldest and the newest poll; None if there is none.
 
@@ -139,6 +151,7 @@ class PollState:
 
         Raises PollMismatch, or RequirementMissing before ``cdc init``.
         """
+        self.refuse_older_timeline()
         stored, name = self.stored, self.config.name
         known = stored and stored.polling.poll
         last_poll = known and await self.polls.at(known.first)
@@ -400,6 +413,9 @@ async def load_state(
     stored = await stored_position(positions, config.name)
     await refuse_slot_relay(connection, config, stored)
     state = await read_state(connection, config, stored)
+    if not config.accepts_older_timeline:
+        # A recovery would repair the mismatch that verify() reports.
+        state.refuse_older_timeline()
     if stored is not None and state.comparison.change is Change.FOREIGN:
         await require_own_polls(connection, config, stored, is_leader=is_leader)
     return state

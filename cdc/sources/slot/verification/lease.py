@@ -30,6 +30,7 @@ from cdc.position import (
 )
 from cdc.position.horizon import rewound
 from cdc.position.publication_changes import NAME, renamed_tables, with_current_owner
+from cdc.position.verification import refuse_older_timeline
 from cdc.relay.leadership import (
     LOCK_WAIT_S,
     PREPARED,
@@ -105,8 +106,8 @@ class RelayState:
     def position(self) -> Position | None:
         """Return the stored position, None when the relay has never run.
 
-        Raises UnreadablePosition, NameTaken, and ServerUnavailable for a standby that
-        is yet to be promoted.
+        Raises UnreadablePosition, NameTaken, OlderTimeline, and ServerUnavailable for a
+        standby that is yet to be promoted.
         """
         position = begun_position(self.stored)
         # A mistyped table name is reported as a missing table.
@@ -121,6 +122,8 @@ class RelayState:
                 hint="the relay waits; to reach the primary, list every host in the"
                 " DSN, with target_session_attrs=read-write",
             )
+        if position is not None and not self.config.accepts_older_timeline:
+            refuse_older_timeline(position, self.server)
         return position and on_own_timeline(position, self.server)
 
     def first_position(self) -> Position:

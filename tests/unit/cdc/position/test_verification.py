@@ -27,6 +27,7 @@ from cdc.position import (
     verify_publication,
     waits_for_promotion,
 )
+from cdc.position.verification import OlderTimeline, refuse_older_timeline
 from slots.lsn import Lsn
 from slots.state import Slot, WalStatus
 from tests.unit.cdc.relay.parts import stored_position
@@ -285,7 +286,7 @@ def test_mismatch_remedy_uses_the_last_acknowledged_position() -> None:
     found = changed(position(), CHANGED)
     shown = found.at(replace(position(), end_lsn=Lsn(0x2000)))
     assert (str(shown), shown.cause) == (str(found), found.cause)
-    assert "cdc adopt --accept-gap 0/2000" in shown.choices
+    assert "cdc adopt --accept-gap 0/2000" in shown.commands
     without = SourceMismatch(
         "another history", cause=MismatchCause.ANCHOR, position=position()
     )
@@ -309,7 +310,7 @@ def test_report_shows_the_facts_and_the_choices(
     assert len(shown.splitlines()) <= 24
     if cause is MismatchCause.MOVED:
         assert "between 0/3E8 and 0/2000" in shown
-        assert "cdc adopt --accept-gap 0/2000" in shown
+        assert "cdc recover --skip-missing" in shown
 
 
 def test_report_tolerates_a_missing_last_event_and_wal_rate() -> None:
@@ -319,7 +320,7 @@ def test_report_tolerates_a_missing_last_event_and_wal_rate() -> None:
     shown = "\n".join(screen(found, now_ms=0))
     assert "none yet" in shown
     assert "WAL since then  unknown" in shown
-    assert "--accept-gap 0/3E8" in shown
+    assert found.gap_end == 1000
 
 
 def test_a_relay_without_a_position_begins_where_its_slot_is() -> None:
@@ -347,3 +348,31 @@ def test_slot_lost_with_its_server_is_no_repeated_loss(server, is_repeated) -> N
 
     assert found.diagnosis.is_repeated == is_repeated
     assert (found.hint != "cdc recover") == is_repeated
+
+
+@pytest.mark.parametrize("reason", ["rows_removed", "wal_removed"])
+def test_invalid_slot_of_a_promoted_server_is_no_repeated_loss(reason) -> None:
+    known = position(recovered=(f"invalidated:{reason}",))
+    invalid = slot(500, wal_status=WalStatus.LOST, invalidation_reason=reason)
+    restarted = seen(slot=invalid, started_us=9)
+    promoted = replace(restarted, timeline=2, switches={1: Lsn(2000)})
+
+    assert disagreement(known, restarted).diagnosis.is_repeated
+    assert not disagreement(known, promoted).diagnosis.is_repeated
+    assert "max_slot_wal_keep_size" not in str(disagreement(known, promoted))
+
+
+def test_plain_recovery_is_not_offered_on_an_older_timeline() -> None:
+    with pytest.raises(OlderTimeline) as raised:
+        refuse_older_timeline(position(timeline=2), seen(timeline=1))
+
+    assert raised.value.hint.endswith("cdc recover --accept-older-timeline")
+    assert "cdc recover" not in raised.value.choices
+
+
+@pytest.mark.parametrize(
+    "server",
+    [{"timeline": 2}, {"timeline": 3}, {"timeline": 0}, {"system_id": "upgraded"}],
+)
+def test_only_a_known_timeline_of_the_same_cluster_can_be_older(server) -> None:
+    refuse_older_timeline(position(timeline=2), seen(**server))

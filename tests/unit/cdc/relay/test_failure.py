@@ -94,7 +94,7 @@ def test_error_has_a_metric_label(exc: Exception, kind: str) -> None:
 
 
 def test_mismatch_is_logged_with_its_position_and_choices() -> None:
-    on_own_slot = "CDC_NAME=db.walferry CDC_SLOT__NAME=walferry_5 cdc resnapshot"
+    on_own_slot = "CDC_NAME=db.walferry CDC_SLOT__NAME=walferry_5 cdc recover"
 
     assert log_fields_of(MOVED) == {
         "kind": "position_mismatch",

@@ -119,7 +119,7 @@ async def test_events_that_the_promoted_standby_never_had_stop_the_relay(
 async def test_the_old_primary_that_comes_back_is_refused(
     pair_of: Callable[..., Awaitable[StandbyPair]],
 ) -> None:
-    """It accepts writes, and its slot looks intact."""
+    """It accepts writes, and its slot looks intact. The current primary is down."""
     pair = await pair_of()
     shop = pair.shop
     async with shop.process() as relay:
@@ -134,18 +134,20 @@ async def test_the_old_primary_that_comes_back_is_refused(
         assert await relay.stop() == 0
     assert shop.position().identity.timeline == 2
 
+    await asyncio.to_thread(pair.standby.stop)
     await asyncio.to_thread(pair.primary.start)
     await pair.source.disconnect()
     await pair.source.insert_event(key="split brain")
 
     stderr = await shop.refuses()
-    assert "on timeline 1, which does not descend from the relay's timeline 2" in stderr
+    assert "on timeline 1, which is older than the relay's timeline 2" in stderr
     assert "the old primary" in stderr
 
     async with shop.process() as relay:
         await relay.logged(event="giving_up", kind="position_mismatch")
         assert (await relay.get("/readyz"))[0] == 503
         await asyncio.to_thread(pair.primary.kill)
+        await asyncio.to_thread(pair.standby.start)
         await pair.source.disconnect()
         before.append(await pair.source.insert_event())
         await relay.streaming()
@@ -190,3 +192,18 @@ async def test_lost_event_is_noticed_when_it_was_only_parked(pair_of):
     await pair.fail_over()
 
     assert "timeline 1 was left at" in await shop.refuses(CDC_ON_REFUSED="park")
+
+
+async def test_row_that_a_failover_has_lost_does_not_count_as_deleted(pair_of):
+    pair = await pair_of("15")
+    shop = pair.shop
+    await shop.run_once(1)
+    await pair.lag()
+    await shop.run_once(1)
+    await pair.fail_over()
+    missed = await pair.source.insert_event()
+
+    await shop.succeeds("recover", "--yes", CDC_RETENTION__KEEP_S="1h")
+
+    assert shop.ids()[-1] == missed
+    assert not shop.position().losses.listed
