@@ -14,6 +14,7 @@ import structlog
 
 from cdc.app.logs import is_console
 from cdc.app.operator_report import screen
+from cdc.app.primary_watch import PrimaryWatch
 from cdc.app.progress import Progress, RecentProgress
 from cdc.app.status_page import relay_page
 from cdc.audit.heartbeat import send_heartbeats
@@ -119,6 +120,7 @@ class Service:
         self._stop_signals: list[str] = []
         self._is_console = is_console(settings)
         self._recent = RecentProgress(runtime)
+        self._primaries = PrimaryWatch(self._config.target, settings.alarms.interval_s)
         keep_s = settings.retention.keep_s
         self._pruning = None if keep_s is None else self._new_pruning(keep_s)
         self.supervisor = Supervisor(
@@ -175,7 +177,8 @@ class Service:
             self._log_start()
             async with asyncio.TaskGroup() as group:
                 background = [
-                    group.create_task(self._keep_watching(watch), name="slot watch")
+                    group.create_task(self._keep_watching(watch), name="slot watch"),
+                    group.create_task(self._primaries.run(), name="primary watch"),
                 ]
                 secrets = secrets_of(self._settings)
                 heartbeats = send_heartbeats(self._config, self._heartbeat, secrets)
@@ -357,6 +360,7 @@ class Service:
         evidence = Evidence(
             state=state,
             obstacles=self._readiness().obstacles("the relay"),
+            split_brains=self._primaries.split_brains,
             is_blocked=state is State.RESNAPSHOT and bool(self._sink.troubles),
             postgres_fails=isinstance(
                 self.supervisor.failure, ServerUnavailable | ServerRefused

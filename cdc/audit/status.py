@@ -19,6 +19,7 @@ from cdc.relay_states import State
 from cdc.sinks import remedies_of
 from slots.errors import SlotLost
 from slots.postgres import connect
+from slots.postgres.connecting import find_split_brains
 from slots.state.limits import show_seconds
 
 if TYPE_CHECKING:
@@ -130,6 +131,7 @@ async def read_status(
     ):
         await _read_processes(connection, config, status)
         status.lag, alarms = await probe.lag(connection, limits)
+    split_brains = [] if errors else await find_split_brains(config.target)
     async with reporting("the sink", errors, limit_s), remedies_of(sink):
         await _read_stored(sink, status)
     obstacles: list[Problem] = []
@@ -149,6 +151,7 @@ async def read_status(
         parked=status.parked or 0,
         parked_reason=status.parked_reason,
         alarms=alarms,
+        split_brains=split_brains,
     )
     status.problems = assess(evidence).problems
     return status

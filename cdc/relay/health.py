@@ -19,6 +19,8 @@ from slots.text import counted
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
+    from slots.split_brain import SplitBrain
+
 UNREADY_AFTER_S: Final = 60.0
 """A relay is not ready once its sink has acknowledged nothing for this long."""
 
@@ -44,6 +46,7 @@ _OWN_KINDS: Final = frozenset(
         Kind.PARKED,
         Kind.ROWS_DELETED,
         Kind.TOPIC_LOST,
+        Kind.SPLIT_BRAIN,
         Kind.RETENTION_STALLED,
     }
 )
@@ -186,6 +189,7 @@ class Evidence:
         parked_reason: why the oldest parked event was rejected, if known.
         alarms: the alarms of the slot or the backlog.
         retention: set while pruning is stalled.
+        split_brains: the hosts that accept writes on an old timeline.
 
     """
 
@@ -198,6 +202,7 @@ class Evidence:
     parked_reason: str = ""
     alarms: Sequence[Finding] = ()
     retention: Finding | None = None
+    split_brains: Sequence[SplitBrain] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -257,6 +262,8 @@ def assess(evidence: Evidence) -> Health:
 
 
 def _undelivered(evidence: Evidence) -> Iterator[Finding]:
+    for split in evidence.split_brains:
+        yield Finding(Kind.SPLIT_BRAIN, Level.CRITICAL, split.text, split.remedy)
     if outage := evidence.losses.outage:
         yield Finding(Kind.OUTAGE, Level.WARNING, outage.text, outage.remedy)
     if skipped := evidence.losses.skipped_rows:

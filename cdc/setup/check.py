@@ -19,6 +19,7 @@ from cdc.table.requirements.check import check
 from cdc.wiring import constant_topics, relay_of, sink_of
 from slots.errors import SlotError
 from slots.postgres import connect
+from slots.postgres.connecting import find_split_brains
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -57,6 +58,10 @@ async def check_all(
     if is_connected and is_well:
         results += await _check_leader(config, sink)
     if is_connected:
+        results += [
+            warning("postgres.split_brain", split.text, split.remedy)
+            for split in await find_split_brains(config.target)
+        ]
         results += await _check_rows(settings, sink, position, with_topics=is_well)
     if position is not None:
         results += await _check_last_stop(position, sink, config.on_refused)
@@ -112,7 +117,7 @@ async def _check_last_stop(
     if stop is None or stop.term != position.term or stop.kind not in kinds:
         return []
     name, detail = "relay.last_stop", f"relay {position.name} stopped: {stop.reason}"
-    if any(event in stop.remedy for event in await _to_be_parked(sink, position.name)):
+    if any(stop.is_at(event) for event in await _to_be_parked(sink, position.name)):
         return [warning(name, detail, "the next `cdc run` parks that event")]
     return [
         failure(

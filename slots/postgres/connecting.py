@@ -11,7 +11,7 @@ import json
 import os
 from dataclasses import replace
 from functools import cache, partial
-from typing import TYPE_CHECKING, Final, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 import psycopg
 from psycopg.conninfo import make_conninfo
@@ -22,6 +22,7 @@ from psycopg.types.string import TextLoader
 from slots.postgres.connect_errors import refusal, refusal_codes
 from slots.postgres.connection import LOCK_LIMIT_S, STATEMENT_LIMIT_S, Connection
 from slots.postgres.pooled import PooledConnection
+from slots.postgres.primaries import ANSWER_LIMIT_S, host_list
 from slots.postgres.system_roots import system_roots
 from slots.postgres.target import (
     address,
@@ -36,7 +37,9 @@ if TYPE_CHECKING:
     from psycopg.abc import Buffer
     from psycopg.adapt import Loader
 
+    from slots.postgres.primaries import HostList
     from slots.postgres.target import Target
+    from slots.split_brain import SplitBrain
 
 PINNED_SETTINGS: Final = {
     "DateStyle": "ISO",
@@ -151,19 +154,60 @@ async def connect(
     The settings are sent in the start-up packet, or per transaction if the target may
     be pooled. The DSN's application name, connect timeout and keepalives take
     precedence over ours. Its ``options`` are kept, but ours follow and override them.
+    If it lists several hosts that accept writes, the newest timeline is chosen.
 
     ``replication`` opens a walsender connection to the target's database. ``timeout_s``
     applies to each host. Raises SlotError, whose message includes the host, port,
     database and user, but never a secret.
     """
+    parts = await _libpq_options(target, replication=replication, timeout_s=timeout_s)
+    open_with = partial(_open, target, replication=replication, timeout_s=timeout_s)
+    hosts = _hosts_of(target)
+    connection = await open_with(parts)
+    while hosts is not None:
+        try:
+            newer = await hosts.newer_than(connection, parts, timeout_s)
+        except BaseException:
+            await connection.close()
+            raise
+        if newer is None:
+            break
+        await connection.close()
+        connection = await open_with(parts | newer._asdict())
+    return connection
+
+
+async def find_split_brains(
+    target: Target, *, timeout_s: float = ANSWER_LIMIT_S
+) -> list[SplitBrain]:
+    """Return an entry for each listed host that accepts writes on an old timeline.
+
+    This process's connections to such a host are cut. A host that does not answer is
+    ignored. Raises BadConnectionSettings.
+    """
+    hosts = _hosts_of(target)
+    if hosts is None:
+        return []
+    parts = await _libpq_options(target, replication=False, timeout_s=timeout_s)
+    return await hosts.survey(parts, timeout_s)
+
+
+def _hosts_of(target: Target) -> HostList | None:
+    parts = parse(target.dsn)
+    return host_list(defaults(parts) | parts)
+
+
+async def _libpq_options(
+    target: Target, *, replication: bool, timeout_s: float
+) -> dict[str, Any]:
+    """Return the DSN's options with ours, and the current password."""
     parts = parse(target.dsn)
     elsewhere = defaults(parts)
     parts |= system_roots(parts, elsewhere)
     password = await current_password(target)
     if password is not None:
         parts["password"] = password
-    is_pooled = target.may_be_pooled and not replication
-    if not is_pooled:
+    if replication or not target.may_be_pooled:
         given = parts.get("options") or elsewhere.get("options") or ""
         parts["options"] = _options(str(given), replication=replication)
     parts["client_encoding"] = "UTF8"
@@ -173,7 +217,13 @@ async def connect(
         "application_name": target.application_name,
         "connect_timeout": str(max(_SHORTEST_TIMEOUT_S, round(timeout_s))),
     }
-    parts = {k: v for k, v in ours.items() if k not in elsewhere} | parts
+    return {k: v for k, v in ours.items() if k not in elsewhere} | parts
+
+
+async def _open(
+    target: Target, parts: dict[str, Any], *, replication: bool, timeout_s: float
+) -> Connection:
+    is_pooled = target.may_be_pooled and not replication
     conninfo = make_conninfo("", **parts)
     try:
         connection = await (PooledConnection if is_pooled else Connection).connect(

@@ -59,6 +59,7 @@ class Kind(enum.StrEnum):
     BACKLOG = "backlog"
     ROWS_DELETED = "rows_deleted"
     TOPIC_LOST = "topic_lost"
+    SPLIT_BRAIN = "split_brain"
     RETENTION_STALLED = "retention_stalled"
     SYNCHRONOUS_STANDBY = "synchronous_standby"
     SLOT_COUNT = "slot_count"
@@ -75,6 +76,7 @@ class Kind(enum.StrEnum):
             Kind.BACKLOG,
             Kind.ROWS_DELETED,
             Kind.TOPIC_LOST,
+            Kind.SPLIT_BRAIN,
             Kind.RETENTION_STALLED,
             Kind.SYNCHRONOUS_STANDBY,
         }

@@ -20,6 +20,7 @@ _SETTINGS = {
     "fsync": "off",
     "autovacuum_naptime": "3s",
     "max_slot_wal_keep_size": "50GB",
+    "wal_keep_size": "128MB",  # for a demoted server, which has no physical slot
 }
 _PASSWORD_RULE = "host all relay 127.0.0.1/32 scram-sha-256"  # noqa: S105 - no secret
 # The launcher's builds of these lack the programs that pg_upgrade calls.
@@ -53,6 +54,7 @@ class Database(contextlib.ExitStack):
         super().__init__()
         self._ports = [self.enter_context(PortLease()).port for _ in range(2)]
         self.primary, self.standby = self._new_server(version), None
+        self.former = None
 
     async def create(self):
         await self._serve(self.primary, self._ports[0])
@@ -105,6 +107,28 @@ class Database(contextlib.ExitStack):
         )
         self.standby = standby
 
+    async def demote(self):
+        """Start the former primary as a standby, with its data and its slots."""
+        server, primary = self.former, self.primary
+        server.put("standby.signal", "")
+        server.set(
+            primary_conninfo=f"host={LOOPBACK} port={primary.port} user=postgres",
+            primary_slot_name="",
+        )
+        await asyncio.to_thread(server.start)
+        await self.until(
+            "SELECT status = 'streaming' FROM pg_stat_wal_receiver", server
+        )
+        self.standby = server
+
+    @contextlib.asynccontextmanager
+    async def former_primary_is_back(self):
+        """Boot it as a primary. Only the relays, which keep their DSN, can find it."""
+        both, self._ports = self._ports, [self.primary.port] * 2
+        await asyncio.to_thread(self.former.start)
+        yield
+        self._ports = both
+
     async def standby_catches_up(self):
         (lsn,) = await self.sql("SELECT pg_current_wal_lsn()::text")
         await self.until(f"SELECT pg_last_wal_receive_lsn() >= '{lsn}'", self.standby)
@@ -118,7 +142,7 @@ class Database(contextlib.ExitStack):
         await self.promote()
 
     async def promote(self):
-        self.primary, self.standby = self.standby, None
+        self.former, self.primary, self.standby = self.primary, self.standby, None
         await asyncio.to_thread(self.primary.start)
         await asyncio.to_thread(copies.promote, self.primary)
 

@@ -4,7 +4,9 @@ import asyncio
 
 import pytest
 
+from cdc.local.ports import LOOPBACK
 from tests.ordinary import manual
+from tests.ordinary.database import sql, wait
 
 pytestmark = [pytest.mark.postgres, pytest.mark.kafka, pytest.mark.timeout(600)]
 
@@ -82,3 +84,65 @@ async def test_failovers_with_a_synchronized_slot(open_shop, consumer):
 
         await shop.expire_topic()
         await needs_no_command(shop, promote_and_rejoin)
+
+
+async def invalidate_demoted_slot(database):
+    """From Postgres 16, a cleanup of the catalog invalidates a standby's slot."""
+
+    async def is_invalid():
+        await database.sql(
+            "CREATE TABLE scratch ()", "DROP TABLE scratch", "CHECKPOINT", "VACUUM"
+        )
+        query = "SELECT conflicting FROM pg_replication_slots"
+        return any(await sql(database.standby.dsn(), query))
+
+    await wait(is_invalid, "the demoted server's slot is invalid")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("consumer", "version", "old_slot"),
+    [("kafka", "18", "invalid"), ("http", "15", "kept"), ("http", "18", "dropped")],
+    indirect=["consumer"],
+)
+async def test_switchovers_back_and_forth_without_a_rebuild(
+    open_shop, consumer, version, old_slot
+):
+    shop = await open_shop(consumer, version=version, **RESNAPSHOT)
+    database = shop.database
+    await database.add_standby()
+    await needs_no_command(shop, database.switch_over)
+
+    for _ in range(2):
+        await database.demote()
+        if old_slot == "invalid":
+            await invalidate_demoted_slot(database)
+        elif old_slot == "dropped":
+            (command,) = manual.commands(manual.section("The demoted server's slot"))
+            demoted = f"host={LOOPBACK} port={database.standby.port} user=relay"
+            await shop.run(command.replace("host=db1", demoted))
+        await needs_no_command(shop, database.switch_over)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("consumer", "source"),
+    [("kafka", "slot"), ("http", "slot"), ("http", "polling")],
+    indirect=["consumer"],
+)
+async def test_old_primary_that_comes_back_pages_but_stops_nothing(
+    open_shop, consumer, source
+):
+    shop = await open_shop(consumer, CDC_SOURCE=source, **RESNAPSHOT)
+    database = shop.database
+    await database.add_standby()
+    await needs_no_command(shop, database.switch_over)
+
+    async with shop.incident(), database.former_primary_is_back():
+        await shop.rolling_update()
+        await shop.commits_events()
+        await shop.delivers()
+        await shop.pages("WalferrySplitBrain")
+        (problem,) = (await (await shop.leader()).status())["problems"]
+        assert f"{LOOPBACK}:{database.former.port}" in problem["remedy"]
+        await asyncio.to_thread(database.former.stop)

@@ -223,6 +223,15 @@ groups:
           summary: 'The relay at {{ $labels.instance }} is behind'
           description: 'Committed events have waited for the relay at {{ $labels.instance }} for longer than CDC_POLLING__BACKLOG_AGE. cdc status shows what delays them.'
           runbook: docs/runbook.md#walferrybacklog
+      - alert: WalferrySplitBrain
+        expr: walferry_slot_alarm{alarm="split_brain"} == 1
+        for: 3m
+        labels:
+          severity: '{{ $labels.level }}'
+        annotations:
+          summary: 'Two Postgres servers accept writes'
+          description: 'The relay at {{ $labels.instance }} follows the newer timeline, and does not publish what is written to the other server. cdc status names the one to shut down.'
+          runbook: docs/runbook.md#walferrysplitbrain
       - alert: WalferryRetentionStalled
         expr: max without (level) (walferry_slot_alarm{alarm="retention_stalled"}) == 1
         for: 1h

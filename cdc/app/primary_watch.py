@@ -1,0 +1,41 @@
+"""Looks for a second primary among the DSN's hosts while the relay runs.
+
+An old primary can come back, or a standby can be promoted, without any of the relay's
+connections breaking. Finding that also moves the relay to the newest timeline; see
+:mod:`slots.postgres.primaries`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+from slots.errors import BadConnectionSettings
+from slots.postgres.connecting import find_split_brains
+
+if TYPE_CHECKING:
+    from typing import NoReturn
+
+    from slots.postgres import Target
+    from slots.split_brain import SplitBrain
+
+_ANSWER_LIMIT_S: Final = 10.0
+
+
+class PrimaryWatch:
+    """Keeps ``split_brains`` up to date, with one for each server to shut down."""
+
+    def __init__(self, target: Target, interval_s: float) -> None:
+        self._target = target
+        self._interval_s = interval_s
+        self.split_brains: list[SplitBrain] = []
+
+    async def run(self) -> NoReturn:
+        """Ask the hosts at each interval, until cancelled."""
+        while True:
+            with suppress(BadConnectionSettings):  # the next session reports that
+                self.split_brains = await find_split_brains(
+                    self._target, timeout_s=_ANSWER_LIMIT_S
+                )
+            await asyncio.sleep(self._interval_s)

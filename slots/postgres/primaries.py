@@ -1,0 +1,175 @@
+"""Chooses among the hosts of a DSN when several of them accept writes.
+
+libpq takes the first such host. After a failover, that may be the old primary, which
+has booted again. So a connection to a primary is compared with the other hosts, and the
+newest timeline of the cluster wins. Servers of different clusters are not compared.
+
+All connections of a relay must lead to one server. Once a primary is found to be
+superseded, the connections that lead to it are therefore cut, and their users reconnect
+as after any failover.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from typing import TYPE_CHECKING, Any, Final
+from weakref import WeakKeyDictionary
+
+import psycopg
+from psycopg.conninfo import make_conninfo
+
+from slots.errors import ServerRefused, ServerUnavailable, SlotError
+from slots.postgres.connection import Connection, cut
+from slots.split_brain import Host, Primary, SplitBrain, listed_hosts, superseded
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+ANSWER_LIMIT_S: Final = 3.0
+"""How long a new connection or a command waits for the other hosts."""
+
+_SILENCE_S: Final = 60.0
+"""A host that did not answer in time is not asked again this soon, unless by a survey.
+
+Otherwise a standby that is switched off would delay every connection.
+"""
+
+# A WAL file's name begins with its timeline. pg_control_checkpoint() would show the old
+# timeline until the first checkpoint after a promotion.
+_PRIMARY: Final = """
+SELECT system_identifier::text,
+       pg_catalog.left(pg_catalog.pg_walfile_name(pg_catalog.pg_current_wal_lsn()), 8),
+       extract(epoch FROM pg_catalog.pg_postmaster_start_time())::text
+  FROM pg_catalog.pg_control_system() WHERE NOT pg_catalog.pg_is_in_recovery()
+"""
+
+
+class HostList:
+    """The hosts of one DSN, and what this process has learned about them.
+
+    The methods' ``options`` are the libpq options with which to ask a host.
+    """
+
+    def __init__(self, hosts: Sequence[Host]) -> None:
+        self._hosts = hosts
+        self._silent_until: dict[Host, float] = {}
+        self._superseded: dict[Primary, SplitBrain] = {}
+        self._connections: WeakKeyDictionary[Connection, Primary] = WeakKeyDictionary()
+
+    async def newer_than(
+        self, connection: Connection, options: Mapping[str, Any], limit_s: float
+    ) -> Host | None:
+        """Return the host to use instead of a new connection's; None to keep that.
+
+        Raises ServerUnavailable if its server was superseded by one that is down now.
+        """
+        here = self._host_of(connection)
+        own = await _identify(connection, here, limit_s)
+        if own is None:
+            return None
+        now = time.monotonic()
+        hosts = [
+            host
+            for host in self._hosts
+            if host != here and self._silent_until.get(host, now) <= now
+        ]
+        others = await self._ask_all(hosts, options, min(limit_s, ANSWER_LIMIT_S))
+        self._compare([own, *others])
+        split = self._superseded.get(own)
+        if split is None:
+            self._connections[connection] = own
+            return None
+        if split.new in others:
+            return split.new.host
+        raise ServerUnavailable(
+            f"{here} is on timeline {own.timeline}, and {split.new.host}, the primary"
+            f" of timeline {split.new.timeline}, is not available",
+            hint=f"shut down {here}, and start {split.new.host}; if you have given that"
+            " server up for good, restart walferry instead",
+        )
+
+    async def survey(
+        self, options: Mapping[str, Any], limit_s: float
+    ) -> list[SplitBrain]:
+        """Ask every host, and return an entry for each superseded primary."""
+        return self._compare(await self._ask_all(self._hosts, options, limit_s))
+
+    def _host_of(self, connection: Connection) -> Host:
+        info = connection.info
+        reached = Host(info.host, info.hostaddr, str(info.port))
+        for host in self._hosts:
+            if all(a in ("", b) for a, b in zip(host, reached, strict=True)):
+                return host
+        return reached
+
+    def _compare(self, primaries: Sequence[Primary]) -> list[SplitBrain]:
+        """Note which primaries are superseded, and cut the connections to them."""
+        splits = superseded(primaries)
+        self._superseded |= splits
+        for connection, primary in list(self._connections.items()):
+            if primary in splits:
+                cut(connection)
+        return list(splits.values())
+
+    async def _ask_all(
+        self, hosts: Sequence[Host], options: Mapping[str, Any], limit_s: float
+    ) -> list[Primary]:
+        async with asyncio.TaskGroup() as group:
+            answers = [
+                group.create_task(self._ask(host, options, limit_s), name=f"ask {host}")
+                for host in hosts
+            ]
+        return [primary for answer in answers if (primary := answer.result())]
+
+    async def _ask(
+        self, host: Host, options: Mapping[str, Any], limit_s: float
+    ) -> Primary | None:
+        # A question needs no walsender.
+        asking = {**options, **host._asdict(), "replication": None}
+        primary = None
+        try:
+            async with asyncio.timeout(limit_s):
+                connection = await Connection.connect(
+                    make_conninfo("", **asking), autocommit=True
+                )
+                try:
+                    primary = await _identify(connection, host, None)
+                finally:
+                    await connection.close()
+        except (TimeoutError, psycopg.errors.ConnectionTimeout):
+            self._silent_until[host] = time.monotonic() + _SILENCE_S
+            return None
+        except (psycopg.Error, SlotError):
+            pass  # it is down, or a standby that target_session_attrs rules out
+        self._silent_until.pop(host, None)
+        return primary
+
+
+async def _identify(
+    connection: Connection, host: Host, limit_s: float | None
+) -> Primary | None:
+    """Identify a primary; None for a standby, or if a managed service hides that."""
+    try:
+        row = await connection.row(_PRIMARY, limit_s=limit_s)
+    except ServerRefused:
+        return None
+    if row is None:
+        return None
+    system_id, timeline, started = row
+    return Primary(host, system_id, int(timeline, 16), started)
+
+
+# By event loop, because a connection must not be cut from another thread.
+_KNOWN: Final[
+    WeakKeyDictionary[asyncio.AbstractEventLoop, dict[tuple[Host, ...], HostList]]
+] = WeakKeyDictionary()
+
+
+def host_list(options: Mapping[str, Any]) -> HostList | None:
+    """Return the shared list for these libpq options; None if they have one host."""
+    hosts = listed_hosts(options)
+    if len(hosts) <= 1:
+        return None
+    known = _KNOWN.setdefault(asyncio.get_running_loop(), {})
+    return known.setdefault(hosts, HostList(hosts))
