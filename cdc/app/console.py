@@ -10,6 +10,7 @@ import re
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final
 
+from cdc.audit.layout import remedy_lines
 from cdc.sinks.registry import sink_kinds
 from slots.errors import runbook_command
 from slots.state.limits import show_bytes, show_seconds
@@ -80,6 +81,7 @@ SENTENCES: Final[Mapping[str, str]] = {
     "broker_silent": "{trouble}",
     "delivery_delayed": "Delivery delayed: {trouble}",
     "delivery_resumed": "Delivery resumed for all keys",
+    "delivery_slowed": "Sending topic {topic} more slowly: {reason}",
     "broker_answers": "The broker is responding again",
     **{
         event: sentence
@@ -172,11 +174,11 @@ class ConsoleLines:
         lines = [
             f"{start}{self._coloured(_DIM, _clock(event))} {self._alarm(event)}{words}"
         ]
-        if remedy:
-            # A shell would execute backticks if the line were pasted.
-            lines.append(
-                f"{_INDENT}{self._coloured(_CYAN, '-> ' + remedy.replace('`', ''))}"
-            )
+        # A shell would execute backticks if the line were pasted.
+        lines += [
+            f"{_INDENT}{self._coloured(_CYAN, '-> ' + line)}"
+            for line in remedy_lines(remedy.replace("`", ""))
+        ]
         if event.get("runbook") and event.get("level") in _ERROR_LEVELS:
             more = f"more: {runbook_command(_text(event['runbook']))}"
             lines.append(f"{_INDENT}{self._coloured(_DIM, more)}")

@@ -1,21 +1,31 @@
-"""The text layout that ``cdc status`` and ``cdc trace`` share."""
+"""The text layout that ``cdc status``, ``cdc trace`` and the console share."""
 
 from __future__ import annotations
 
+import re
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
     from cdc.audit.problems import Problem
 
+_NEXT_CHOICE: Final = re.compile(r"; (?=to [\w ,/]+: )")
+
+
+def remedy_lines(remedy: str) -> list[str]:
+    """Give each alternative of a remedy ("to skip it: COMMAND") a line of its own.
+
+    This is only layout. In JSON and in the stored position, a remedy is one string.
+    """
+    return _NEXT_CHOICE.split(remedy) if remedy else []
+
 
 def problem_lines(problems: Iterable[Problem]) -> Iterator[str]:
-    for one in problems:
-        yield from ("", f"Problem: {one.reason}")
-        if one.remedy:
-            yield f"  -> {one.remedy}"
+    for problem in problems:
+        yield from ("", f"Problem: {problem.reason}")
+        yield from (f"  -> {line}" for line in remedy_lines(problem.remedy))
 
 
 def field(name: str, value: object) -> str:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from cdc.audit.layout import field, iso_time, problem_lines
+from cdc.audit.layout import field, iso_time, problem_lines, remedy_lines
 from cdc.audit.report import SCHEMA_VERSION
 from cdc.audit.status import UNKNOWN
 from cdc.relay_states import State
@@ -105,5 +105,6 @@ def _last_stop(status: RelayStatus) -> Iterator[str]:
             reason = f"an error ({stop.kind}), since resolved"
         yield field(label, f"{iso_time(stop.at_ms)}: {reason}")
         if status.current_stop and stop.remedy:
-            yield field("remedy", stop.remedy)
+            for index, line in enumerate(remedy_lines(stop.remedy)):
+                yield field("" if index else "remedy", line)
             yield field("runbook", runbook_command(stop.runbook))
