@@ -69,13 +69,17 @@ class ParkedEvents:
             }
             async for documents in self._store.documents():
                 for position, document in documents:
-                    if position in wanted:
+                    if entry := wanted.get(position):
                         members = orjson.loads(document).items()
                         found[position] = {
                             name: value
                             for name, value in members
                             if names or name not in _LARGE
-                        } | {"type": wanted[position].event_type or None}
+                        } | {
+                            "type": entry.event_type or None,
+                            "reason": entry.reason,
+                            "behind": entry.is_behind,
+                        }
         return [found[position] for position in sorted(found)]
 
     async def skipped(self, names: Collection[str], *, discards: bool) -> list[Entry]:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import enum
-from typing import TYPE_CHECKING, Annotated, Any
+import sys
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
@@ -23,6 +24,8 @@ from slots.text import counted
 
 if TYPE_CHECKING:
     from cdc.app.parked import ParkedEvents
+
+_SHOWN_CHARACTERS: Final = 1000
 
 commands = typer.Typer()
 
@@ -48,7 +51,8 @@ def parked(
         Action,
         typer.Argument(
             metavar="ACTION",
-            help="list; show: print events with their contents; retry: deliver them;"
+            help="list; show: print events with their contents, which a terminal"
+            " shortens unless you add --json; retry: deliver them;"
             " discard: never deliver them; park: continue without the event that"
             " stopped the relay.",
         ),
@@ -110,8 +114,10 @@ def parked(
             _skipped(place, action, names, as_json=as_json)
         case Action.LIST | Action.SHOW:
             found = run_to_end(place.find(names))
-            if as_json or action is Action.SHOW:
+            if as_json:
                 print_json(found)
+            elif action is Action.SHOW:
+                _show(found)
             else:
                 _print(found)
         case Action.PARK:
@@ -147,6 +153,26 @@ def _skipped(
         )
     else:
         echo("no event is skipped")
+
+
+def _show(found: list[dict[str, Any]]) -> None:
+    """Print events as JSON; shorten long values only if a person is reading."""
+    shown = _shortened(found) if sys.stdout.isatty() else found
+    print_json(shown)
+    if shown != found:
+        positions = " ".join(event["position"] for event in found)
+        echo(f"to see the whole values: cdc parked show {positions} --json", err=True)
+
+
+def _shortened(value: Any) -> Any:
+    match value:
+        case dict():
+            return {name: _shortened(member) for name, member in value.items()}
+        case list():
+            return [_shortened(item) for item in value]
+        case str() if len(value) > _SHOWN_CHARACTERS:
+            return f"{value[:_SHOWN_CHARACTERS]}... ({len(value):,} characters in all)"
+    return value
 
 
 def _print(found: list[dict[str, Any]]) -> None:

@@ -205,11 +205,7 @@ class Parking:
 
         Events that only wait behind an earlier event of their key are left out.
         """
-        found = (
-            entry._replace(reason=self._failed.reasons.get(position, entry.reason))
-            for position, entry in self.log.entries.items()
-            if not entry.is_behind or position in self._failed.reasons
-        )
+        found = (entry for entry in self.log.entries.values() if not entry.is_behind)
         return list(itertools.islice(found, _SHOWN))
 
     def annotate(self, position: Position) -> Position:

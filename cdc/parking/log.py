@@ -61,6 +61,13 @@ The event was skipped, discarded, or published from a corrected row.
 CORRECTION: Final = "+"
 """Precedes the position of a parked event whose corrected row is to be delivered."""
 
+FAILURE: Final = "*"
+"""Precedes the position in the name of a record that says why a retry has failed.
+
+The event's own record is not rewritten, which would move it after its successors. This
+one has no version, so that earlier releases ignore it.
+"""
+
 REMOVED: Final = "="
 """The name of a marker that is written when a record is first removed from the store.
 
@@ -175,6 +182,7 @@ class ParkedLog:
         settled: discarded events, and those published from a corrected row.
         held: the xid range of all parked and skipped events; None if there are none.
         corrections: corrected JSON documents that replace parked events, by position.
+        failures: why the latest retry of a parked event failed, by position.
         unreadable: an error message for each record in an unsupported format, by name.
         forgotten: the xid range of the discarded events whose records were trimmed.
 
@@ -194,6 +202,7 @@ class ParkedLog:
     settled: dict[str, Entry] = field(default_factory=dict)
     held: XidRange | None = None
     corrections: dict[str, bytes] = field(default_factory=dict)
+    failures: dict[str, str] = field(default_factory=dict)
     unreadable: dict[str, str] = field(default_factory=dict)
     forgotten: XidRange | None = None
     has_removed: bool = False
@@ -255,6 +264,8 @@ class ParkedLog:
                 self.unreadable[name] = f"has format version {version!r}, not {VERSION}"
             elif name.startswith(CORRECTION):
                 self.corrections[parked_entry(members).position] = document
+            elif name.startswith(FAILURE):
+                self._add_failure(name[1:], members["reason"])
             else:
                 self._add(name, members)
         except (ValueError, KeyError, TypeError) as exc:
@@ -286,6 +297,11 @@ class ParkedLog:
         else:
             self._add_parked(name, members)
 
+    def _add_failure(self, position: str, reason: str) -> None:
+        self.failures[position] = reason
+        if entry := self.entries.get(position):
+            self.entries[position] = entry._replace(reason=reason, is_behind=False)
+
     def _add_parked(self, position: str, members: dict[str, Any]) -> None:
         entry = parked_entry(members)
         scope = entry.topic and self.scope(entry.topic, headers_in(members))
@@ -310,6 +326,8 @@ class ParkedLog:
             self.settled.pop(name[1:], None)
         elif name.startswith(CORRECTION):
             self.corrections.pop(name[1:], None)
+        elif name.startswith(FAILURE):
+            self.failures.pop(name[1:], None)
         else:
             self._has_tombstones = True
             for known in (self.events, self.ids, self.entries):

@@ -280,6 +280,7 @@ class Release:
                 orphans = log.corrections.keys() - log.events.keys()
                 obsolete += [CORRECTION + one for one in orphans]
                 obsolete += [BEGAN] * (log.began_ms is not None)
+            await self._store.record_failures(self._failed)
             await self._store.write([*((name, None) for name in obsolete), *answers])
 
     def _result(self, positions: set[str]) -> bytes:

@@ -19,7 +19,14 @@ from cdc.errors import (
 )
 from cdc.outbox.event import position_of
 from cdc.parking.entry import VERSION, Outcome, including
-from cdc.parking.log import CORRECTION, REMOVED, SETTLED, ParkedLog, document_of
+from cdc.parking.log import (
+    CORRECTION,
+    FAILURE,
+    REMOVED,
+    SETTLED,
+    ParkedLog,
+    document_of,
+)
 from cdc.position.gaps import unproven_between
 from slots.text import counted
 
@@ -225,8 +232,17 @@ class ParkingStore:
                 _report(event)
 
     async def release(self, positions: Collection[str]) -> None:
-        """Delete the parked events at these positions, and their corrections."""
+        """Delete the parked events at these positions, and what refers to them."""
         await self.write(self._removal(self._records_of(positions)))
+
+    async def record_failures(self, reasons: Mapping[str, str]) -> None:
+        """Store why the retries of parked events have failed, given by position."""
+        log = self.log
+        await self.write(
+            (FAILURE + position, orjson.dumps({"reason": reason}))
+            for position, reason in reasons.items()
+            if position in log.events and reason != log.failures.get(position)
+        )
 
     async def settle(self, entries: Sequence[Entry], outcome: Outcome) -> None:
         """Record the final outcome of parked or skipped events."""
@@ -314,7 +330,12 @@ class ParkingStore:
 
     def _records_of(self, positions: Collection[str]) -> list[str]:
         corrected = self.log.corrections.keys() & positions
-        return [*sorted(positions), *(CORRECTION + one for one in corrected)]
+        failed = self.log.failures.keys() & positions
+        return [
+            *sorted(positions),
+            *(CORRECTION + position for position in corrected),
+            *(FAILURE + position for position in failed),
+        ]
 
     def _removal(self, names: Sequence[str]) -> list[tuple[str, bytes | None]]:
         return [*self._marker(), *((name, None) for name in names)] if names else []

@@ -7,8 +7,9 @@ import pytest
 from cdc.errors import (
     RecordRefused,
 )
+from cdc.parking.log import ParkedLog
 from cdc.testing import FaultScript
-from tests.unit.cdc.parking.shop import Shop, at, no_id, parked_shop
+from tests.unit.cdc.parking.shop import NAME, Shop, at, no_id, parked_shop
 from tests.unit.cdc.relay.parts import (
     COMMIT_SIZE,
     event,
@@ -123,3 +124,25 @@ async def test_unblocked_event_that_fails_is_retried_only_on_request() -> None:
         await shop.ask("retry", at(1000, 1))
         await shop.has_parked(0)
     assert shop.ids()[-1] == "id-2"
+
+
+async def test_reason_of_a_failed_retry_is_stored_until_the_event_leaves() -> None:
+    """The second event was only blocked, and is rejected once it is tried."""
+    refusal = RecordRefused("invalid", event_position=at(1000, 1))
+    shop = await parked_shop(event(1), event(2))
+    shop.parking.learn(refusal)
+    async with shop.session(1000 + COMMIT_SIZE):
+        await eventually(lambda: shop.log.failures)
+
+    shop.started()
+    async with shop.session(1000 + COMMIT_SIZE):
+        reasons = [entry.reason for entry in shop.parking.reasons()]
+        assert reasons == ["too large", "invalid"]
+        brief = ParkedLog(NAME, detailed=1)
+        for record in shop.place.records:
+            brief.take(*record)
+        assert [*brief.entries] == [at(1000)]
+
+        await shop.answer(await shop.ask("retry"))
+
+    assert (shop.ids(), shop.log.failures) == (["id-1", "id-2"], {})
