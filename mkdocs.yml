@@ -39,6 +39,7 @@ nav:
       - Postgres failover and upgrades: failover.md
       - Polling without a slot: polling.md
       - Migrations and several relays: lifecycle.md
+      - Batch jobs and large transactions: large-transactions.md
   - When something breaks:
       - Runbook: runbook.md
       - Recovery: recovery.md

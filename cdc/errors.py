@@ -272,6 +272,13 @@ class TableAltered(StreamLost):
     section = "an-outbox-table-was-altered"
 
 
+class StreamingAbandoned(StreamLost):
+    """Reconnecting without streaming of in-progress transactions."""
+
+    section = "streaming-was-turned-off"
+    hint = "none needed: delivery continues, and a restart turns streaming on again"
+
+
 class Paused(CdcError):
     """Paused for an operator's command, which needs the leader lock."""
 

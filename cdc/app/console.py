@@ -76,6 +76,7 @@ SENTENCES: Final[Mapping[str, str]] = {
     "rows_not_in_stream": "{reason}",
     "slot_unverified": "{reason}",
     "standby_awaited": "Delivery delayed: Postgres is waiting for a standby: {reason}",
+    "streaming_turned_off": "Large transactions now delay events: {reason}",
     # The sink
     "position_store_made": "Position store: {what}",
     "broker_silent": "{trouble}",

@@ -77,7 +77,10 @@ class FrameStream(Protocol):
     """Delivers the messages of an output plugin; see ``ReplicationStream``."""
 
     ended: asyncio.Event
-    failure: CdcError | None
+
+    @property
+    def failure(self) -> CdcError | None:
+        """Why the stream has ended; None while it runs."""
 
     @property
     def confirmed(self) -> Lsn:

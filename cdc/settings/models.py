@@ -86,6 +86,12 @@ class SlotSettings(Group):
     publication: Annotated[str, Field(min_length=1, max_length=63)] = Field(
         "walferry", description="the publication that `pgoutput` reads"
     )
+    streaming: bool = Field(
+        default=True,
+        description="with `pgoutput`, receive large transactions while they are in"
+        " progress, so that they do not delay other events. Nothing is published before"
+        " its commit",
+    )
     takeover: bool = Field(
         default=False,
         description="at the first start on another publisher's slot, count the rows"

@@ -2,9 +2,9 @@
 
 See "Logical Replication Message Formats" in the Postgres manual, versions 14 to 19.
 Messages of in-progress or prepared transactions are errors, because skipping them could
-lose outbox rows. We do not request the former, and the relay refuses to start on a
-``two_phase`` slot, which sends the latter. A Stream Abort can arrive unrequested, but
-carries no rows. Malformed bytes raise DecodeError with the message type and offset.
+lose outbox rows. ``in_progress`` converts the former beforehand, and the relay refuses
+to start on a ``two_phase`` slot, which sends the latter. A Stream Abort carries no
+rows. Malformed bytes raise DecodeError with the message type and offset.
 
 pgoutput is the default plugin because every server has it, while recent ones allow
 others only through ``output_plugin_libraries``. From Postgres 15 it also omits empty
@@ -89,7 +89,7 @@ class Decoder:
             ord("Y"): self._type,
             ord("M"): skip(SkipKind.MESSAGE),
             # Postgres 18 sends Stream Abort for a large transaction that was rolled
-            # back, although streaming is off.
+            # back, even if streaming is off.
             ord("A"): skip(SkipKind.STREAM_ABORT),
         }
 

@@ -13,6 +13,7 @@ from cdc.relay.leadership import RelayConfig
 from cdc.relay_states import State
 from cdc.runtime_state import RuntimeState
 from cdc.sources.slot.streaming.session import Session
+from cdc.sources.slot.streaming.whole_transactions import Streaming
 from cdc.table.catalog.source_config import SourceConfig
 from cdc.testing import MemoryPositions
 from slots.postgres import Target
@@ -66,6 +67,8 @@ async def running(
     sink: Sink,
     runtime: RuntimeState | None = None,
     store: PositionStore | None = None,
+    *,
+    streaming: bool = True,
 ) -> AsyncIterator[Session]:
     """Run a session during the block, then stop it gracefully.
 
@@ -79,6 +82,7 @@ async def running(
             started.set()
 
     session = Session(source, sink, runtime or RuntimeState(), on_state=on_state)
+    session.streaming = Streaming(is_on=streaming)
     task = asyncio.create_task(session.run(), name="relay session")
     try:
         await eventually(

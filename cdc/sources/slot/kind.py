@@ -21,6 +21,7 @@ from cdc.sources.slot.recovery.replay import replay_unproven
 from cdc.sources.slot.recovery.resnapshot import Resnapshot
 from cdc.sources.slot.setup.steps import ReplicationSetup
 from cdc.sources.slot.streaming.session import RefusalMemory, Session
+from cdc.sources.slot.streaming.whole_transactions import Streaming
 from cdc.sources.slot.verification.added_tables import additions_name
 from cdc.sources.slot.verification.lease import lead
 from cdc.sources.slot.watch import SlotWatch
@@ -51,6 +52,10 @@ class SlotSource(SourceKind):
     def _refusals(self) -> RefusalMemory:
         return RefusalMemory()
 
+    @cached_property
+    def _streaming(self) -> Streaming:
+        return Streaming(is_on=self.settings.slot.streaming)
+
     @override
     def session(
         self,
@@ -66,6 +71,7 @@ class SlotSource(SourceKind):
 
         session = Session(self.config, sink, runtime, on_state=report, parking=parking)
         session.refusals = self._refusals
+        session.streaming = self._streaming
         return session
 
     @override

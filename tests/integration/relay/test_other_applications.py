@@ -43,7 +43,7 @@ async def test_large_rollback_does_not_stop_the_relay(source: Source) -> None:
     event_id = await source.insert_event()
     sink, runtime = MemorySink(), RuntimeState()
 
-    async with running(relay_source(source), sink, runtime):
+    async with running(relay_source(source), sink, runtime, streaming=False):
         events = await sink.wait_for(1)
 
     assert [event.event_id for event in events] == [event_id]

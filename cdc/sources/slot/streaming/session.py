@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import AsyncExitStack
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol
@@ -35,11 +36,12 @@ from cdc.sources.slot.streaming.backfill import Backfill
 from cdc.sources.slot.streaming.publication_monitor import PublicationMonitor
 from cdc.sources.slot.streaming.relations import RelationCache
 from cdc.sources.slot.streaming.stream import ReplicationStream
+from cdc.sources.slot.streaming.whole_transactions import Streaming, WholeTransactions
 from cdc.sources.slot.verification.lease import hold_leadership, slot_in_use
 from cdc.sources.slot.verification.ownership import SlotTaken
 from cdc.sources.slot.verification.requirements import require
 from cdc.table.catalog.server import own_walsender
-from cdc.wal import pgoutput, wal2json
+from cdc.wal import in_progress, pgoutput, wal2json
 from slots.catalog import advance_slot
 from slots.errors import ServerUnavailable, SlotError
 from slots.lsn import Lsn
@@ -50,6 +52,7 @@ if TYPE_CHECKING:
 
     from cdc.position import Position
     from cdc.relay.pump import Relay
+    from cdc.relay.source import FrameStream
     from cdc.sources.slot.verification.lease import Lease
     from cdc.table.catalog.source_config import SourceInfo
     from cdc.wal.frames import Frame
@@ -118,6 +121,7 @@ class Session(Attempt):
 
     cutoff: Cutoff | None = None
     refusals: RefusalMemory | None = None
+    streaming: Streaming | None = None
     stream: ReplicationStream | None = None
     _assembler: Assembler
 
@@ -200,16 +204,26 @@ class Session(Attempt):
             else former.wal2json_options(info)
         )
         replication = await lease.hand_over()
-        async with _CheckedStream(
-            replication,
-            publication=source.publication if source.uses_publication else None,
-            status_interval_s=self._status_interval_s(info),
-            sender_timeout_s=info.wal_sender_timeout_s,
-        ) as stream:
+        async with (
+            _CheckedStream(
+                replication,
+                publication=source.publication if source.uses_publication else None,
+                status_interval_s=self._status_interval_s(info),
+                sender_timeout_s=info.wal_sender_timeout_s,
+            ) as stream,
+            AsyncExitStack() as cleanup,
+        ):
+            frames: FrameStream = stream
             if not source.uses_publication:
                 stream.before_rows = partial(
                     require_same_tables, lease.connection, source, info
                 )
+            elif self.streaming is not None and self.streaming.is_on:
+                options |= in_progress.OPTIONS
+                frames = whole = WholeTransactions(
+                    stream, lease.connection, self.streaming
+                )
+                cleanup.callback(whole.close)
             self._parking.check_before_writing(stream.check_held)
             async with replication.within(QUERY_TIMEOUT_S):
                 walsender = await own_walsender(replication)
@@ -238,7 +252,7 @@ class Session(Attempt):
                 batch_bytes=self._sink.preferred_batch_bytes,
                 on_foreign_insert=former.check_insert if former.left else None,
             )
-            batches = ReplicationSource(stream, assembler, relations, self._runtime)
+            batches = ReplicationSource(frames, assembler, relations, self._runtime)
             checkpointer = Checkpointer(
                 lease.positions, position, batches, self._runtime
             )

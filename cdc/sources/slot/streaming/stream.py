@@ -85,8 +85,8 @@ with a row exceeds the threshold, so it is not delayed: its Begin and Commit alo
 107 bytes.
 """
 
-_COMMITS: Final = (b"C", b'{"action":"C')
-_BOUNDARIES: Final = (*_COMMITS, b"B", b'{"action":"B')
+_COMMITS: Final = (b"C", b"c", b'{"action":"C')
+_BOUNDARIES: Final = (*_COMMITS, b"B", b"S", b"E", b"A", b'{"action":"B')
 
 _REPLY_REQUESTS_PER_TIMEOUT: Final = 10
 """A silent server is asked for a reply after this fraction (1/n) of the timeout."""
