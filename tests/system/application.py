@@ -35,6 +35,9 @@ CREATE TABLE outbox_0 PARTITION OF outbox FOR VALUES FROM ('2020-01-01') TO (MAX
 }
 _AGGREGATES = "abc"
 _WRITERS = 3
+_EXCEED_DECODING_MEMORY = (
+    "SELECT pg_logical_emit_message(true, 'job', repeat('x', 66000))"
+)
 
 
 class Application:
@@ -111,8 +114,15 @@ class Application:
                 savepoint = connection.transaction(force_rollback=kind == "undone")
                 await stack.enter_async_context(savepoint)
             event = await self._insert(connection, table, topic, key)
+            if kind != "plain" or event.number % 2:
+                await self._enlarge_transaction(connection)
         event.is_in_savepoint = kind != "plain"
         return [] if kind == "undone" else [event]
+
+    async def _enlarge_transaction(self, connection):
+        """Make Postgres stream or spill what the transaction has written so far."""
+        if self._settings["decoding"] != "in_memory":
+            await connection.execute(_EXCEED_DECODING_MEMORY)
 
     async def emit(self, key, topic="orders", *, is_oversized=False):
         """Commit one event. Without a topic it cannot be mapped."""
@@ -144,6 +154,7 @@ class Application:
             connection = await self._database.connect()
             await connection.execute("BEGIN")
             event = await self._insert(connection, self.tables[0], "orders", "slow")
+            await self._enlarge_transaction(connection)
             self.open_transaction = connection, event
 
     async def commit(self):

@@ -51,8 +51,9 @@ async def _run(*command, script=None):
 
 
 class Database:
-    def __init__(self, version, tracks_commits):
+    def __init__(self, version, tracks_commits, decoding_memory):
         settings = _SETTINGS | {"track_commit_timestamp": str(tracks_commits)}
+        settings["logical_decoding_work_mem"] = decoding_memory
         self._new_server = lambda: TemplatePostgres(
             version, settings=settings, wal_segment_mb=1
         )

@@ -33,6 +33,8 @@ SETTINGS = {
     "role": ("owner", "restricted"),
     "writers": ("one", "several"),
     "round_trip_ms": ("0", "0", "20", "70"),  # to the broker
+    # What Postgres does with the transactions that exceed a tiny decoding memory.
+    "decoding": ("in_memory", "streamed", "streamed", "spilled"),
 }
 LENGTH = 10
 

@@ -91,7 +91,10 @@ class System(contextlib.AsyncExitStack):
         version = self.settings["server"].partition("-")[0]
         # Without a time column, retention needs commit timestamps.
         tracks_commits = self.settings["table"] == "undated"
-        self.database = await asyncio.to_thread(Database, version, tracks_commits)
+        memory = "64MB" if self.settings["decoding"] == "in_memory" else "64kB"
+        self.database = await asyncio.to_thread(
+            Database, version, tracks_commits, memory
+        )
         self.push_async_callback(self.database.aclose)
         await self.database.start()
         self.application = Application(self.database, self.history)
@@ -154,6 +157,7 @@ class System(contextlib.AsyncExitStack):
             "CDC_POSTGRES__DSN": self.database.relay_dsn,
             "CDC_OUTBOX__TABLES": ",".join(f"public.{name}" for name in tables),
             "CDC_SLOT__PLUGIN": chosen["server"].partition("-")[2],
+            "CDC_SLOT__STREAMING": str(chosen["decoding"] != "spilled"),
             "CDC_ON_REFUSED": chosen["rejected"],
             "CDC_ON_SLOT_LOSS": chosen["slot_loss"],
             "CDC_GRACE_S": "1",
