@@ -1,4 +1,4 @@
-"""Words the plan of ``cdc recover``: what happened, and what the steps will do."""
+"""Words the plan of ``cdc recover``, and the summary of what it has done."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from slots.text import counted
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from cdc.sources.recover import RecoveryPlan
+    from cdc.sources.recover import RecoveryPlan, RecoveryResult
 
 _HAPPENED: Final = {
     MismatchCause.DROPPED: "The replication slot is gone",
@@ -54,6 +54,8 @@ def plan_lines(plan: RecoveryPlan) -> list[str]:
         Step.ACCEPT_GAP in plan.steps and not plan.situation.diagnosis.has_slot
     ):
         events += ", plus any that are written meanwhile"
+    elif plan.situation.diagnosis.cause is not None and not plan.skips:
+        events += ", by this command or by the relay when it resumes"
     if counts.present:
         events += f"; the sink already has {counts.present:,} more"
     has_rows = plan.steps != (Step.ACCEPT_LOSSES,) and plan.situation.position
@@ -65,6 +67,22 @@ def plan_lines(plan: RecoveryPlan) -> list[str]:
         *(f"May repeat: {one}." for one in _may_repeat(plan)),
         *(f"Cannot know: {one}." for one in _unknown(plan)),
         *notes,
+    ]
+
+
+def summary_lines(result: RecoveryResult) -> list[str]:
+    """Return what a recovery has done, and what is left to the relay, as text."""
+    counts, parts = result.counts, []
+    if counts.published or not result.queued:
+        parts.append(f"{counted(counts.published, 'event')} published")
+    if result.queued:
+        parts.append(f"the relay will send {counted(result.queued, 'queued event')}")
+    if counts.present:
+        parts.append(f"the sink already had {counts.present:,}")
+    return [
+        f"Recovered: {'; '.join(parts)}.",
+        *(f"Note: {note}" for note in dict.fromkeys(result.notes)),
+        "A running relay resumes by itself; if it has exited, start it.",
     ]
 
 

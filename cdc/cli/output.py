@@ -92,7 +92,9 @@ def _bar(what: str) -> Iterator[Callable[[Progress], None]]:
         TextColumn("rows, {task.fields[rate]:,.0f}/s, {task.fields[megabytes]:.1f} MB"),
         TimeRemainingColumn(),
     )
-    with Bar(*columns, console=Console(stderr=True)) as bar:
+    with Bar(
+        *columns, console=Console(stderr=True, soft_wrap=True), transient=True
+    ) as bar:
         task = bar.add_task(what, total=None, rate=0.0, megabytes=0.0)
 
         def update(progress: Progress) -> None:

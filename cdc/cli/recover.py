@@ -7,7 +7,7 @@ from typing import Annotated
 import typer
 
 from cdc.cli.allocator import pin_mmap_threshold
-from cdc.cli.output import print_json, progress_bar
+from cdc.cli.output import print_json
 from cdc.cli.repair import Park, Wait, bounds_of, settings_with, wait_seconds
 from cdc.cli.startup import (
     DryRun,
@@ -65,7 +65,8 @@ def recover(
 
     It shows what happened and what it will publish, and asks before it does so.
     """
-    from cdc.app.recovery_plan import plan_facts, plan_lines
+    from cdc.app.recovery_plan import plan_facts, plan_lines, summary_lines
+    from cdc.cli.recovery_output import recovery_progress
     from cdc.sources.recover import Recover, RecoverRequest
     from cdc.wiring import relay_name
 
@@ -83,17 +84,15 @@ def recover(
     configure_logging(settings, only_errors=True)
     tune_garbage_collector()
     pin_mmap_threshold()
-    job, done, published = Recover(settings, request), list[str](), 0
+    job = Recover(settings, request)
     plan = run_to_end(job.plan())
     if not as_json or (plan.steps and not dry_run and not yes):
         echo(*plan_lines(plan), err=as_json)
     if plan.steps and not dry_run:
         confirm(f"Recover relay {relay_name(settings)} in this way?", yes=yes)
-        configure_logging(settings)
-        with progress_bar("recover") as on_progress:
-            published = run_to_end(job.run(plan, on_progress, done.append))
+        with recovery_progress(settings, "recover", with_log=as_json) as on_progress:
+            run_to_end(job.run(plan, on_progress))
+        if not as_json:
+            echo(*summary_lines(job.result))
     if as_json:
-        result = {"dry_run": dry_run, "published": published, "done": done}
-        print_json(plan_facts(plan) | result)
-    elif done:
-        echo(*done, "Recovered. A running relay resumes; if it has exited, start it.")
+        print_json(plan_facts(plan) | {"dry_run": dry_run} | job.result.facts())

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Final, TypeAlias, TypeVar
 import typer
 
 from cdc.cli.allocator import pin_mmap_threshold
-from cdc.cli.output import print_json, progress_bar
+from cdc.cli.output import print_json
 from cdc.cli.startup import (
     DryRun,
     Json,
@@ -32,6 +32,7 @@ from slots.text import counted, printable
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator
+    from contextlib import AbstractContextManager
 
     from cdc.recovery.progress import Progress
     from cdc.recovery.replay import ReplayRequest
@@ -148,13 +149,12 @@ def resnapshot(
             f"Relay {relay_name(settings)}: drop slot {name} and create a new one?"
         )
         may_drop = typer.confirm(printable(question), abort=True)
-    configure_logging(settings)
     request = ResnapshotRequest(
         bounds=bounds, may_drop=may_drop, dry_run=dry_run, slot_timeout_s=wait_s
     )
     tune_garbage_collector()
     pin_mmap_threshold()
-    with progress_bar("resnapshot") as on_progress:
+    with _progress(settings, "resnapshot", as_json=as_json) as on_progress:
         made = Resnapshot(relay_of(settings), sink_of(settings), request, on_progress)
         report = run_to_end(made.run())
     if as_json:
@@ -233,10 +233,9 @@ def replay(
     settings = settings_with(park=park)
     if not dry_run:
         ask_or_warn("Publish these rows again?", yes=yes)
-    configure_logging(settings)
     tune_garbage_collector()
     pin_mmap_threshold()
-    with progress_bar("replay") as on_progress:
+    with _progress(settings, "replay", as_json=as_json) as on_progress:
         run_id, progress = run_to_end(
             publish_again(
                 relay_of(settings),
@@ -254,6 +253,16 @@ def replay(
         echo(*_replay_lines(request, run_id, progress))
     if ids and progress.withheld:
         raise typer.Exit(int(ExitCode.UNACKNOWLEDGED))
+
+
+def _progress(
+    settings: Settings, command: str, *, as_json: bool
+) -> AbstractContextManager[Callable[[Progress], None]]:
+    from cdc.cli.recovery_output import recovery_progress
+
+    # Scripts read the log of these commands, which names each row that was left out.
+    with_log = as_json or not sys.stderr.isatty()
+    return recovery_progress(settings, command, with_log=with_log)
 
 
 def _replay_lines(

@@ -33,6 +33,7 @@ class Situation:
         missing: the rows that may be unpublished because of ``reason``.
         accept_at: the LSN at which ``cdc adopt --accept-gap`` would resume.
         lacks_published: this server may lack events that consumers have seen.
+        queued: the events that a polling relay can send without any recovery.
 
     """
 
@@ -43,6 +44,7 @@ class Situation:
     missing: Bounds | None = None
     accept_at: Lsn | None = None
     lacks_published: bool = False
+    queued: int = 0
 
 
 async def count_missing(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from functools import partial
 from typing import TYPE_CHECKING
@@ -15,7 +15,11 @@ from cdc.recovery.retries import with_restarts
 from cdc.recovery.situation import count_missing, count_unproven
 from cdc.sources.pause import relays_paused
 from cdc.sources.registry import source_of
-from cdc.sources.slot.recovery.automatic_resnapshot import report_lines, withheld_lines
+from cdc.sources.slot.recovery.automatic_resnapshot import (
+    outage_lines,
+    report_lines,
+    withheld_lines,
+)
 from cdc.sources.slot.recovery.resnapshot import Resnapshot, ResnapshotRequest
 from cdc.sources.slot.recovery.resnapshot_plan import STORED
 from cdc.wiring import sink_of
@@ -76,6 +80,34 @@ class RecoveryPlan:
         return self.missing
 
 
+@dataclass(slots=True)
+class RecoveryResult:
+    """What a recovery has done.
+
+    Attributes:
+        counts: the rows that its steps have read and published.
+        queued: the events that polling will send once the relay resumes.
+        done: the full report of each step.
+        notes: the lines of those reports that the operator has to know.
+
+    """
+
+    counts: Progress = field(default_factory=Progress)
+    queued: int = 0
+    done: list[str] = field(default_factory=list)
+    notes: list[str] = field(default_factory=list)
+
+    def note(self, *lines: str) -> None:
+        """Add lines to both the report and the notes."""
+        self.done += lines
+        self.notes += lines
+
+    def facts(self) -> dict[str, object]:
+        """Return the result as JSON members."""
+        published = self.counts.published
+        return {"published": published, "queued": self.queued, "done": self.done}
+
+
 class Recover:
     """One run of ``cdc recover``. Relays may be running: they pause for its steps."""
 
@@ -90,6 +122,7 @@ class Recover:
         # A sink learns its broker's limits from failures, so a step keeps its sink.
         self._sinks: dict[Step, Sink] = {}
         self._has_begun = False
+        self.result = RecoveryResult()
         if request.skips:
             self._bounds = {"since": datetime.now(UTC).isoformat()}
 
@@ -164,37 +197,31 @@ class Recover:
         return steps
 
     async def run(
-        self,
-        plan: RecoveryPlan,
-        on_progress: Callable[[Progress], None],
-        on_line: Callable[[str], None],
-    ) -> int:
-        """Run a plan's steps, and return how many events they published."""
-        retry, attempt = self._config.retry, partial(self._attempt, plan, on_line)
+        self, plan: RecoveryPlan, on_progress: Callable[[Progress], None]
+    ) -> None:
+        """Run a plan's steps, and record what they did in ``result``."""
+        retry, attempt = self._config.retry, partial(self._attempt, plan)
         if plan.skips:  # a second attempt might skip more than the plan has shown
-            return await attempt(on_progress)
-        return await with_restarts(
-            attempt, on_progress, retry, startup_s=retry.startup_timeout_s
-        )
+            await attempt(on_progress)
+        else:
+            await with_restarts(
+                attempt, on_progress, retry, startup_s=retry.startup_timeout_s
+            )
 
     async def _attempt(
-        self,
-        plan: RecoveryPlan,
-        on_line: Callable[[str], None],
-        on_progress: Callable[[Progress], None],
-    ) -> int:
-        published = 0
+        self, plan: RecoveryPlan, on_progress: Callable[[Progress], None]
+    ) -> None:
         async with relays_paused(self._config):
             found = await self._diagnose(self._bounds)
             if not (steps := self._steps_left(plan, found)):
-                on_line("the relay has recovered in the meantime")
+                self.result.note("the relay has recovered in the meantime")
             self._has_begun = True
             for step in steps:
-                count, lines = await self._take(step, found, on_progress)
-                published += count
-                for line in lines:
-                    on_line(line)
-        return published
+                await self._take(step, found, on_progress)
+            if plan.situation.diagnosis.polls:
+                positions = sink_of(self._settings).positions
+                after = await self._source.diagnose(positions, self._bounds, skips=True)
+                self.result.queued = after.queued
 
     def _steps_left(self, plan: RecoveryPlan, found: Situation) -> tuple[Step, ...]:
         """Return the steps that are still needed; raise if the plan does not fit."""
@@ -221,10 +248,11 @@ class Recover:
 
     async def _take(
         self, step: Step, found: Situation, on_progress: Callable[[Progress], None]
-    ) -> tuple[int, list[str]]:
+    ) -> None:
         if step not in self._sinks:
             self._sinks[step] = sink_of(self._settings)
         source, config, sink = self._source, self._config, self._sinks[step]
+        result = self.result
         match step:
             case Step.RESNAPSHOT:
                 request = ResnapshotRequest(
@@ -233,18 +261,24 @@ class Recover:
                     slot_timeout_s=self._request.slot_timeout_s,
                 )
                 report = await Resnapshot(config, sink, request, on_progress).run()
-                return report.progress.published, report_lines(report)
+                result.counts = result.counts.plus(report.progress)
+                result.done += report_lines(report)
+                result.notes += withheld_lines(report.progress) + outage_lines(report)
             case Step.REPLAY:
                 run = RowPublisher(config=config, sink=sink, on_progress=on_progress)
                 with suggesting_park("cdc recover --yes"):
                     done = await source.replay_unproven(run)
-                rows = f"{counted(done.published, 'row')} published"
-                return done.published, [rows, *withheld_lines(done)]
+                result.counts = result.counts.plus(done)
+                result.done.append(f"{counted(done.published, 'row')} published")
+                result.note(*withheld_lines(done))
             case Step.ACCEPT_LOSSES:
-                return 0, await source.accept_losses(sink.positions)
+                result.note(*await source.accept_losses(sink.positions))
             case Step.ADOPT | Step.ACCEPT_GAP:
                 lsn = found.accept_at if step is Step.ACCEPT_GAP else None
                 lines = await source.adopt(sink.positions, lsn)
                 # What that command says of skipped rows holds only if no replay
                 # follows.
-                return 0, lines if self._request.skips else [f"done: {step.effect}"]
+                if self._request.skips:
+                    result.note(*lines)
+                else:
+                    result.done.append(f"done: {step.effect}")

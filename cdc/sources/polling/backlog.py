@@ -38,17 +38,18 @@ class Backlog(NamedTuple):
     age_s: float
 
 
-async def measure(state: PollState) -> Backlog:
+async def measure(state: PollState, acknowledged: int = 0) -> Backlog:
     """Measure the backlog, whether or not the relay runs.
 
     An event that is not in a poll yet is dated by its row's time column. It counts as
-    no older than the last poll, because it had not committed by then.
+    no older than the last poll, because it had not committed by then. Events
+    numbered below ``acknowledged`` are left out, even if the poll table still has them.
     """
     ends = await state.polls.ends()
     if ends is None:
         return Backlog(0, 0.0)
     oldest, newest = ends
-    polled, since_s = await state.polls.waiting(oldest.confirmed)
+    polled, since_s = await state.polls.waiting(max(oldest.confirmed, acknowledged))
     rows = rows_between(state.outbox.tables, newest.now, CURRENT_SNAPSHOT)
     query = sql.SQL(_UNPOLLED).format(rows=rows, limit=COUNT_LIMIT)
     ((unpolled, now_s),) = await state.connection.rows(query)

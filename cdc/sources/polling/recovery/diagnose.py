@@ -11,6 +11,7 @@ from cdc.position import MismatchCause
 from cdc.position.diagnosis import Diagnosis
 from cdc.recovery.other_server import can_carry_over, carry_over, has_last_row
 from cdc.recovery.situation import Situation
+from cdc.sources.polling.backlog import measure
 from cdc.sources.polling.verification.state import LOST_HISTORY, inspect
 from cdc.table.snapshot.bounds import Bounds
 from slots.postgres import connect
@@ -43,7 +44,9 @@ async def diagnose(
             )
             return await _with_missing(state, found, stored) if stored else found
         return Situation(
-            stored=stored, position=stored and state.with_current_schema(stored)
+            stored=stored,
+            position=stored and state.with_current_schema(stored),
+            queued=(await measure(state, stored.end_lsn)).events if stored else 0,
         )
 
 

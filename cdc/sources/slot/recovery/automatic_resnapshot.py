@@ -79,11 +79,16 @@ def report_lines(report: Report) -> list[str]:
     if report.begins_at is None:
         return lines
     lines.append(f"slot {plan.position.identity.slot} starts at {report.begins_at}")
-    if report.outage is not None and report.is_alarm:
-        lines += [f"not proven complete: {report.outage.text}", report.outage.remedy]
-    elif report.outage is not None:
-        lines.append(f"there was no slot between {report.outage}; {IF_DELETED}")
-    return lines
+    return [*lines, *outage_lines(report)]
+
+
+def outage_lines(report: Report) -> list[str]:
+    """Return what a resnapshot could not find out about the time without a slot."""
+    if (outage := report.outage) is None:
+        return []
+    if report.is_alarm:
+        return [f"not proven complete: {outage.text}", outage.remedy]
+    return [f"there was no slot between {outage}; {IF_DELETED}"]
 
 
 def withheld_lines(progress: Progress) -> list[str]:
