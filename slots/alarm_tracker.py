@@ -36,7 +36,8 @@ READING_FAILED: Final = Threshold(2 * MINUTE_S, 5 * MINUTE_S)
 failover ends sooner; five minutes is an outage.
 """
 
-_SLOT_GONE: Final = (Kind.LOST, Kind.MISSING)
+_SLOT_GONE: Final = (Kind.LOST, Kind.MISSING, Kind.REPLACED)
+_RECOVERS: Final = "none needed: the relay recovers by itself"
 
 _ONE_OFF_ALARM_S: Final = 1 * HOUR_S
 """How long the alarm for a one-off event, such as a dropped slot, stays active."""
@@ -156,7 +157,8 @@ class Alarms:
         }
         for key, (finding, slot) in found.items():
             if is_recovering and finding.kind in _SLOT_GONE:
-                found[key] = replace(finding, level=Level.WARNING), slot
+                notice = replace(finding, level=Level.WARNING, remedy=_RECOVERS)
+                found[key] = notice, slot
         for name, finding in consumer:
             found[name, finding.kind] = (finding, reading.slot(name))
         return self._update(found, now)

@@ -10,7 +10,6 @@ from cdc.parking.log import DETAILED
 from cdc.retention import prune
 from cdc.retention.prune import require_same_server
 from cdc.sources.registry import source_of
-from cdc.sources.slot.verification.history_check import START_TO_VERIFY
 from cdc.wiring import relay_of, retention_of, sink_of
 from slots.postgres import connect
 
@@ -33,8 +32,7 @@ async def prune_once(
         probe = source_of(settings).probe()
         known = await probe.position(sink.positions, stored_only=True)
     except OperatorNeeded as exc:
-        hint = START_TO_VERIFY if type(exc) is OperatorNeeded else exc.hint
-        raise OperatorNeeded(f"{exc}; nothing is deleted", hint=hint) from exc
+        raise OperatorNeeded(f"{exc}; nothing is deleted", hint=exc.hint) from exc
     if known is None or known.coverage.horizon is None:
         raise RequirementMissing(
             f"no horizon is stored for relay {config.name}: no row is known to be"

@@ -323,7 +323,7 @@ _CHECK_STATUS: Final = (
 )
 _REMEDIES: Final = {
     Verdict.PENDING: _CHECK_STATUS,
-    Verdict.UNPROVEN: "see `cdc replay --unproven --dry-run`",
+    Verdict.UNPROVEN: "see `cdc recover --dry-run`",
     Verdict.INHERITED: "audit again once the relay has published events of its own",
     Verdict.EXPIRED: "audit more often, or keep records in the sink for longer",
     Verdict.COMPACTED: "audit before the topic is compacted",
@@ -397,7 +397,7 @@ class BlindSpots:
                 " merely old: the table may have been updated, and does not record when"
                 " a row was inserted",
                 f"record it for new rows with `{statements}`, or name a time column"
-                " with CDC_RETENTION__AGE_COLUMN; `cdc replay --unproven --dry-run`"
-                " lists the rows that may predate the relay; to accept these rows in an"
+                " with CDC_RETENTION__AGE_COLUMN; `cdc recover --dry-run`"
+                " counts the rows that may predate the relay; to accept them in an"
                 " incremental audit, run it once with --since and a later event's id",
             )

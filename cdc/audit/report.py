@@ -29,7 +29,7 @@ MEANINGS: Final[Mapping[Verdict, str]] = {
     Verdict.SKIPPED: "withheld from the sink; see `cdc parked list --skipped`",
     Verdict.DISCARDED: "discarded by an operator",
     Verdict.PENDING: "no record yet, and the relay is not known to have passed the row",
-    Verdict.UNPROVEN: "in a gap of the stream; see `cdc replay --unproven --dry-run`",
+    Verdict.UNPROVEN: "in a gap of the stream; see `cdc recover --dry-run`",
     Verdict.INHERITED: "from before the relay took over another publisher's slot",
     Verdict.CHANGED: "the record differs, but the row may have been updated since",
     Verdict.HEADERLESS: "the record matches, but has none of the row's headers",

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Final
 
 from cdc.audit.heartbeat import INTERVAL_S, STALE_S, read_heartbeats
@@ -37,6 +37,7 @@ if TYPE_CHECKING:
 
 UNKNOWN: Final = "unknown"
 _LEADING: Final = (State.STREAMING, State.DRAINING, State.RESNAPSHOT)
+_BETWEEN_ATTEMPTS: Final = (State.STARTING, State.WAITING, State.RETRYING)
 
 
 @dataclass(slots=True)
@@ -102,6 +103,24 @@ class RelayStatus:
         return State.STOPPED
 
     @property
+    def is_recovering(self) -> bool:
+        """Whether a recovery is under way, so that a lost slot needs no command."""
+        has_begun = bool(self.position and self.position.recovery.unfinished)
+        return self.state == State.RESNAPSHOT or (
+            has_begun and self.state in _BETWEEN_ATTEMPTS
+        )
+
+    @property
+    def losses(self) -> KnownLosses:
+        """The known losses, without an outage that a resnapshot has yet to judge."""
+        if self.position is None:
+            return KnownLosses()
+        losses, begun = self.position.losses, self.position.recovery.unfinished
+        if begun and losses.outage and losses.outage.until_ms == begun.began_at_ms:
+            return replace(losses, outage=None)
+        return losses
+
+    @property
     def delivery(self) -> str:
         """The relay's delivery guarantee, now or when it last ran."""
         if self.leader:
@@ -135,7 +154,9 @@ async def read_status(
     async with reporting("the sink", errors, limit_s), remedies_of(sink):
         await _read_stored(sink, status)
     obstacles: list[Problem] = []
-    if status.parked is not None and status.state not in (*_LEADING, UNKNOWN):
+    if status.is_recovering:
+        alarms = [alarm for alarm in alarms if alarm.kind not in SLOT_GONE]
+    elif status.parked is not None and status.state not in (*_LEADING, UNKNOWN):
         async with reporting("Postgres or the sink", obstacles, limit_s):
             try:
                 await probe.check_start(sink.positions)
@@ -143,11 +164,10 @@ async def read_status(
                 alarms = [one for one in alarms if one.kind not in SLOT_GONE]
                 raise
     processes = _process_problems(status, can_start=not obstacles)
-    position = status.position
     evidence = Evidence(
         state=status.state,
         obstacles=[*processes, *errors, *obstacles],
-        losses=position.losses if position else KnownLosses(),
+        losses=status.losses,
         parked=status.parked or 0,
         parked_reason=status.parked_reason,
         alarms=alarms,

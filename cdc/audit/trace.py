@@ -315,7 +315,7 @@ class Trace:
             event.state = NOT_FOUND
             event.reason = (
                 "polling passed the row without selecting it, because its txid is 0 or"
-                " was copied; see `cdc replay --unproven --dry-run`"
+                " was copied; see `cdc recover --dry-run`"
             )
         elif is_expected and not event.records:
             has_column_times = bool(self.config.mapping.columns.timestamp)

@@ -272,7 +272,9 @@ class Supervisor:
         if self._recovering is not None:
             # A recovery may run for hours, so the startup timeout no longer applies.
             self._unconnected_since = None
-            _log.warning("recovering", **log_fields_of(exc))
+            for advice in ("remedy", "choices"):  # the operator has nothing to do
+                self._latest_error.pop(advice, None)
+            _log.warning("recovering", **self._latest_error)
             self.reason = self._blocked_reason or str(exc)
             return None
         # After a long time as a standby, rejected credentials may just have rotated.

@@ -10,7 +10,7 @@ from slots.text import counted
 if TYPE_CHECKING:
     from datetime import datetime
 
-REMEDY: Final = "to publish them: cdc replay --unproven --yes"
+REMEDY: Final = "to publish them: cdc recover --yes"
 """The hint for rows that may be unpublished; replaying them allows pruning."""
 
 _LIST_HELD: Final = "to list them: cdc parked list, and cdc parked list --skipped"

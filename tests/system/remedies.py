@@ -9,9 +9,10 @@ from tests.system.waiting import Violation, until
 _PARK = re.compile(r"cdc (parked park [\w-]+)")
 _PARK_ALL = re.compile(r"cdc ([\w -]+ --park)")
 _ACCEPT_GAP = re.compile(r"cdc (adopt --accept-gap [0-9A-F]+/[0-9A-F]+)")
+_NEEDS_NEW_SLOT = re.compile("has not finished|only a new one has a snapshot")
 _RECOVER = "cdc recover"
 _STATEMENT = re.compile(r"(?:INSERT INTO|UPDATE) [^;]+;(?: SELECT [^;]+;)*")
-_UNPROVEN = "cdc replay --unproven --yes"
+_UNPROVEN = "cdc recover --yes"
 _REQUIREMENT, _REJECTED = 3, 5
 _MAX_STOPS = 40
 
@@ -87,7 +88,7 @@ async def _recover(system, failure, remedy):
     elif system.may_doubt(reason):
         _note_unverified_history(system)
         await resnapshot(system, "--all")
-    elif not accept and _RECOVER in remedy and "has not finished" not in reason:
+    elif not accept and _RECOVER in remedy and not _NEEDS_NEW_SLOT.search(reason):
         await _accept_other_history(system, failure)
     elif accept and system.rng.random() < 0.25:
         await system.database.forget_slot_copy()

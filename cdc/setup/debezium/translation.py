@@ -135,7 +135,7 @@ _EFFECTS: Final = (
         "snapshot.mode",
         "always|initial_only|when_needed|custom|configuration_based",
         (
-            "walferry republishes existing rows only through cdc resnapshot,"
+            "walferry republishes existing rows only through cdc replay,"
             " CDC_SNAPSHOT or CDC_ON_SLOT_LOSS"
         ),
     ),

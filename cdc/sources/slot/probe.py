@@ -6,9 +6,9 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from cdc.errors import OperatorNeeded
-from cdc.position import acknowledged, sampled, verify
+from cdc.position import SourceMismatch, acknowledged, sampled, verify
 from cdc.relay.source_probe import Lag
-from cdc.sources.slot.verification.history_check import check_history
+from cdc.sources.slot.verification.history_check import START_TO_VERIFY, check_history
 from cdc.sources.slot.verification.lease import inspect
 from cdc.sources.slot.verification.requirements import require
 from slots import catalog
@@ -58,9 +58,11 @@ class SlotProbe:
                 return None
             position, doubt = await check_history(state, known)
         if doubt:
-            raise OperatorNeeded(
-                doubt, hint="start the relay; if it stops: cdc recover"
-            )
+            try:
+                verify(known, state.server)
+            except SourceMismatch as exc:
+                raise OperatorNeeded(doubt, hint=exc.hint) from exc
+            raise OperatorNeeded(doubt, hint=START_TO_VERIFY)
         if stored_only or state.sample is None or state.sample.lsn > position.end_lsn:
             return position
         # No WAL follows the position, so the relay had no reason to store a horizon.

@@ -92,7 +92,7 @@ async def test_row_not_known_to_be_published_is_kept_and_counted(
     assert done == would
     assert (done.deleted, done.unproven, done.unacknowledged) == (10, 8, 7)
     assert await count(outbox) == 15
-    assert any("cdc replay --unproven" in line for line in done.lines(dry_run=False))
+    assert any("cdc recover" in line for line in done.lines(dry_run=False))
 
 
 async def test_rows_after_a_missed_xid_range_are_kept_without_a_time_column(

@@ -110,7 +110,7 @@ async def test_rows_from_before_the_relay_are_kept_until_replayed(
         assert await relay.stop() == 0
 
     assert code == 0, err
-    assert "10 rows published" in out
+    assert "10 events published" in out
     keys = Counter(event["key"] for event in shop.events())
     assert (keys["pending"], keys["streamed"]) == (10, 3)
     code, out, _err = await shop.cdc("prune", "--yes", "--keep", "1h")
@@ -145,7 +145,7 @@ async def test_unpublished_row_is_still_kept_after_it_is_rewritten(
     command = told["remedy"].partition(": cdc ")[2].split()
     code, out, err = await shop.cdc(*command)
     assert code == 0, err
-    assert "10 rows published" in out
+    assert "10 events published" in out
     await pruned_to(shop, {})
 
 

@@ -201,6 +201,7 @@ def test_recovery_of_a_relay_is_only_a_warning_and_leaves_no_alarm() -> None:
     for slots in [streaming], [lost], [], [idle(is_walferry=True)], [streaming]:
         alarms.observe(reading(*slots), history, is_recovering=True)
         seen |= {(one.kind, one.level) for one in alarms.up}
+        assert not any("cdc recover" in alarm.remedy for alarm in alarms.up)
 
     kinds = Kind.LOST, Kind.MISSING, Kind.REPLACED
     assert seen == {(kind, Level.WARNING) for kind in kinds}

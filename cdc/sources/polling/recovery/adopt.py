@@ -52,9 +52,7 @@ if TYPE_CHECKING:
     from slots.lsn import Lsn
     from slots.postgres.pooled import PooledConnection
 
-_UNPROVEN: Final = (
-    "to publish older rows that the sink lacks: cdc replay --unproven --yes"
-)
+_UNPROVEN: Final = "to publish older rows that the sink lacks: cdc recover --yes"
 
 # After a dump is restored, txid becomes 0 in the published rows and 1 in all others. A
 # row written since the restore does not count as published: it has a higher seq, and
@@ -164,7 +162,7 @@ async def _accept_outage(
         if stored is None or outage is None or outage.until_lsn != lsn:
             raise SettingsError(
                 "--accept-gap moves a slot, and this relay polls",
-                hint=outage.remedy if outage else "omit it: cdc adopt",
+                hint=outage.remedy if outage else "to continue: cdc recover",
             )
         await require_stopped(
             positions, stored, database=server.database, started_us=server.started_us

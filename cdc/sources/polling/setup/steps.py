@@ -53,7 +53,7 @@ NO_DELETES: Final = (
 )
 _EARLIER_ROWS: Final = (
     "`cdc run` omits the rows that are already in the outbox; to publish them:"
-    " cdc replay --unproven --yes"
+    " cdc recover --yes"
 )
 
 

@@ -143,7 +143,7 @@ class PollLease(LeaderLease):
         _log.warning(
             "rows_not_in_stream",
             reason=f"{found.reason}; unpublished rows that were not copied are lost",
-            remedy="for rows that were copied: cdc replay --unproven --yes",
+            remedy="for rows that were copied: cdc recover --yes",
         )
         now_ms = time.time_ns() // 1_000_000
         known = position.losses.deleted_rows or DeletedRows(0, last.at_us // 1000, 0)

@@ -227,7 +227,7 @@ class PollState:
         except (PermissionDenied, ServerRefused) as exc:
             raise RowsLeftBehind(
                 f"{found.reason}, and it may have unpublished rows: {exc}",
-                hint="to continue without them: cdc adopt",
+                hint="to continue without them: cdc recover --skip-missing",
             ) from exc
         if rows:
             table = identifier(new.name)
@@ -235,7 +235,7 @@ class PollState:
             raise RowsLeftBehind(
                 f"{found.reason}, which has {counted(rows, 'unpublished row')}",
                 hint="copy them with their txid and seq:"
-                f" {copy.as_string()} or, to skip them: cdc adopt",
+                f" {copy.as_string()} or, to skip them: cdc recover --skip-missing",
             )
 
     async def renamed(self) -> list[str]:

@@ -17,6 +17,9 @@ from cdc.recovery.replay import horizon_since
 from cdc.sources.slot.verification.history_check import check_history, missing_proof
 from cdc.sources.slot.verification.ownership import refuse_successors_slot
 from cdc.sources.slot.verification.requirements import require_tables
+from cdc.sources.slot.verification.server_checks import requirements
+from cdc.table.catalog.server import read_server
+from cdc.table.requirements.require import refuse_failures
 from cdc.table.snapshot.bounds import Bounds, parse_since
 from slots.lsn import Lsn
 from slots.text import shell_command
@@ -53,6 +56,7 @@ class Plan:
         left_at_ms: the Unix time at which that LSN was stored; 0 for a first start and
             for a resumed resnapshot.
         tables: the oids of the outbox tables.
+        is_automatic: the relay runs it by itself.
 
     """
 
@@ -63,11 +67,12 @@ class Plan:
     lost_from: Lsn | None
     left_at_ms: int
     tables: tuple[int, ...] = ()
+    is_automatic: bool = False
 
     @property
     def command(self) -> str:
         """The equivalent command line, with the requested bounds."""
-        if STORED in self.bounds_given:
+        if STORED in self.bounds_given or self.is_automatic:
             return "cdc recover --yes"
         words = ["cdc", "resnapshot"]
         for name, value in self.bounds_given.items():
@@ -117,10 +122,12 @@ async def plan_resnapshot(
     Raises:
         SourceMismatch: the stored position does not apply to this history, so
             explicit bounds are required.
-        RequirementMissing: there is neither a stored position nor bounds, or a table
-            is missing from the publication.
+        RequirementMissing: there is neither a stored position nor bounds, a table is
+            missing from the publication, or the server cannot have a slot.
 
     """
+    server = await read_server(state.connection)
+    refuse_failures(requirements(server, state.config.source))
     # Rows committed after the new slot's start, but before the table rejoins the
     # publication, would be in neither the snapshot nor the stream.
     tables = await require_tables(state.connection, state.config.source)
@@ -132,7 +139,8 @@ async def plan_resnapshot(
                 " range is unknown",
                 hint=_CHOOSE,
             )
-        return _plan(state.first_position(), bounds_given)
+        first = _plan(state.first_position(), bounds_given)
+        return replace(first, is_automatic=is_automatic)
     await refuse_successors_slot(state.connection, state.config, state.positions, known)
     if known.recovery.unfinished is not None and bounds_given.keys() <= {STORED}:
         bounds_given = known.recovery.unfinished.bounds or bounds_given
@@ -154,6 +162,7 @@ async def plan_resnapshot(
         lost_from=None if doubt or is_replaced else known.end_lsn,
         left_at_ms=0 if known.recovery.unfinished else known.stored_at_ms,
         tables=tuple(table.oid or 0 for table in tables),
+        is_automatic=is_automatic,
     )
 
 

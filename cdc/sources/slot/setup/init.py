@@ -206,7 +206,7 @@ async def _slot_step(
             created,
             *(
                 f"{table} has rows from before the slot: `cdc run` skips them,"
-                " `cdc replay --unproven` publishes them after its first start"
+                " `cdc recover` publishes them after its first start"
                 for table in older
             ),
         ]

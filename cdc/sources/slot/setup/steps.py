@@ -324,8 +324,8 @@ async def skip_undecodable(
     return [
         f"slot {config.slot} is older than its publication: advanced to {end}",
         *(
-            f"{table} has earlier rows: `cdc run` skips them, `cdc replay --unproven`"
-            " publishes them"
+            f"{table} has earlier rows: `cdc run` skips them, `cdc recover`"
+            " publishes them after its first start"
             for table in older
         ),
     ]

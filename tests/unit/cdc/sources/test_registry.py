@@ -25,7 +25,6 @@ MAY_IMPORT = {
     # `cdc resnapshot`, and remedies for states that only a slot can be in.
     "cli/repair.py": {"slot"},
     "sources/recover.py": {"slot"},
-    "app/operations.py": {"slot"},
     "app/service.py": {"slot"},
 }
 
