@@ -9,7 +9,7 @@ It ships with the relay, because both must agree on the table, the headers and t
 
 from walferry.errors import NoTransaction, PermanentError, TransientError, UsageError
 from walferry.inbox import Inbox, Message
-from walferry.outbox import emit
+from walferry.outbox import cancel, emit
 
 __all__ = [
     "Inbox",
@@ -18,5 +18,6 @@ __all__ = [
     "PermanentError",
     "TransientError",
     "UsageError",
+    "cancel",
     "emit",
 ]

@@ -9,9 +9,17 @@ from alembic import util
 from alembic.autogenerate import comparators
 from alembic.operations import ops
 
+from walferry import delayed
+from walferry.connections import POSTGRES, run
 from walferry.errors import UsageError
-from walferry.outbox import TABLE
-from walferry.sqlalchemy_ddl import OUTBOX_MARK, completing_statements, escaped
+from walferry.outbox import TABLE, create_delayed_table
+from walferry.sqlalchemy_ddl import (
+    DELAYED_MARK,
+    OUTBOX_MARK,
+    completing_statements,
+    escaped,
+    quoted_table,
+)
 from walferry.upgrade import (
     AGE_COLUMN,
     age_index_migration,
@@ -108,11 +116,31 @@ def _keep_unmapped(context: AutogenContext, script: Any, _schemas: object) -> An
             change.ops = [one for one in change.ops if not _drops_unmapped(one, table)]
             if not change.ops:
                 script.ops.remove(change)
+    if getattr(context.dialect, "name", None) == POSTGRES:
+        for table in outboxes.values():
+            _keep_delayed(context, script, table, default)
+
+
+def _keep_delayed(
+    context: AutogenContext, script: Any, outbox: Any, default_schema: str | None
+) -> None:
+    """Create the table of delayed events if the model asks for it; never drop it."""
+    place = outbox.schema or default_schema, outbox.name + delayed.SUFFIX
+    if run(context.connection, delayed.exists(quoted_table(*place)), autocommit=True):
+        script.ops[:] = [
+            change
+            for change in script.ops
+            if not isinstance(change, (ops.DropTableOp, ops.ModifyTableOps))
+            or (change.schema or default_schema, change.table_name) != place
+        ]
+    elif DELAYED_MARK in outbox.c.id.info:
+        statement = create_delayed_table(quoted_table(outbox.schema, outbox.name))
+        script.ops.append(_CompleteTable(escaped(statement)))
 
 
 class _CompleteTable(ops.ExecuteSQLOp):
     def reverse(self) -> ops.ModifyTableOps:
-        """Do nothing: the downgrade drops the whole table."""
+        """Do nothing: a downgrade drops the whole outbox, and keeps delayed events."""
         return ops.ModifyTableOps("", [])
 
 

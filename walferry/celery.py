@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 from celery import __version__ as celery_version
 from celery.app.amqp import AMQP
 from celery.signals import before_task_publish
+from celery.utils.time import maybe_iso8601, maybe_make_aware
 from kombu import Producer, pools
 from kombu.exceptions import OperationalError
 from kombu.transport import TRANSPORT_ALIASES, resolve_transport
@@ -26,12 +27,19 @@ from walferry.callers import is_called_by
 from walferry.celery_redis import redis_route, refuse_broadcast
 from walferry.errors import UsageError
 from walferry.outbox import TABLE
+from walferry.schedule import Schedule, schedule_of
 from walferry.tasks import task_connection, tasks_in, write_task
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-__all__ = ["OutboxAMQP", "StrictOutboxAMQP", "check_broker", "tasks_in"]
+__all__ = [
+    "DelayedOutboxAMQP",
+    "OutboxAMQP",
+    "StrictOutboxAMQP",
+    "check_broker",
+    "tasks_in",
+]
 
 CONFIRM_TIMEOUT_S: Final = 10.0
 """During a memory or disk alarm, RabbitMQ accepts messages but never confirms them."""
@@ -48,6 +56,8 @@ _CELERY_SENDERS: Final = (
     "celery.bin.call",
     "celery.worker.",
 )
+_NATIVE_DELAY_EXCHANGE: Final = "celery_delayed_27"
+"""With quorum queues, Celery sends a countdown here, and RabbitMQ delays the task."""
 
 before_task_publish.connect(warn_of_bypass)
 
@@ -118,12 +128,14 @@ class OutboxAMQP(AMQP):  # type: ignore[misc]
         table: the schema-qualified outbox table.
         using: a Django database alias; transactions in other databases are ignored.
         strict: raise NoTransaction for a task that is sent outside a transaction.
+        delayed: hold a task with a countdown or ETA in Postgres until it is due.
 
     """
 
     table: str = TABLE
     using: str | None = None
     strict: bool = False
+    delayed: bool = False
 
     _producer_pool: Any = None
 
@@ -175,7 +187,8 @@ class OutboxAMQP(AMQP):  # type: ignore[misc]
                         refuse_broadcast(name, prebuilt.exchange, options, queues)
                     route = redis_route(broker, name, prebuilt, declared)
                 row = message_row(task_id, name, prebuilt, virtual_host, route)
-                write_task(connection, row, self.table)
+                schedule = _schedule(task_id, prebuilt, body) if self.delayed else None
+                write_task(connection, row, self.table, schedule)
 
             # Celery's retry reconnects to the broker, which is not involved here.
             options["retry"] = False
@@ -233,6 +246,29 @@ class StrictOutboxAMQP(OutboxAMQP):
     """Raises NoTransaction for a task that is sent outside a transaction."""
 
     strict = True
+
+
+class DelayedOutboxAMQP(OutboxAMQP):
+    """Holds a task with a countdown or ETA in Postgres, where it can be cancelled."""
+
+    delayed = True
+
+
+def _schedule(task_id: str, message: Message, body: Any) -> Schedule | None:
+    """Return when a message is due, or None to publish it at once."""
+    is_monitoring_event = not message.is_mandatory
+    if is_monitoring_event or message.exchange == _NATIVE_DELAY_EXCHANGE:
+        return None
+    # Version 1 of Celery's protocol has the ETA in the body.
+    eta = (body if isinstance(body, dict) else message.properties["headers"]).get("eta")
+    if not eta:
+        return None
+    try:
+        # As a worker reads it: a time without a zone is in UTC.
+        at = maybe_make_aware(maybe_iso8601(eta))
+    except ValueError:
+        raise UsageError(f"eta must be a datetime, not {eta!r:.80}") from None
+    return schedule_of(task_id, at=at)
 
 
 def _has_task(part: Any, task_id: str) -> bool:

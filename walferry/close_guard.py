@@ -26,7 +26,7 @@ from functools import cache
 from typing import TYPE_CHECKING, Any, Final
 
 from walferry.callers import is_after_error_handlers
-from walferry.connections import Query
+from walferry.connections import Query, run
 from walferry.errors import NoTransaction
 from walferry.session_hooks import is_session, resolved, sync_session
 from walferry.transactions import ask, complete, is_open
@@ -64,6 +64,22 @@ _log: Final = logging.getLogger("walferry")
 
 class PendingRow:
     """Marks the ORM objects that a session will flush as outbox rows."""
+
+
+def run_after_pending_rows(
+    connection: Any, steps: Steps[Any], *, autocommit: bool
+) -> Any:
+    """Run queries after flushing any tasks that an ``AsyncSession`` still holds."""
+    session = resolved(connection)
+    if not hasattr(session, "sync_session"):
+        return run(connection, steps, autocommit=autocommit)
+
+    async def flush_first() -> Any:
+        if any(isinstance(added, PendingRow) for added in session.new):
+            await session.flush()
+        return await run(session, steps, autocommit=autocommit)
+
+    return flush_first()
 
 
 class _Guard:

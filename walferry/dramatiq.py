@@ -9,6 +9,7 @@ broker with publisher confirms.
 from __future__ import annotations
 
 from dataclasses import replace
+from datetime import timedelta
 from typing import Any
 
 from dramatiq import Actor
@@ -18,6 +19,7 @@ from dramatiq.common import current_millis, dq_name
 from walferry.amqp import Message, message_row
 from walferry.callers import is_called_by
 from walferry.outbox import TABLE
+from walferry.schedule import schedule_of
 from walferry.tasks import task_connection, tasks_in, write_task
 
 __all__ = ["OutboxBroker", "tasks_in"]
@@ -30,6 +32,7 @@ class OutboxBroker(RabbitmqBroker):  # type: ignore[misc]
         table: the schema-qualified outbox table.
         using: a Django database alias; transactions in other databases are ignored.
         strict: raise NoTransaction for a message that is sent outside a transaction.
+        delayed: hold a message with a delay in Postgres until it is due.
         options: passed to Dramatiq's ``RabbitmqBroker``.
 
     """
@@ -40,12 +43,14 @@ class OutboxBroker(RabbitmqBroker):  # type: ignore[misc]
         table: str = TABLE,
         using: str | None = None,
         strict: bool = False,
+        delayed: bool = False,
         **options: Any,
     ) -> None:
         super().__init__(**{"confirm_delivery": True, **options})
         self._table = table
         self._using = using
         self._is_strict = strict
+        self._holds_delayed = delayed
 
     def enqueue(self, message: Any, *, delay: int | None = None) -> Any:
         """Write a message to the outbox, or send it directly outside a transaction."""
@@ -58,7 +63,11 @@ class OutboxBroker(RabbitmqBroker):  # type: ignore[misc]
         )
         if connection is None:
             return super().enqueue(message, delay=delay)
-        if delay is not None:
+        schedule = None
+        if delay is not None and self._holds_delayed:
+            wait = timedelta(milliseconds=delay)
+            schedule = schedule_of(message.message_id, delay=wait)
+        elif delay is not None:
             message = message.copy(
                 queue_name=dq_name(message.queue_name),
                 options={"eta": current_millis() + delay},
@@ -74,7 +83,7 @@ class OutboxBroker(RabbitmqBroker):  # type: ignore[misc]
         row = message_row(
             message.message_id, message.actor_name, finished, node.virtual_host
         )
-        write_task(connection, row, self._table)
+        write_task(connection, row, self._table, schedule)
         self.emit_after("enqueue", message, delay)
         return message
 

@@ -1,4 +1,4 @@
-"""``emit()``, and the SQL that creates the outbox table and inserts into it."""
+"""``emit()`` and ``cancel()``, and the SQL that creates and writes the outbox table."""
 
 from __future__ import annotations
 
@@ -8,22 +8,30 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, Protocol, overload
 from uuid import UUID
 
-from walferry import sqlite
+from walferry import delayed, sqlite
 from walferry.callers import warn
-from walferry.close_guard import watch_row
+from walferry.close_guard import run_after_pending_rows, watch_row
 from walferry.connections import Query, is_sqlite, run
 from walferry.errors import UsageError
 from walferry.event import BINARY, is_serialized, outbox_row, raw_payload
+from walferry.schedule import event_name, schedule_of
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine, Mapping
+    from datetime import datetime, timedelta
 
     from walferry.connections import Steps
     from walferry.event import OutboxRow
+    from walferry.schedule import Schedule
 
 TABLE: Final = "public.outbox"
 
-_COLUMNS: Final = "id, aggregatetype, aggregateid, type, payload"
+_COLUMNS: Final = {
+    "id": "CAST(CAST($1 AS text) AS uuid)",
+    "aggregatetype": "$2",
+    "aggregateid": "$3",
+    "type": "$4",
+}
 # Cast through text, because a driver may be configured to encode jsonb itself.
 _JSONB: Final = "CAST(CAST(${} AS text) AS jsonb)"
 _BYTEA: Final = "CAST($5 AS bytea)"
@@ -77,6 +85,9 @@ def emit(
     event_id: UUID | str | None = None,
     table: str = TABLE,
     autocommit: bool = False,
+    at: datetime | None = None,
+    delay: timedelta | None = None,
+    name: str | UUID | None = None,
 ) -> Coroutine[Any, Any, UUID]: ...
 
 
@@ -92,6 +103,9 @@ def emit(
     event_id: UUID | str | None = None,
     table: str = TABLE,
     autocommit: bool = False,
+    at: datetime | None = None,
+    delay: timedelta | None = None,
+    name: str | UUID | None = None,
 ) -> UUID: ...
 
 
@@ -106,6 +120,9 @@ def emit(  # noqa: PLR0913 - one argument per part of an event
     event_id: UUID | str | None = None,
     table: str = TABLE,
     autocommit: bool = False,
+    at: datetime | None = None,
+    delay: timedelta | None = None,
+    name: str | UUID | None = None,
 ) -> Any:
     """Insert an event into the outbox, in the connection's current transaction.
 
@@ -125,6 +142,10 @@ def emit(  # noqa: PLR0913 - one argument per part of an event
         event_id: the event's UUID; by default a new one.
         table: the schema-qualified outbox table.
         autocommit: allow the call outside a transaction.
+        at: publish the event at this time, which needs a time zone.
+        delay: publish it this long after the call, by the database's clock.
+        name: identifies a delayed event for :func:`cancel`; by default its id. It
+            replaces a waiting event of the same name.
 
     Returns:
         The event's id.
@@ -141,14 +162,65 @@ def emit(  # noqa: PLR0913 - one argument per part of an event
     raw = bytes(payload) if isinstance(payload, BINARY) else None
     value = payload if raw is None else None
     row = outbox_row(aggregate_type, key, event_type, value, headers, event_id)
-    steps = _insert_event(row, raw, table, needs_headers=bool(headers))
+    schedule = schedule_of(row.id, at=at, delay=delay, name=name)
+    table = table_for(table, schedule)
+    steps = _insert_event(row, raw, table, schedule, needs_headers=bool(headers))
     result = run(connection, steps, autocommit=autocommit)
     watch_row(connection, quoted(table))
     return result
 
 
+@overload
+def cancel(
+    connection: AsyncConnection,
+    name: str | UUID,
+    *,
+    table: str = TABLE,
+    autocommit: bool = False,
+) -> Coroutine[Any, Any, bool]: ...
+
+
+@overload
+def cancel(
+    connection: Any, name: str | UUID, *, table: str = TABLE, autocommit: bool = False
+) -> bool: ...
+
+
+def cancel(
+    connection: Any, name: str | UUID, *, table: str = TABLE, autocommit: bool = False
+) -> Any:
+    """Cancel a delayed event or task, in the connection's current transaction.
+
+    Args:
+        connection: as for :func:`emit`. Await the call if it is asynchronous.
+        name: the event's name, the id of an event without one, or a task's id.
+        table: the schema-qualified outbox table.
+        autocommit: allow the call outside a transaction.
+
+    Returns:
+        True if the event was still waiting. It is then never published, provided that
+        the transaction commits. False if it has left for the outbox, or is unknown.
+
+    """
+    table = delayed.table_of(quoted(table))
+    steps = delayed.delete(table, event_name(name))
+    result = run_after_pending_rows(connection, steps, autocommit=autocommit)
+    watch_row(connection, table)
+    return result
+
+
+def table_for(outbox: str, schedule: Schedule | None) -> str:
+    """Return the table that an event is written to."""
+    return outbox if schedule is None else delayed.table_of(quoted(outbox))
+
+
 def _insert_event(
-    row: OutboxRow, raw: bytes | None, table: str, *, needs_headers: bool
+    row: OutboxRow,
+    raw: bytes | None,
+    table: str,
+    schedule: Schedule | None,
+    *,
+    needs_headers: bool,
 ) -> Steps[UUID]:
     """Insert an event, with its payload in the form that the column takes."""
     name = quoted(table)
@@ -158,7 +230,9 @@ def _insert_event(
             row = row._replace(payload=raw)
             with suppress(UsageError):
                 row = row._replace(payload=raw_payload(raw, is_bytea=False))
-        return (yield from sqlite.insert(row, name))
+        return (yield from insert(row, table, schedule))
+    if schedule:
+        yield from delayed.require(name)
     if raw is not None:
         is_bytea = yield from has_bytea_payload(table, is_cached=True)
         row = row._replace(payload=raw_payload(raw, is_bytea=is_bytea))
@@ -169,7 +243,11 @@ def _insert_event(
         payload = "convert_to(CAST($5 AS text), 'UTF8')"
     else:
         payload = _JSONB.format(5)
-    return (yield from insert(row, table, needs_headers=needs_headers, payload=payload))
+    return (
+        yield from insert(
+            row, table, schedule, needs_headers=needs_headers, payload=payload
+        )
+    )
 
 
 def has_bytea_payload(table: str, *, is_cached: bool = False) -> Steps[bool]:
@@ -180,6 +258,7 @@ def has_bytea_payload(table: str, *, is_cached: bool = False) -> Steps[bool]:
 def insert(
     row: OutboxRow,
     table: str,
+    schedule: Schedule | None = None,
     *,
     needs_headers: bool = True,
     payload: str = _JSONB.format(5),
@@ -187,23 +266,31 @@ def insert(
     """Insert a row and return its id; ``payload`` is the SQL that converts ``$5``.
 
     Debezium's table has no headers column. Trace headers, which the caller did not ask
-    for, are omitted there.
+    for, are omitted there. With a schedule, ``table`` is the table of delayed events.
     """
     name = quoted(table)
+    if schedule:
+        yield from delayed.require(name)
     if (yield from is_sqlite()):
+        if schedule:
+            return (yield from sqlite.upsert_delayed(row, name, schedule))
         return (yield from sqlite.insert(row, name))
-    values = f"CAST(CAST($1 AS text) AS uuid), $2, $3, $4, {payload}"
-    if row.headers and (yield Query(_HAS_HEADERS, (name,), is_cached=True)):
-        rest = f"({_COLUMNS}, headers) VALUES ({values}, {_JSONB.format(6)})"
-        yield Query(f"INSERT INTO {name} {rest}", row, has_rows=False)
+    columns = _COLUMNS | {"payload": payload}
+    # A delayed event must overwrite the headers of the one that it replaces.
+    sets_headers = row.headers or schedule
+    if sets_headers and (yield Query(_HAS_HEADERS, (name,), is_cached=True)):
+        columns["headers"] = _JSONB.format(6)
     elif row.headers and needs_headers:
         raise UsageError(
             f"{table} has no headers column, which headers and tasks need. Run:"
             f" ALTER TABLE {name} ADD headers jsonb;"
         )
+    values = row[: len(columns)]
+    if schedule:
+        yield delayed.upsert(name, columns, values, schedule)
     else:
-        rest = f"({_COLUMNS}) VALUES ({values})"
-        yield Query(f"INSERT INTO {name} {rest}", row[:-1], has_rows=False)
+        rest = f"({', '.join(columns)}) VALUES ({', '.join(columns.values())})"
+        yield Query(f"INSERT INTO {name} {rest}", values, has_rows=False)
     return UUID(row.id)
 
 
@@ -214,14 +301,34 @@ def create_table(table: str = TABLE) -> str:
     existing table, which would block writers. The index avoids Postgres' default name
     if it can, because a later migration of the application may use that.
     """
+    return _script("outbox.sql", table=quoted(table))
+
+
+def create_delayed_table(table: str = TABLE, *, age_column: str = "created_at") -> str:
+    """Return the statement that gives an existing outbox a table for delayed events.
+
+    That table omits the columns which the outbox must fill in itself when an event is
+    due: ``txid``, ``seq``, ``age_column``, and serial or generated columns.
+    """
+    outbox = quoted(table)
+    return _script(
+        "delayed.sql",
+        table=delayed.table_of(outbox),
+        outbox=outbox,
+        age_column=age_column,
+    )
+
+
+def _script(file: str, **names: str) -> str:
+    """Return one of the package's SQL files, with names filled in."""
     # Imported lazily, because it would double the package's import time.
     from importlib import resources
 
-    text = resources.files("walferry").joinpath("outbox.sql").read_text("utf-8")
-    if "$" in table:
-        # Dollar quotes that are longer than the name cannot occur in it.
-        text = re.sub(r"(\$\w*)\$", rf"\1{'_' * len(table)}$", text)
-    return text.strip().format(table=quoted(table))
+    text = resources.files("walferry").joinpath(file).read_text("utf-8")
+    if "$" in (joined := "".join(names.values())):
+        # Dollar quotes that are longer than the names cannot occur in them.
+        text = re.sub(r"(\$\w*)\$", rf"\1{'_' * len(joined)}$", text)
+    return text.strip().format(**names)
 
 
 @lru_cache(maxsize=64)

@@ -11,7 +11,14 @@ from typing import Any
 
 import pytest
 
-from walferry.testing import assert_emitted, emitted
+from walferry.testing import (
+    assert_cancelled,
+    assert_emitted,
+    assert_scheduled,
+    emitted,
+    make_due,
+    scheduled,
+)
 
 
 class Outbox:
@@ -19,13 +26,18 @@ class Outbox:
 
     Attributes:
         events: :func:`walferry.testing.emitted`, bound to that connection.
-        assert_emitted: :func:`walferry.testing.assert_emitted`, bound likewise.
+        assert_emitted: :func:`walferry.testing.assert_emitted`, bound likewise. So are
+            ``scheduled``, ``assert_scheduled``, ``assert_cancelled`` and ``make_due``.
 
     """
 
     def __init__(self, connection: Any) -> None:
         self.events = partial(emitted, connection)
         self.assert_emitted = partial(assert_emitted, connection)
+        self.scheduled = partial(scheduled, connection)
+        self.assert_scheduled = partial(assert_scheduled, connection)
+        self.assert_cancelled = partial(assert_cancelled, connection)
+        self.make_due = partial(make_due, connection)
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:

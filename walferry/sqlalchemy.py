@@ -10,6 +10,7 @@ autogenerate would add to an existing table with a statement that blocks writers
 from __future__ import annotations
 
 import sys
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from sqlalchemy import (
@@ -28,7 +29,15 @@ from sqlalchemy.dialects.postgresql import JSONB, UUID
 from sqlalchemy.dialects.postgresql.base import ischema_names
 from sqlalchemy.types import UserDefinedType
 
-from walferry.sqlalchemy_ddl import OUTBOX_MARK, completing_statements, escaped
+from walferry.delayed import table_of
+from walferry.outbox import create_delayed_table
+from walferry.sqlalchemy_ddl import (
+    DELAYED_MARK,
+    OUTBOX_MARK,
+    completing_statements,
+    escaped,
+    quoted_table,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -53,12 +62,17 @@ ischema_names.setdefault("xid8", XID8)
 
 
 def outbox_table(
-    metadata: MetaData, name: str = "outbox", schema: str | None = None
+    metadata: MetaData,
+    name: str = "outbox",
+    schema: str | None = None,
+    *,
+    delayed: bool = False,
 ) -> Table:
     """Add the table that ``cdc init`` creates. Write to it with ``walferry.emit``.
 
     ``txid`` and ``seq`` are created with the table but not mapped, so that queries and
-    ORM inserts work whether or not an older table has been upgraded.
+    ORM inserts work whether or not an older table has been upgraded. With
+    ``delayed``, ``create_all()`` and Alembic also create the table for delayed events.
     """
     if "alembic" in sys.modules:
         import walferry.alembic  # noqa: F401 - registers its autogenerate hook
@@ -84,7 +98,28 @@ def outbox_table(
     )
     table.c.id.info[OUTBOX_MARK] = True
     event.listen(table, "after_create", _add_unmapped, propagate=True)
+    if delayed:
+        table.c.id.info[DELAYED_MARK] = True
+        # The metadata's event also fires if the outbox itself exists already.
+        event.listen(metadata, "after_create", partial(_create_delayed, table))
+        event.listen(table, "after_drop", _drop_delayed, propagate=True)
     return table
+
+
+def _create_delayed(
+    table: Table, _metadata: MetaData, connection: Any, **_options: object
+) -> None:
+    schema, dialect = connection.schema_for_object(table), connection.dialect
+    if dialect.name == "postgresql" and dialect.has_table(
+        connection, table.name, schema
+    ):
+        statement = create_delayed_table(quoted_table(schema, table.name))
+        connection.execute(text(escaped(statement)))
+
+
+def _drop_delayed(table: Table, connection: Any, **_options: object) -> None:
+    outbox = quoted_table(connection.schema_for_object(table), table.name)
+    connection.execute(text(escaped(f"DROP TABLE IF EXISTS {table_of(outbox)}")))
 
 
 def _add_unmapped(table: Table, connection: Any, **_options: object) -> None:

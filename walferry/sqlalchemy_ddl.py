@@ -11,6 +11,8 @@ if TYPE_CHECKING:
 
 OUTBOX_MARK: Final = "walferry.outbox"
 """Set on the id column, because Alembic copies a table's ``info`` into migrations."""
+DELAYED_MARK: Final = "walferry.delayed"
+"""Set likewise if the outbox has a table for delayed events."""
 
 
 def completing_statements(table: Table, schema: str | None) -> list[str]:
@@ -22,6 +24,12 @@ def completing_statements(table: Table, schema: str | None) -> list[str]:
     )
     added = new_table_statements(schema, table.name, needs_age_index=not has_own_index)
     return list(map(escaped, added))
+
+
+def quoted_table(schema: str | None, name: str) -> str:
+    """Return a table's quoted name, with its schema if it has one."""
+    parts = [part.replace('"', '""') for part in (schema, name) if part]
+    return ".".join(f'"{part}"' for part in parts)
 
 
 def escaped(statement: str) -> str:

@@ -2,6 +2,10 @@
 
 ``delay()`` cannot await an INSERT. The session writes the object at its next flush
 instead, and discards it if the enclosing savepoint is rolled back.
+
+A delayed task replaces a waiting one with the same id, but a flush cannot upsert. So
+the session inserts a placeholder under a unique name, and a hook exchanges that for the
+real row during the same flush.
 """
 
 from __future__ import annotations
@@ -11,12 +15,22 @@ from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any, Final
 from uuid import UUID
 
-from sqlalchemy import MetaData, Text, cast, event, inspect, literal
+from sqlalchemy import (
+    Column,
+    DateTime,
+    MetaData,
+    Text,
+    cast,
+    event,
+    func,
+    inspect,
+    literal,
+)
 from sqlalchemy.dialects.postgresql import JSONB
 from sqlalchemy.orm import registry
 from sqlalchemy.sql.elements import quoted_name
 
-from walferry import sqlite
+from walferry import delayed, sqlite
 from walferry.close_guard import PendingRow
 from walferry.connections import (
     POSTGRES,
@@ -25,49 +39,63 @@ from walferry.connections import (
     require_transaction,
     run,
 )
-from walferry.outbox import quoted
+from walferry.outbox import insert, quoted
 from walferry.sqlalchemy import outbox_table
 
 if TYPE_CHECKING:
     from walferry.event import OutboxRow
+    from walferry.schedule import Schedule
 
 _QUOTED: Final = re.compile(r'"((?:[^"]|"")+)"')
 
 
-def add_row(session: Any, row: OutboxRow, table: str) -> None:
+def add_row(
+    session: Any, row: OutboxRow, table: str, schedule: Schedule | None = None
+) -> None:
     """Add a row to the session, to be inserted at its next flush."""
-    mapped = _mapped(quoted(table))
+    is_delayed = schedule is not None
+    mapped = _mapped(quoted(table), is_delayed=is_delayed)
     dialect = session.sync_session.get_bind(inspect(mapped)).dialect.name
     require_dialect(dialect)
     if dialect == SQLITE:
-        mapped = _mapped(sqlite.without_schema(quoted(table)))
+        mapped = _mapped(sqlite.without_schema(quoted(table)), is_delayed=is_delayed)
     added = mapped()
     values: dict[str, Any] = row._asdict() | {"id": UUID(row.id)}
     # Cast in SQL, to bypass any custom JSON serializer of the engine.
     for name in ("payload", "headers"):
         text = literal(values[name], Text)
         values[name] = cast(text, JSONB) if dialect == POSTGRES else text
+    if is_delayed:
+        values |= {"due_name": row.id, "due_at": func.now(), "task": (row, schedule)}
     for name, value in values.items():
         setattr(added, name, value)
     session.add(added)
 
 
 @lru_cache(maxsize=64)
-def _mapped(table: str) -> type:
+def _mapped(table: str, *, is_delayed: bool) -> type:
     """Return an ORM class that is mapped to a table, given as a quoted name."""
     *schema, name = (
         quoted_name(part.replace('""', '"'), quote=True)
         for part in _QUOTED.findall(table)
     )
     mapped = type("OutboxRow", (PendingRow,), {})
+    definition = outbox_table(MetaData(), name, *schema)
+    if is_delayed:
+        definition.append_column(Column("due_name", Text))
+        definition.append_column(Column("due_at", DateTime))
     registry().map_imperatively(
         mapped,
-        outbox_table(MetaData(), name, *schema),
+        definition,
         # Nothing reads the defaults, and the table may lack created_at.
         eager_defaults=False,
     )
     # Autocommit is a property of the connection, which is unknown until the flush.
-    event.listen(mapped, "before_insert", partial(_before_insert, table))
+    if is_delayed:
+        event.listen(mapped, "before_insert", partial(_before_placeholder, table))
+        event.listen(mapped, "after_insert", partial(_exchange_placeholder, table))
+    else:
+        event.listen(mapped, "before_insert", partial(_before_insert, table))
     return mapped
 
 
@@ -75,3 +103,17 @@ def _before_insert(table: str, _mapper: object, connection: Any, _row: object) -
     require_transaction(connection)
     if connection.dialect.name == SQLITE:
         run(connection, sqlite.create(sqlite.outbox_statement(table)))
+
+
+def _before_placeholder(
+    table: str, _mapper: object, connection: Any, _row: object
+) -> None:
+    run(connection, delayed.require(table), autocommit=None)
+
+
+def _exchange_placeholder(
+    table: str, _mapper: object, connection: Any, placeholder: Any
+) -> None:
+    row, schedule = placeholder.task
+    run(connection, delayed.delete(table, row.id))
+    run(connection, insert(row, table, schedule))

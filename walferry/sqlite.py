@@ -9,6 +9,7 @@ Their columns are stored as Django and SQLAlchemy expect them on SQLite.
 from __future__ import annotations
 
 import re
+from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Final
 from uuid import UUID
 
@@ -19,12 +20,18 @@ if TYPE_CHECKING:
 
     from walferry.connections import Rows, Steps
     from walferry.event import OutboxRow
+    from walferry.schedule import Schedule
 
 _SCHEMA: Final = re.compile(r'^"(?:[^"]|"")+"\.')
 _OUTBOX: Final = """CREATE TABLE IF NOT EXISTS {} (
     id char(32) PRIMARY KEY, aggregatetype text NOT NULL, aggregateid text NOT NULL,
     type text NOT NULL, payload text, headers text,
     created_at datetime NOT NULL DEFAULT CURRENT_TIMESTAMP
+)"""
+_DELAYED: Final = """CREATE TABLE IF NOT EXISTS {} (
+    id char(32) NOT NULL, aggregatetype text NOT NULL, aggregateid text NOT NULL,
+    type text NOT NULL, payload text, headers text,
+    due_at datetime NOT NULL, due_name text PRIMARY KEY
 )"""
 _INBOX: Final = """CREATE TABLE IF NOT EXISTS {} (
     consumer text NOT NULL, event_id text NOT NULL,
@@ -41,6 +48,10 @@ def without_schema(table: str) -> str:
 
 def outbox_statement(table: str) -> str:
     return _OUTBOX.format(without_schema(table))
+
+
+def delayed_statement(table: str) -> str:
+    return _DELAYED.format(without_schema(table))
 
 
 def inbox_statement(table: str) -> str:
@@ -77,6 +88,50 @@ def read(table: str) -> Steps[Rows]:
             dialect=SQLITE,
         )
     )
+
+
+def upsert_delayed(row: OutboxRow, table: str, schedule: Schedule) -> Steps[UUID]:
+    """Store a delayed event, replacing the one of its name, and return its id."""
+    event_id, (name, due) = UUID(row.id), schedule
+    due_at = due if isinstance(due, datetime) else datetime.now(UTC) + due
+    yield Query(
+        f"REPLACE INTO {without_schema(table)} ({_COLUMNS}, due_at, due_name)"
+        " VALUES ($1, $2, $3, $4, $5, $6, $7, $8)",
+        (event_id.hex, *row[1:], str(due_at.replace(tzinfo=None)), name),
+        has_rows=False,
+        dialect=SQLITE,
+    )
+    return event_id
+
+
+def read_delayed(table: str) -> Steps[Rows]:
+    """Return the delayed events with their names and times, the earliest first."""
+    return (
+        yield Query(
+            f"SELECT {_COLUMNS}, due_name, CAST(due_at AS text)"
+            f" FROM {without_schema(table)} ORDER BY due_at, rowid",
+            dialect=SQLITE,
+        )
+    )
+
+
+def delete_delayed(table: str, name: str) -> Steps[bool]:
+    """Delete a delayed event, and return whether there was one."""
+    statement = f"DELETE FROM {without_schema(table)} WHERE due_name = $1 RETURNING 1"
+    return bool((yield Query(statement, (name,), dialect=SQLITE)))
+
+
+def move_delayed(table: str, outbox: str, name: str) -> Steps[None]:
+    """Move a delayed event into the outbox."""
+    yield from create(outbox_statement(outbox))
+    yield Query(
+        f"INSERT INTO {without_schema(outbox)} ({_COLUMNS})"
+        f" SELECT {_COLUMNS} FROM {without_schema(table)} WHERE due_name = $1",
+        (name,),
+        has_rows=False,
+        dialect=SQLITE,
+    )
+    yield from delete_delayed(table, name)
 
 
 def take(table: str, consumer: str, ids: Iterable[str]) -> Steps[set[str]]:

@@ -24,7 +24,7 @@ from walferry.connections import (
 )
 from walferry.errors import NoTransaction, UsageError
 from walferry.no_relay import warn_without_relay
-from walferry.outbox import TABLE, insert, quoted
+from walferry.outbox import TABLE, insert, quoted, table_for
 from walferry.session_hooks import (
     can_commit,
     is_session,
@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from walferry.event import OutboxRow
+    from walferry.schedule import Schedule
 
 # A mutable list, so that code running in a copy of the request's context can append a
 # connection that the request sees too. The last entry applies.
@@ -212,7 +213,12 @@ def _with_test_transaction(connections: list[Any]) -> Any:
     return min(usable, key=lambda one: one.alias != "default", default=None)
 
 
-def write_task(connection: Any, row: OutboxRow, table: str = TABLE) -> None:
+def write_task(
+    connection: Any,
+    row: OutboxRow,
+    table: str = TABLE,
+    schedule: Schedule | None = None,
+) -> None:
     """Write a task's row in the connection's transaction.
 
     Raises:
@@ -225,15 +231,18 @@ def write_task(connection: Any, row: OutboxRow, table: str = TABLE) -> None:
     # SQLAlchemy would begin a transaction implicitly, and nobody would commit it.
     if hasattr(connection, "in_transaction") and not connection.in_transaction():
         raise NoTransaction(_NOT_OPEN)
+    table = table_for(table, schedule)
     if is_session(connection):
-        _write_in_session(connection, row, table)
+        _write_in_session(connection, row, table, schedule)
     else:
-        _insert_now(connection, row, table)
+        _insert_now(connection, row, table, schedule)
     watch_row(connection, quoted(table))
     warn_without_relay(connection)
 
 
-def _write_in_session(given: Any, row: OutboxRow, table: str) -> None:
+def _write_in_session(
+    given: Any, row: OutboxRow, table: str, schedule: Schedule | None
+) -> None:
     session = sync_session(given)
     if not can_commit(session):
         raise NoTransaction(_NOT_OPEN)
@@ -242,20 +251,22 @@ def _write_in_session(given: Any, row: OutboxRow, table: str) -> None:
         # ended cannot query through the session.
         outermost = session.get_transaction()
         usable = session if session.is_active else outermost.connection(None)
-        _insert_now(usable, row, table)
+        _insert_now(usable, row, table, schedule)
     elif session is given:
-        _insert_now(session, row, table)
+        _insert_now(session, row, table, schedule)
     else:
         from walferry.sqlalchemy_row import add_row
 
-        add_row(given, row, table)
+        add_row(given, row, table, schedule)
 
 
-def _insert_now(connection: Any, row: OutboxRow, table: str) -> None:
+def _insert_now(
+    connection: Any, row: OutboxRow, table: str, schedule: Schedule | None
+) -> None:
     # For a TestCase, task_connection() has already decided whether to warn.
     is_test = in_test_transaction(connection)
     try:
-        pending = run(connection, insert(row, table), autocommit=is_test)
+        pending = run(connection, insert(row, table, schedule), autocommit=is_test)
     except NoTransaction:
         raise NoTransaction(_NOT_OPEN) from None
     if inspect.iscoroutine(pending):

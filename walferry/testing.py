@@ -1,19 +1,20 @@
-"""Test helpers that inspect the events a service has emitted."""
+"""Test helpers that inspect the events a service has emitted or scheduled."""
 
 from __future__ import annotations
 
 import json
 import sys
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 from uuid import UUID
 
-from walferry import sqlite
+from walferry import delayed, sqlite
 from walferry.amqp import PREBUILT_HEADER
-from walferry.close_guard import PendingRow, unwatch
-from walferry.connections import Query, is_sqlite, run
+from walferry.close_guard import run_after_pending_rows, unwatch
+from walferry.connections import Query, is_sqlite
 from walferry.outbox import TABLE, has_bytea_payload, quoted
-from walferry.session_hooks import resolved
+from walferry.schedule import event_name
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -22,6 +23,10 @@ if TYPE_CHECKING:
 
 _ANY: Final = object()
 _JSON: Final = "application/json"
+_COLUMN_NAMES: Final = """
+SELECT quote_ident(attname) FROM pg_catalog.pg_attribute
+WHERE attrelid = CAST(CAST($1 AS text) AS regclass) AND attnum > 0 AND NOT attisdropped
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -59,6 +64,17 @@ class Emitted:
         return (body["args"], body["kwargs"]) if isinstance(body, dict) else body
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Scheduled(Emitted):
+    """A delayed event or task that is still waiting. A task's name is its id."""
+
+    name: str
+    due_at: datetime
+
+
+_Event = TypeVar("_Event", bound=Emitted)
+
+
 def emitted(connection: Any, *, table: str = TABLE) -> Any:
     """Return the events that are visible to the connection, oldest first.
 
@@ -81,54 +97,111 @@ def assert_emitted(
     An omitted key or payload matches any. Await the call if the connection is
     asynchronous.
     """
-    return _inspect(connection, _only(event_type, key, payload, table))
+    wanted = {"key": key, "payload": payload}
+    return _inspect(
+        connection, _only(_read(table), "In the outbox", event_type, wanted)
+    )
+
+
+def scheduled(connection: Any, *, table: str = TABLE) -> Any:
+    """Return the delayed events and tasks that are waiting, the earliest first."""
+    return _inspect(connection, _read_delayed(table))
+
+
+def assert_scheduled(
+    connection: Any,
+    event_type: str,
+    *,
+    key: object = _ANY,
+    payload: object = _ANY,
+    name: object = _ANY,
+    table: str = TABLE,
+) -> Any:
+    """Assert that exactly one waiting event matches, and return it."""
+    wanted = {"key": key, "payload": payload, "name": name}
+    return _inspect(
+        connection, _only(_read_delayed(table), "Scheduled", event_type, wanted)
+    )
+
+
+def assert_cancelled(connection: Any, event: Scheduled, *, table: str = TABLE) -> Any:
+    """Assert that an event from :func:`assert_scheduled` will not be published.
+
+    Fails if it has reached the outbox, or if any event waits under its name. It takes
+    the event because a cancellation leaves no trace: a mistyped name would always pass.
+    """
+    if not isinstance(event, Scheduled):
+        raise TypeError("pass the event that assert_scheduled() has returned")
+    return _inspect(connection, _is_gone(event, table))
+
+
+def make_due(
+    connection: Any, name: str | UUID | None = None, *, table: str = TABLE
+) -> Any:
+    """Move the named event, or all that wait, into the outbox now; return those moved.
+
+    It does the relay's work in the connection's own transaction, and does not commit.
+    """
+    return _inspect(connection, _move(name, table))
 
 
 def _inspect(connection: Any, steps: Steps[Any]) -> Any:
     unwatch(connection)
-    session = resolved(connection)
-    if not hasattr(session, "sync_session"):
-        return run(connection, steps, autocommit=True)
-
-    async def flush_first() -> Any:
-        # An AsyncSession holds its tasks until it flushes.
-        if any(isinstance(added, PendingRow) for added in session.new):
-            await session.flush()
-        return await run(session, steps, autocommit=True)
-
-    return flush_first()
+    return run_after_pending_rows(connection, steps, autocommit=True)
 
 
 def _read(table: str) -> Steps[list[Emitted]]:
     if (yield from is_sqlite()):
-        rows = yield from sqlite.read(quoted(table))
-        rows = [(str(UUID(event_id)), *rest) for event_id, *rest in rows]
+        rows = _with_dashed_ids((yield from sqlite.read(quoted(table))))
     else:
-        rows = yield from _postgres_rows(table)
+        # Within a transaction, the ids from emit() increase.
+        order = "CAST(to_jsonb(o) ->> 'created_at' AS timestamptz), id"
+        rows = yield from _postgres_rows(table, order)
+    return [Emitted(**_fields(row)) for row in rows]
+
+
+def _read_delayed(outbox: str) -> Steps[list[Scheduled]]:
+    table = delayed.table_of(quoted(outbox))
+    yield from delayed.require(table)
+    if (yield from is_sqlite()):
+        rows = _with_dashed_ids((yield from sqlite.read_delayed(table)))
+    else:
+        due = ", due_name, to_jsonb(due_at AT TIME ZONE 'UTC') #>> '{}'"
+        rows = yield from _postgres_rows(table, "due_at, due_seq", due)
     return [
-        Emitted(
-            id=row[0],
-            aggregate_type=row[1],
-            key=row[2],
-            type=row[3],
-            payload=_payload(row[4]),
-            headers=json.loads(row[5] or "{}"),
+        Scheduled(
+            **_fields(row),
+            name=row[6],
+            due_at=datetime.fromisoformat(row[7]).replace(tzinfo=UTC),
         )
         for row in rows
     ]
 
 
-def _postgres_rows(table: str) -> Steps[Rows]:
+def _with_dashed_ids(rows: Rows) -> Rows:
+    return [(str(UUID(event_id)), *rest) for event_id, *rest in rows]
+
+
+def _fields(row: tuple[Any, ...]) -> dict[str, Any]:
+    return {
+        "id": row[0],
+        "aggregate_type": row[1],
+        "key": row[2],
+        "type": row[3],
+        "payload": _payload(row[4]),
+        "headers": json.loads(row[5] or "{}"),
+    }
+
+
+def _postgres_rows(table: str, order: str, further_columns: str = "") -> Steps[Rows]:
     is_bytea = yield from has_bytea_payload(table)
     payload = "payload" if is_bytea else "CAST(payload AS text)"
     return (
         yield Query(
             "SELECT CAST(id AS text), aggregatetype, aggregateid, type,"
             # to_jsonb tolerates Debezium's table, which lacks headers and created_at.
-            f" {payload}, to_jsonb(o) ->> 'headers'"
-            f" FROM {quoted(table)} AS o"
-            # Within a transaction, the ids from emit() increase.
-            " ORDER BY CAST(to_jsonb(o) ->> 'created_at' AS timestamptz), id"
+            f" {payload}, to_jsonb(o) ->> 'headers'{further_columns}"
+            f" FROM {quoted(table)} AS o ORDER BY {order}"
         )
     )
 
@@ -139,22 +212,60 @@ def _payload(stored: Any) -> Any:
     return None if stored is None else bytes(stored)
 
 
-def _only(event_type: str, key: object, payload: object, table: str) -> Steps[Emitted]:
-    found = yield from _read(table)
+def _only(
+    reading: Steps[list[_Event]], place: str, event_type: str, wanted: dict[str, object]
+) -> Steps[_Event]:
+    found = yield from reading
     fitting = [
         event
         for event in found
         if event.type == event_type
-        and (key is _ANY or event.key == str(key))
-        and (payload is _ANY or event.payload == payload)
+        and all(
+            getattr(event, field) == (value if field == "payload" else str(value))
+            for field, value in wanted.items()
+            if value is not _ANY
+        )
     ]
     if len(fitting) != 1:
         listed = "".join(f"\n  {event}" for event in found) or " nothing"
         raise AssertionError(
-            f"expected 1 matching {event_type!r} event, found {len(fitting)}. In the"
-            f" outbox:{listed}{_eager_hint(event_type)}"
+            f"expected 1 matching {event_type!r} event, found {len(fitting)}."
+            f" {place}:{listed}{_eager_hint(event_type)}"
         )
     return fitting[0]
+
+
+def _is_gone(event: Scheduled, table: str) -> Steps[None]:
+    for waiting in (yield from _read_delayed(table)):
+        if waiting.name == event.name:
+            raise AssertionError(f"still scheduled: {waiting}")
+    for published in (yield from _read(table)):
+        if published.id == event.id:
+            raise AssertionError(f"already in the outbox: {published}")
+
+
+def _move(name: str | UUID | None, outbox: str) -> Steps[list[Scheduled]]:
+    events = waiting = yield from _read_delayed(outbox)
+    if name is not None:
+        events = [event for event in waiting if event.name == event_name(name)]
+        if not events:
+            names = [event.name for event in waiting]
+            raise AssertionError(f"nothing is scheduled as {name!r}, only {names}")
+    move = sqlite.move_delayed if (yield from is_sqlite()) else _move_on_postgres
+    for event in events:
+        yield from move(delayed.table_of(quoted(outbox)), quoted(outbox), event.name)
+    return events
+
+
+def _move_on_postgres(table: str, outbox: str, name: str) -> Steps[None]:
+    rows = yield Query(_COLUMN_NAMES, (table,))
+    columns = ", ".join(row[0] for row in rows if row[0] not in delayed.DUE_COLUMNS)
+    yield Query(
+        f"WITH due AS (DELETE FROM {table} WHERE due_name = $1 RETURNING *)"
+        f" INSERT INTO {outbox} ({columns}) SELECT {columns} FROM due",
+        (name,),
+        has_rows=False,
+    )
 
 
 def _eager_hint(name: str) -> str:

@@ -9,11 +9,11 @@ from django.db import connections, router
 from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.operations.base import Operation
 
-from walferry import sqlite
+from walferry import delayed, sqlite
 from walferry.connections import POSTGRES, SQLITE
 from walferry.errors import UsageError
 from walferry.inbox import Inbox, tables
-from walferry.outbox import TABLE, create_table, quoted
+from walferry.outbox import TABLE, create_delayed_table, create_table, quoted
 from walferry.upgrade import age_index_migration, upgrade_statements
 
 # emit() and the relay default to public, so it is preferred wherever it is usable.
@@ -66,6 +66,15 @@ class CreateTables(_OnPostgres):
         return outbox if exists else [*outbox, Inbox.create_table(schema)]
 
 
+class CreateDelayedTable(_OnPostgres):
+    """Creates the table for delayed events, next to the outbox."""
+
+    def statements(self, connection: Any) -> list[str]:
+        """Return the statement, which leaves an existing table unchanged."""
+        schema, _, _ = _place(connection, "outbox")
+        return [create_delayed_table(f"{schema}.outbox")]
+
+
 class UpgradeOutbox(_OnPostgres):
     """Adds ``txid`` and ``seq``, or only warns if it cannot: they are optional."""
 
@@ -110,13 +119,18 @@ def create_unmigrated_tables(*, app_config: Any, using: str, **_options: Any) ->
     if not router.allow_migrate(using, app_config.label):
         return
     is_migrated = MigrationLoader.migrations_module(app_config.label)[0] is not None
+    has_delayed = app_config.apps.is_installed("walferry.django.delayed")
     if connection.vendor == SQLITE:
         statements = [
             sqlite.outbox_statement(quoted(TABLE)),
             sqlite.inbox_statement(tables.in_schema(tables.SCHEMA).taken),
         ]
+        if has_delayed:
+            statements.append(sqlite.delayed_statement(delayed.table_of(quoted(TABLE))))
     elif connection.vendor == POSTGRES and not is_migrated:
         statements = CreateTables().statements(connection)
+        if has_delayed:
+            statements += CreateDelayedTable().statements(connection)
     else:
         return
     with connection.cursor() as cursor:

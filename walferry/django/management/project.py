@@ -6,6 +6,7 @@ import sys
 from typing import Any, Final
 from urllib.parse import quote
 
+from django.apps import apps
 from django.db import DEFAULT_DB_ALIAS, connections
 
 from walferry.errors import UsageError
@@ -60,6 +61,8 @@ def database_settings(alias: str | None = None) -> dict[str, Any]:
         if name not in _DRIVER_OPTIONS and value not in (None, "")
     )
     tables = {"CDC_OUTBOX__TABLES": amqp.table} if amqp else {}
+    if apps.is_installed("walferry.django.delayed"):
+        tables["CDC_OUTBOX__DELAYED"] = "true"
     return {"CDC_POSTGRES__DSN": dsn, **tables}
 
 

@@ -1,0 +1,98 @@
+"""Queries on the table in which delayed events wait. Table names arrive quoted.
+
+Each outbox has its own such table, with the same column types and constraints, so an
+invalid event is refused when it is scheduled. The relay moves due rows into the outbox.
+Moving and cancelling both delete the row, and so only one of them can succeed.
+"""
+
+# ruff: noqa: S608 - table names arrive quoted
+from __future__ import annotations
+
+from datetime import datetime
+from typing import TYPE_CHECKING, Final
+
+from walferry import sqlite
+from walferry.connections import Query, is_sqlite
+from walferry.errors import UsageError
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from walferry.connections import Steps
+    from walferry.schedule import Schedule
+
+SUFFIX: Final = "_delayed"
+DUE_COLUMNS: Final = ("due_at", "due_name", "due_seq", "due_error")
+MAX_OUTBOX_NAME_BYTES: Final = 63 - len(SUFFIX)
+"""Postgres would truncate a longer name, possibly to that of another table."""
+
+_EXISTS: Final = """
+SELECT true FROM pg_catalog.pg_attribute
+WHERE attrelid = pg_catalog.to_regclass(CAST($1 AS text)) AND attname = 'due_name'
+"""
+_AT: Final = "CAST(CAST(${} AS text) AS timestamptz)"
+# In seconds, because an interval of days would vary with daylight saving time.
+_AFTER: Final = "clock_timestamp() + make_interval(secs => CAST(${} AS float8))"
+
+
+def table_of(outbox: str) -> str:
+    """Return the quoted name of an outbox's table of delayed events."""
+    name = sqlite.without_schema(outbox)[1:-1].replace('""', '"')
+    if len(name.encode()) > MAX_OUTBOX_NAME_BYTES:
+        raise UsageError(
+            f"the name {outbox} is too long for delayed events: rename the table to at"
+            f" most {MAX_OUTBOX_NAME_BYTES} bytes"
+        )
+    return f'{outbox[:-1]}{SUFFIX}"'
+
+
+def exists(table: str, *, is_cached: bool = False) -> Steps[bool]:
+    """Return whether Postgres has this table; only True is ever cached."""
+    return bool((yield Query(_EXISTS, (table,), is_cached=is_cached)))
+
+
+def require(table: str) -> Steps[None]:
+    """Raise UsageError if the table is missing; on SQLite, create it."""
+    if (yield from is_sqlite()):
+        yield from sqlite.create(sqlite.delayed_statement(table))
+    elif not (yield from exists(table, is_cached=True)):
+        raise UsageError(
+            f"delayed events need the table {table}: set CDC_OUTBOX__DELAYED=true and"
+            ' run `cdc init`. In Django, add "walferry.django.delayed" to'
+            " INSTALLED_APPS and migrate; in SQLAlchemy, pass delayed=True to"
+            " outbox_table()"
+        )
+
+
+def upsert(
+    table: str, columns: Mapping[str, str], values: Sequence[object], schedule: Schedule
+) -> Query:
+    """Return the statement that stores an event, or replaces the one of its name.
+
+    ``columns`` maps each column to an SQL expression over the parameters ``values``.
+    """
+    name, due = schedule
+    due_at, due_value = (
+        (_AT, due.isoformat())
+        if isinstance(due, datetime)
+        else (_AFTER, due.total_seconds())
+    )
+    columns = {**columns, "due_at": due_at.format(len(values) + 1)}
+    replaced = ", ".join(f"{column} = EXCLUDED.{column}" for column in columns)
+    return Query(
+        f"INSERT INTO {table} ({', '.join(columns)}, due_name)"
+        f" VALUES ({', '.join(columns.values())}, ${len(values) + 2})"
+        " ON CONFLICT (due_name)"
+        f" DO UPDATE SET {replaced}, due_seq = DEFAULT, due_error = NULL",
+        (*values, due_value, name),
+        has_rows=False,
+    )
+
+
+def delete(table: str, name: str) -> Steps[bool]:
+    """Delete a waiting event, and return whether there was one."""
+    yield from require(table)
+    if (yield from is_sqlite()):
+        return (yield from sqlite.delete_delayed(table, name))
+    statement = f"DELETE FROM {table} WHERE due_name = $1 RETURNING true"
+    return bool((yield Query(statement, (name,))))
