@@ -28,6 +28,7 @@ nav:
       - Emitting events: emitting.md
       - Idempotent consumers: inbox.md
       - Celery and Dramatiq tasks: tasks.md
+      - Delayed events and tasks: delayed.md
       - Tests and local development: testing.md
       - Without a second deployment: embedding.md
   - Production:

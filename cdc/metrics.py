@@ -61,6 +61,7 @@ class RelayMetrics(Collector):
         yield from self._process()
         yield from self._delivery()
         yield from self._undelivered()
+        yield from self._delayed()
 
     def _counters(self) -> Iterator[Metric]:
         totals = self._runtime.totals
@@ -140,6 +141,18 @@ class RelayMetrics(Collector):
             "Always 1; the version is the label",
             "version",
             {self._version: 1.0},
+        )
+
+    def _delayed(self) -> Iterator[Metric]:
+        yield GaugeMetricFamily(
+            "walferry_delayed_events",
+            "Delayed events that wait in Postgres; an estimate above 100,000",
+            self._runtime.delayed_events or 0,
+        )
+        yield GaugeMetricFamily(
+            "walferry_delayed_overdue_seconds",
+            "How long the oldest of those events has been due; 0 if none is",
+            self._runtime.delayed_overdue_s,
         )
 
     def _delivery(self) -> Iterator[Metric]:

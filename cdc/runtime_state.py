@@ -76,6 +76,7 @@ class RuntimeState:
         losses: the losses in the stored position.
         backlog_events: the events that a polling relay has not published. Like
             ``backlog_age_s``, it is NaN while it cannot be measured.
+        delayed_events: how many delayed events wait; None if they are not counted.
         oldest_unread_at_s: the commit time of the first event that waits in the slot.
         unread_until: the end of the WAL when that was sampled. A stream that has
             reached it has left no such event.
@@ -90,6 +91,8 @@ class RuntimeState:
         self.confirmed_lsn: Lsn = ZERO
         self.losses = KnownLosses()
         self.parked_events = 0
+        self.delayed_events: int | None = None
+        self.delayed_overdue_s = 0.0
         self.backlog_events = self.backlog_age_s = 0.0
         self.last_ack_at_s = 0.0  # Unix time
         self.oldest_unread_at_s: float | None = None  # Unix time

@@ -87,6 +87,7 @@ def relay_of(settings: Settings) -> RelayConfig:
             time_column=settings.retention.age_column,
             time_zone=settings.retention.time_zone,
             is_takeover=settings.slot.takeover,
+            moves_delayed=settings.outbox.delayed,
         ),
         mapping=mapping,
         first_snapshot=settings.snapshot == "outbox",

@@ -232,6 +232,15 @@ groups:
           summary: 'Two Postgres servers accept writes'
           description: 'The relay at {{ $labels.instance }} follows the newer timeline, and does not publish what is written to the other server. cdc status names the one to shut down.'
           runbook: docs/runbook.md#walferrysplitbrain
+      - alert: WalferryDelayedEvents
+        expr: walferry_slot_alarm{alarm="delayed_events"} == 1
+        for: 3m
+        labels:
+          severity: '{{ $labels.level }}'
+        annotations:
+          summary: 'Delayed events are overdue or cannot be published'
+          description: 'The relay at {{ $labels.instance }} is not moving delayed events into the outbox when they are due. cdc status shows the cause and the remedy.'
+          runbook: docs/runbook.md#walferrydelayedevents
       - alert: WalferryRetentionStalled
         expr: max without (level) (walferry_slot_alarm{alarm="retention_stalled"}) == 1
         for: 1h

@@ -91,6 +91,9 @@ SENTENCES: Final[Mapping[str, str]] = {
     },
     # Old rows, and rows that are published from the table
     "pruned": "Deleted {deleted} published rows of {table}",
+    "delayed_event_failed": "An event in {table} could not be moved: {reason}",
+    "delayed_move_failed": "Delayed events could not be moved: {reason}",
+    "delayed_watch_failed": "Delayed events could not be counted",
     "prune_failed": "Old rows of {table} could not be deleted: {reason}",
     "prune_warning": "{reason}",
     "rows_not_proven_published": "{table}: {reason}",

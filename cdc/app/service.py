@@ -18,6 +18,8 @@ from cdc.app.primary_watch import PrimaryWatch
 from cdc.app.progress import Progress, RecentProgress
 from cdc.app.status_page import relay_page
 from cdc.audit.heartbeat import send_heartbeats
+from cdc.delayed.mover import Mover
+from cdc.delayed.watch import DelayedWatch
 from cdc.errors import ExitCode
 from cdc.metrics import RelayMetrics
 from cdc.outbox import IS_COMPILED
@@ -123,6 +125,7 @@ class Service:
         self._primaries = PrimaryWatch(self._config.target, settings.alarms.interval_s)
         keep_s = settings.retention.keep_s
         self._pruning = None if keep_s is None else self._new_pruning(keep_s)
+        self._delayed = DelayedWatch(self._config, runtime, settings.alarms.interval_s)
         self.supervisor = Supervisor(
             self._attempt,
             RetryPolicy(
@@ -178,6 +181,7 @@ class Service:
             async with asyncio.TaskGroup() as group:
                 background = [
                     group.create_task(self._keep_watching(watch), name="slot watch"),
+                    group.create_task(self._delayed.run(), name="delayed watch"),
                     group.create_task(self._primaries.run(), name="primary watch"),
                 ]
                 secrets = secrets_of(self._settings)
@@ -186,6 +190,9 @@ class Service:
                 if self._settings.http.listen is not None:
                     sampling = self._recent.run()
                     background.append(group.create_task(sampling, name="sampling"))
+                if self._config.source.moves_delayed:
+                    moving = Mover(self._config, self._runtime).run()
+                    background.append(group.create_task(moving, name="delayed mover"))
                 if self._pruning is not None:
                     pruning = self._pruning.run()
                     background.append(group.create_task(pruning, name="pruning"))
@@ -368,6 +375,7 @@ class Service:
             losses=replace(runtime.losses, lost_topics=topics),
             parked=runtime.parked_events,
             alarms=watch.findings() if watch else (),
+            delayed=self._delayed.alarm,
             retention=self._pruning.alarm() if self._pruning else None,
         )
         return assess(evidence)
@@ -401,6 +409,8 @@ class Service:
             "screen": self.screen(),
             "outage": "" if outage is None else outage.text,
             "parked_events": self._runtime.parked_events,
+            "delayed_events": self._runtime.delayed_events,
+            "delayed_overdue_s": self._runtime.delayed_overdue_s,
             "oldest_unacked_s": self._runtime.oldest_event_age_s(),
             "window_full_s": self._runtime.window_full_s(),
             # For example, that the server is waiting for a standby.

@@ -191,6 +191,13 @@ def _events(status: Mapping[str, Any], samples: list[tuple[float, Sample]]) -> S
     ]
     if parked := status.get("parked_events"):
         figures.append(Figure(label="Parked events", value=_show_count(parked)))
+    if (delayed := status.get("delayed_events")) is not None:
+        note = "none overdue"
+        if (overdue_s := status["delayed_overdue_s"]) >= 1:
+            note = f"the oldest is {show_seconds(overdue_s)} overdue"
+        figures.append(
+            Figure(label="Delayed events", value=_show_count(delayed), note=note)
+        )
     return Section(title="Events", figures=figures)
 
 

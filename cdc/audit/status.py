@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from cdc.audit.heartbeat import INTERVAL_S, STALE_S, read_heartbeats
 from cdc.audit.problems import reporting
+from cdc.delayed.waiting import read_waiting
 from cdc.parking.store import ParkingStore
 from cdc.position import SlotGone
 from cdc.position.record import KnownLosses
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     from cdc.audit.heartbeat import Heartbeat
+    from cdc.delayed.waiting import Waiting
     from cdc.position import Position
     from cdc.position.record import LastStop
     from cdc.relay.leadership import RelayConfig
@@ -50,6 +52,7 @@ class RelayStatus:
         last_run: what the last leader stored. That is its position, or a placeholder if
             a polling relay has not finished its first snapshot.
         parked: None if the sink could not be queried.
+        delayed: None if delayed events are not in use, or could not be queried.
 
     """
 
@@ -61,6 +64,7 @@ class RelayStatus:
     parked: int | None = None
     parked_reason: str = ""
     skipped: int | None = None
+    delayed: Waiting | None = None
     problems: list[Problem] = field(default_factory=list)
 
     @property
@@ -150,6 +154,7 @@ async def read_status(
     ):
         await _read_processes(connection, config, status)
         status.lag, alarms = await probe.lag(connection, limits)
+        status.delayed = await read_waiting(connection, config.source)
     split_brains = [] if errors else await find_split_brains(config.target)
     async with reporting("the sink", errors, limit_s), remedies_of(sink):
         await _read_stored(sink, status)
@@ -171,6 +176,7 @@ async def read_status(
         parked=status.parked or 0,
         parked_reason=status.parked_reason,
         alarms=alarms,
+        delayed=status.delayed.alarm if status.delayed else None,
         split_brains=split_brains,
     )
     status.problems = assess(evidence).problems

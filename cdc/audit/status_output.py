@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from cdc.audit.status import RelayStatus
+    from cdc.delayed.waiting import Waiting
 
 
 def status_document(status: RelayStatus) -> dict[str, Any]:
@@ -35,6 +36,8 @@ def status_document(status: RelayStatus) -> dict[str, Any]:
         "lag": status.lag,
         "parked_events": status.parked,
         "skipped_events": status.skipped,
+        "delayed_events": status.delayed.events if status.delayed else None,
+        "delayed_overdue_s": status.delayed.overdue_s if status.delayed else 0.0,
         "position_stored_at": iso_time(position.stored_at_ms) if position else None,
         "last_stop": stop
         and {
@@ -67,8 +70,19 @@ def status_lines(status: RelayStatus) -> Iterator[str]:
     yield field("parked", UNKNOWN if status.parked is None else f"{status.parked:,}")
     if status.skipped:
         yield field("skipped", f"{status.skipped:,}")
+    if status.delayed:
+        yield field("delayed", _delayed(status.delayed))
     yield from _last_stop(status)
     yield from problem_lines(status.problems)
+
+
+def _delayed(waiting: Waiting) -> str:
+    if waiting.events is None:
+        return UNKNOWN
+    overdue = "none"
+    if waiting.overdue_s >= 1:
+        overdue = f"the oldest {show_seconds(waiting.overdue_s)}"
+    return f"{waiting.events:,} waiting, {overdue} overdue"
 
 
 def _lag(status: RelayStatus) -> Iterator[str]:

@@ -12,7 +12,17 @@ from typing import NoReturn
 
 import typer
 
-from cdc.cli import destroy, diagnose, parked, recover, repair, run, runbook, switch
+from cdc.cli import (
+    delayed,
+    destroy,
+    diagnose,
+    parked,
+    recover,
+    repair,
+    run,
+    runbook,
+    switch,
+)
 from cdc.errors import CdcError, ExitCode, exit_code
 from slots.errors import SlotError
 from slots.program import (
@@ -37,6 +47,7 @@ app.add_typer(runbook.commands)
 app.add_typer(recover.commands)
 app.add_typer(repair.commands)
 app.add_typer(parked.commands)
+app.add_typer(delayed.commands)
 app.add_typer(switch.commands)
 app.add_typer(destroy.commands)
 

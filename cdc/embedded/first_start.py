@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
+from cdc.delayed.setup import create_delayed_tables
 from cdc.errors import CdcError, ExitCode, RequirementMissing, exit_code
 from cdc.relay.lock import key_of
 from cdc.setup.init import create_missing_objects
@@ -38,15 +39,22 @@ _log = structlog.get_logger("cdc.app")
 async def set_up_once(settings: Settings) -> None:
     """Do what ``cdc init`` does, unless the relay has a slot or polls already.
 
+    Delayed events may be turned on later, so their tables are created at any start.
     Workers that start together take turns.
     """
     config = _config(settings)
     async with open_connection(config) as connection:
-        if await _source_in_use(connection, config):
+        is_set_up = await _source_in_use(connection, config)
+        if is_set_up and not config.source.moves_delayed:
             return
         await _lock(connection)
         try:
-            for done in await create_missing_objects(settings):
+            creating = (
+                create_delayed_tables(config)
+                if is_set_up
+                else create_missing_objects(settings)
+            )
+            for done in await creating:
                 _log.info("set_up", reason=done)
         except (CdcError, SlotError) as exc:
             # For example, a lost slot. The relay reports it, or recovers by itself.

@@ -46,6 +46,7 @@ _OWN_KINDS: Final = frozenset(
         Kind.PARKED,
         Kind.ROWS_DELETED,
         Kind.TOPIC_LOST,
+        Kind.DELAYED_EVENTS,
         Kind.SPLIT_BRAIN,
         Kind.RETENTION_STALLED,
     }
@@ -189,6 +190,7 @@ class Evidence:
         parked_reason: why the oldest parked event was rejected, if known.
         alarms: the alarms of the slot or the backlog.
         retention: set while pruning is stalled.
+        delayed: set while delayed events are overdue, or cannot be moved.
         split_brains: the hosts that accept writes on an old timeline.
 
     """
@@ -202,6 +204,7 @@ class Evidence:
     parked_reason: str = ""
     alarms: Sequence[Finding] = ()
     retention: Finding | None = None
+    delayed: Finding | None = None
     split_brains: Sequence[SplitBrain] = ()
 
 
@@ -254,8 +257,8 @@ class Health:
 
 def assess(evidence: Evidence) -> Health:
     """Combine the evidence about a relay into its health."""
-    retention = [evidence.retention] if evidence.retention else []
-    findings = *_undelivered(evidence), *retention, *_new_alarms(evidence)
+    background = [alarm for alarm in (evidence.delayed, evidence.retention) if alarm]
+    findings = *_undelivered(evidence), *background, *_new_alarms(evidence)
     return Health(
         evidence.state, tuple(evidence.obstacles), findings, evidence.is_blocked
     )

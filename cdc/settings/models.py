@@ -156,6 +156,11 @@ class OutboxSettings(Group):
         description="the topic template. `{name}` is the value of that column;"
         " `{schema}` and `{table}` name the table",
     )
+    delayed: bool = Field(
+        default=False,
+        description="publish delayed events and tasks when they are due. They wait in"
+        " a table next to each outbox, which `cdc init` then creates",
+    )
 
 
 class RecordSettings(Group):

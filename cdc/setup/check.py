@@ -6,6 +6,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from cdc.check_result import Status, failure, warning
+from cdc.delayed.setup import check_delayed
 from cdc.errors import CdcError, ColumnMissing, MappingError, RecordRefused
 from cdc.parking.store import ParkingStore, required_parking_place
 from cdc.relay.leadership import stored_position
@@ -63,6 +64,7 @@ async def check_all(
             for split in await find_split_brains(config.target)
         ]
         results += await _check_rows(settings, sink, position, with_topics=is_well)
+        results += await check_delayed(config)
     if position is not None:
         results += await _check_last_stop(position, sink, config.on_refused)
     return list(dict.fromkeys(results))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from cdc.delayed.setup import create_delayed_tables
 from cdc.errors import CdcError, SettingsError
 from cdc.parking.store import required_parking_place
 from cdc.setup.plan import UP_TO_DATE
@@ -49,7 +50,8 @@ async def create_missing_objects(
         # role may lack the privilege to create tables.
         with suppress(CdcError, SlotError):
             done += await sink.parking.make()
-    return done + await setup_of(settings).init(positions, approved)
+    done += await setup_of(settings).init(positions, approved)
+    return done + await create_delayed_tables(config, approved)
 
 
 def with_queues(sink: Sink) -> Sink:

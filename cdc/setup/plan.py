@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from typing import TYPE_CHECKING, Final
 
+from cdc.delayed.setup import with_delayed_tables
 from cdc.errors import SettingsError
 from cdc.sinks.stores.parking_table import TableParking
 from cdc.sinks.stores.source_table import tables_of
@@ -82,6 +83,7 @@ async def _plan(settings: Settings, catalog: Catalog | None, *, upgrade: bool) -
     if catalog is not None and upgrade:
         indexes = await age_index_steps(catalog, relay_of(settings).source)
         plan = plan._replace(tables=[*plan.tables, *indexes])
+    plan = await with_delayed_tables(plan, catalog, relay_of(settings).source, role)
     return plan._replace(
         access=[*plan.access, _outbox_grants(settings, role)],
         sink=await _sink_steps(settings, catalog, role),

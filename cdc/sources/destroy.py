@@ -9,6 +9,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
+from cdc.delayed.setup import kept_by_destroy
 from cdc.errors import OperatorNeeded, RequirementMissing, SinkDenied
 from cdc.parking.log import ParkedLog
 from cdc.position.identity import Change, compare, recorded_tables
@@ -159,6 +160,7 @@ class Destroy:
         )
         for source in self._sources:
             await source.plan_removal(relay, teardown)
+        teardown.kept += await kept_by_destroy(connection, self._slot.source)
 
     async def _describes_this_database(
         self, connection: PooledConnection, position: Position, teardown: Teardown

@@ -59,6 +59,7 @@ class Kind(enum.StrEnum):
     BACKLOG = "backlog"
     ROWS_DELETED = "rows_deleted"
     TOPIC_LOST = "topic_lost"
+    DELAYED_EVENTS = "delayed_events"
     SPLIT_BRAIN = "split_brain"
     RETENTION_STALLED = "retention_stalled"
     SYNCHRONOUS_STANDBY = "synchronous_standby"
@@ -76,6 +77,7 @@ class Kind(enum.StrEnum):
             Kind.BACKLOG,
             Kind.ROWS_DELETED,
             Kind.TOPIC_LOST,
+            Kind.DELAYED_EVENTS,
             Kind.SPLIT_BRAIN,
             Kind.RETENTION_STALLED,
             Kind.SYNCHRONOUS_STANDBY,

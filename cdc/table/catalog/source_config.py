@@ -36,6 +36,7 @@ class SourceConfig:
             if unknown.
         is_takeover: an existing slot's previous consumer has delivered every row before
             the slot's LSN.
+        moves_delayed: the relay moves delayed events into the outbox tables.
 
     """
 
@@ -48,6 +49,7 @@ class SourceConfig:
     time_column: str = "created_at"
     time_zone: str = ""
     is_takeover: bool = False
+    moves_delayed: bool = False
 
     @property
     def uses_publication(self) -> bool:

@@ -134,6 +134,8 @@ def candidates(role: str, types: Mapping[str, str]) -> list[str]:
 
 def looks_like_outbox(table: str, types: Mapping[str, str]) -> bool:
     """Return whether a table is probably an application's outbox."""
+    if "due_error" in types:  # the table in which an outbox's delayed events wait
+        return False
     if not candidates("payload", types) or re.search(
         "inbox|^walferry", normalized_name(table)
     ):

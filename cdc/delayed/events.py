@@ -1,0 +1,117 @@
+"""Lists and cancels delayed events, for ``cdc delayed``."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+from psycopg import sql
+
+from cdc.delayed.catalog import read_delayed_tables
+from cdc.errors import RequirementMissing, SettingsError
+from cdc.table.catalog.statements import statement
+from slots.postgres import connect, statement_limit
+from slots.postgres.connection import STATEMENT_LIMIT_S
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from cdc.delayed.catalog import DelayedTable
+    from cdc.relay.leadership import RelayConfig
+    from slots.postgres import Connection
+
+# Each half can use one of the two partial indexes.
+_LIST: Final = """
+SELECT date_part('epoch', due_at), due_name,
+       coalesce(to_char(due_at, 'YYYY-MM-DD"T"HH24:MI:SS"Z"'), due_at::text),
+       {3}::text, {4}::text, {5}::text, due_error
+  FROM ((SELECT * FROM {0} WHERE {1} AND due_error IS NULL
+          ORDER BY due_at, due_seq LIMIT {2})
+        UNION ALL
+        (SELECT * FROM {0} WHERE {1} AND due_error IS NOT NULL
+          ORDER BY due_at, due_seq LIMIT {2})) AS earliest
+ ORDER BY due_at, due_seq
+"""
+_LOCK_LIMIT_S: Final = 10.0
+"""Longer than a move, for which a cancellation may have to wait."""
+
+
+@dataclass(frozen=True, slots=True)
+class DelayedEvent:
+    """A waiting event. ``table`` is its outbox, and ``error`` why that rejects it."""
+
+    table: str
+    name: str
+    due_at: str
+    id: str | None
+    type: str | None
+    key: str | None
+    error: str | None
+
+
+async def list_events(
+    config: RelayConfig, outbox: str, names: Sequence[str], limit: int
+) -> list[DelayedEvent]:
+    """Return the earliest events; a non-empty ``outbox`` or ``names`` selects some."""
+    mapped, found = config.mapping.columns, []
+    async with await connect(config.target) as connection:
+        for table in await _tables(connection, config, outbox):
+            columns = [
+                _column(table, choices)
+                for choices in (mapped.id, mapped.type, mapped.key)
+            ]
+            selection = _is_named(names) if names else True
+            query = statement(_LIST, table.name, selection, limit, *columns)
+            for due_s, *fields in await connection.rows(query.encode()):
+                found.append((due_s, DelayedEvent(str(table.outbox), *fields)))
+    return [event for _, event in sorted(found, key=lambda pair: pair[0])[:limit]]
+
+
+async def cancel_events(
+    config: RelayConfig, outbox: str, names: Sequence[str]
+) -> list[str]:
+    """Delete the named events of one outbox; return the names of those that waited."""
+    async with await connect(config.target) as connection:
+        table, *others = await _tables(connection, config, outbox)
+        if others:
+            raise SettingsError(
+                "several outboxes have delayed events, and each has its own names",
+                hint="choose one with --table; `cdc delayed list` shows each event's",
+            )
+        query = statement(
+            "DELETE FROM {} WHERE {} RETURNING due_name", table.name, _is_named(names)
+        )
+        async with statement_limit(connection, STATEMENT_LIMIT_S, lock_s=_LOCK_LIMIT_S):
+            return [name for (name,) in await connection.rows(query.encode())]
+
+
+async def _tables(
+    connection: Connection, config: RelayConfig, outbox: str
+) -> list[DelayedTable]:
+    tables = await read_delayed_tables(connection, config.source.tables)
+    if not tables:
+        raise RequirementMissing(
+            "no outbox of this relay has a table for delayed events",
+            hint="set CDC_OUTBOX__DELAYED=true, and run: cdc init",
+        )
+    chosen = [
+        table
+        for table in tables
+        if outbox
+        in {"", str(table.outbox), table.outbox.name, str(table.name), table.name.name}
+    ]
+    if not chosen:
+        raise SettingsError(
+            f"--table: {outbox} is not an outbox with delayed events",
+            hint=f"name one of CDC_OUTBOX__TABLES, such as {tables[0].outbox}",
+        )
+    return chosen
+
+
+def _is_named(names: Sequence[str]) -> sql.Composable:
+    return sql.SQL("due_name = ANY ({}::text[])").format(list(names))
+
+
+def _column(table: DelayedTable, choices: Sequence[str]) -> sql.Composable:
+    existing = (sql.Identifier(name) for name in choices if name in table.columns)
+    return next(existing, sql.NULL)

@@ -1,0 +1,132 @@
+"""The statements that move due rows into the outbox.
+
+They have no parameters, so that each is a whole transaction in one message. A relay
+that freezes or is cut off then holds no row lock that a cancellation would wait for.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from psycopg import sql
+
+from cdc.relay.lock import key_of
+from cdc.table.catalog.statements import statement
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from cdc.delayed.catalog import DelayedTable
+    from cdc.table.catalog.source_config import SourceConfig
+
+# The outbox's triggers and defaults expect an application's session settings.
+#
+# The advisory lock keeps the order if several relays share the table. A column that was
+# added since the catalog was read would be lost, so nothing moves in that case. A row
+# that is being cancelled or replaced is skipped until that transaction ends.
+_MOVE: Final = """
+SET LOCAL search_path TO DEFAULT; SET LOCAL TimeZone TO {time_zone};
+WITH due AS (
+    DELETE FROM {table} WHERE due_name = ANY (ARRAY(
+        SELECT due_name FROM {table}
+         WHERE due_at <= pg_catalog.now() AND {selection} AND (
+               SELECT relnatts = {columns_ever}
+                      AND pg_catalog.pg_try_advisory_xact_lock({lock})
+                 FROM pg_catalog.pg_class WHERE oid = {oid}::oid)
+         ORDER BY due_at, due_seq LIMIT {limit} FOR UPDATE SKIP LOCKED))
+    RETURNING *
+), inserted AS (
+    INSERT INTO {outbox} ({columns}) SELECT {values} FROM due ORDER BY due_at, due_seq
+)
+SELECT pg_catalog.count(*) FROM due
+"""
+
+
+def move(
+    table: DelayedTable, config: SourceConfig, limit: int, names: Sequence[str] = ()
+) -> bytes:
+    """Move the named rows, or else the earliest that have not failed; count them."""
+    values = _values(table, config.time_column)
+    named = sql.SQL("due_name = ANY ({}::text[])").format(list(names))
+    return (
+        sql.SQL(_MOVE)
+        .format(
+            table=sql.Identifier(table.name.schema, table.name.name),
+            outbox=sql.Identifier(table.outbox.schema, table.outbox.name),
+            time_zone=config.time_zone or sql.DEFAULT,
+            selection=named if names else sql.SQL("due_error IS NULL"),
+            columns_ever=table.columns_ever,
+            oid=table.oid,
+            lock=key_of(f"delayed {table.name}"),
+            limit=limit,
+            columns=sql.SQL(", ").join(map(sql.Identifier, values)),
+            values=sql.SQL(", ").join(values.values()),
+        )
+        .as_bytes(None)
+    )
+
+
+def _values(table: DelayedTable, age_column: str) -> dict[str, sql.Composable]:
+    """Return what to insert into each column; the outbox fills in the others.
+
+    A copied creation time would let retention delete the row at once, and polling
+    would miss a copied ``txid``. A column that the outbox lacks is kept, so that the
+    move fails instead of dropping its values.
+    """
+    values: dict[str, sql.Composable] = {
+        name: sql.Identifier(name) for name in table.columns
+    }
+    for name, column in table.outbox_columns.items():
+        is_filled = column.has_default and name in {"txid", "seq", age_column}
+        if is_filled or column.is_generated:
+            values.pop(name, None)
+        elif name == age_column and column.type.startswith(("timestamp", "date")):
+            values[name] = sql.SQL("pg_catalog.now()")
+    return values
+
+
+def seconds_until_due(tables: Sequence[DelayedTable]) -> bytes:
+    """Select an array with the time until each table's next event, or infinity."""
+    parts = [
+        statement(
+            "(SELECT date_part('epoch', coalesce(min(due_at), 'infinity'))"
+            " - date_part('epoch', now()) FROM {} WHERE due_error IS NULL)",
+            table.name,
+        )
+        for table in tables
+    ]
+    return f"SELECT ARRAY[{', '.join(parts)}]::float8[]".encode()
+
+
+def due_rows(table: DelayedTable, limit: int) -> bytes:
+    """Select the name and number of the rows that :func:`move` would take."""
+    return statement(
+        "SELECT due_name, due_seq FROM {} WHERE due_error IS NULL AND due_at <= now()"
+        " ORDER BY due_at, due_seq LIMIT {}",
+        table.name,
+        limit,
+    ).encode()
+
+
+def failed_rows(table: DelayedTable, after_seq: int, limit: int) -> bytes:
+    """Select the name and number of the next rows that could not be moved."""
+    return statement(
+        "SELECT due_name, due_seq FROM {} WHERE due_error IS NOT NULL"
+        " AND due_at <= now() AND due_seq > {} ORDER BY due_seq LIMIT {}",
+        table.name,
+        after_seq,
+        limit,
+    ).encode()
+
+
+def mark_failed(table: DelayedTable, name: str, seq: int, error: str) -> bytes:
+    """Store a row's error unless it was replaced; select a row if the error is new."""
+    return statement(
+        "UPDATE {0} SET due_error = {3} WHERE due_name = (SELECT due_name FROM {0}"
+        " WHERE due_name = {1} AND due_seq = {2} AND due_error IS DISTINCT FROM {3}"
+        " FOR UPDATE SKIP LOCKED) RETURNING true",
+        table.name,
+        name,
+        seq,
+        error,
+    ).encode()

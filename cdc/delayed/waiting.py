@@ -1,0 +1,111 @@
+"""Counts the delayed events that wait, and decides whether they need an operator."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from cdc.check_result import Status
+from cdc.delayed.catalog import read_delayed_tables
+from cdc.delayed.requirements import ENABLE, unmet_requirements
+from cdc.table.catalog.statements import statement
+from slots.state import Finding, Kind, Level
+from slots.state.limits import show_seconds
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from cdc.delayed.catalog import DelayedTable
+    from cdc.table.catalog.source_config import SourceConfig
+    from slots.postgres import Connection
+
+OVERDUE_S: Final = 60.0
+_COUNTED_ROWS: Final = 100_000
+"""A larger count is taken from Postgres' statistics, so that its cost is bounded."""
+
+_MEASURE: Final = """
+SELECT CASE WHEN counted < {2} THEN counted
+            ELSE greatest(counted, pg_stat_get_live_tuples({1}::oid)) END,
+       date_part('epoch', now() - greatest('epoch', least(
+           now(), failed.due_at, (SELECT min(due_at) FROM {0} WHERE due_error IS NULL)
+       ))),
+       failed.due_error
+  FROM (SELECT count(*) AS counted FROM (SELECT FROM {0} LIMIT {2}) AS up_to) AS total
+  LEFT JOIN (SELECT due_at, due_error FROM {0}
+              WHERE due_error IS NOT NULL AND due_at <= now()
+              ORDER BY due_at LIMIT 1) AS failed ON true
+"""
+_REPAIR: Final = (
+    "`cdc delayed` lists such events: fix the cause, and the relay retries them, or"
+    " cancel them"
+)
+_INVESTIGATE: Final = (
+    "if the relay is streaming, see its log and `cdc check`; `cdc delayed` lists the"
+    " events"
+)
+
+
+class Waiting(NamedTuple):
+    """The delayed events of all of a relay's outboxes.
+
+    Attributes:
+        events: how many wait, due or not; None if a table may not be read.
+        overdue_s: how long the oldest has been due, even if it cannot be moved.
+
+    """
+
+    events: int | None
+    overdue_s: float
+    alarm: Finding | None
+
+
+class _Sample(NamedTuple):
+    table: DelayedTable
+    events: int
+    overdue_s: float
+    error: str | None
+
+
+async def read_waiting(connection: Connection, config: SourceConfig) -> Waiting | None:
+    """Measure what waits; return None if delayed events are not in use."""
+    tables = await read_delayed_tables(connection, config.tables)
+    if not (tables or config.moves_delayed):
+        return None
+    samples = []
+    for table in tables:
+        if table.is_readable:
+            query = statement(_MEASURE, table.name, table.oid, _COUNTED_ROWS)
+            (row,) = await connection.rows(query.encode())
+            samples.append(_Sample(table, *row))
+    events = sum(sample.events for sample in samples)
+    overdue_s = max((sample.overdue_s for sample in samples), default=0.0)
+    alarm = _alarm(overdue_s, _obstacle(tables, samples, config), config)
+    return Waiting(events if len(samples) == len(tables) else None, overdue_s, alarm)
+
+
+def _obstacle(
+    tables: Sequence[DelayedTable], samples: Sequence[_Sample], config: SourceConfig
+) -> tuple[str, str] | None:
+    """Return what keeps events from being moved or counted, and its remedy."""
+    for result in unmet_requirements(tables, config):
+        if result.status is Status.FAILURE or not config.moves_delayed:
+            return result.detail, result.remedy
+    for sample in samples:
+        if sample.error is not None:
+            text = f"{sample.table.outbox} rejects a delayed event: {sample.error}"
+            return text, _REPAIR
+    return None
+
+
+def _alarm(
+    overdue_s: float, obstacle: tuple[str, str] | None, config: SourceConfig
+) -> Finding | None:
+    if overdue_s < OVERDUE_S:
+        return (
+            Finding(Kind.DELAYED_EVENTS, Level.WARNING, *obstacle) if obstacle else None
+        )
+    text, remedy = f"a delayed event is {show_seconds(overdue_s)} overdue", _INVESTIGATE
+    if obstacle:
+        text, remedy = f"{text}, and {obstacle[0]}", obstacle[1]
+    elif not config.moves_delayed:
+        text, remedy = f"{text}, and CDC_OUTBOX__DELAYED is off", ENABLE
+    return Finding(Kind.DELAYED_EVENTS, Level.CRITICAL, text, remedy)
