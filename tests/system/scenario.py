@@ -6,7 +6,12 @@ import random
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
-from tests.system import losses, maintenance, redis_steps  # noqa: F401 - they add steps
+from tests.system import (  # noqa: F401 - they add steps
+    delayed,
+    losses,
+    maintenance,
+    redis_steps,
+)
 from tests.system.steps import STEPS
 
 # A value that is listed twice is twice as likely. Shrinking prefers the first one.

@@ -78,6 +78,7 @@ class System(contextlib.AsyncExitStack):
         self.is_just_promoted = False
         # The alarms that earlier steps justify, and those that they require.
         self.allowed_alarms, self.due_alarms = set(), set()
+        self.moves_delayed = False
         self.rng = None
         self.log = []
         self._began = time.monotonic()
@@ -160,6 +161,7 @@ class System(contextlib.AsyncExitStack):
             "CDC_SLOT__STREAMING": str(chosen["decoding"] != "spilled"),
             "CDC_ON_REFUSED": chosen["rejected"],
             "CDC_ON_SLOT_LOSS": chosen["slot_loss"],
+            "CDC_OUTBOX__DELAYED": str(self.moves_delayed),
             "CDC_GRACE_S": "1",
             "CDC_POLLING__INTERVAL_S": "0.2",
             "CDC_BACKOFF__MAX_S": "1",
