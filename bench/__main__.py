@@ -19,6 +19,7 @@ from bench.audit import audit
 from bench.broker import Broker
 from bench.catch_up import catch_up
 from bench.cost import cost
+from bench.delayed import delayed
 from bench.distant import distant
 from bench.fleet import fleet
 from bench.growth import growth
@@ -51,6 +52,7 @@ SCENARIOS: Final[Mapping[str, Callable[[Session], Awaitable[None]]]] = {
     "large-outbox": large_outbox,
     "recovery": recovery,
     "polling": polling,
+    "delayed": delayed,
     "library": library,
     "catch-up": catch_up,
     "latency": latency,
