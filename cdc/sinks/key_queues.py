@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final, Generic, NamedTuple, TypeVar
 
 from cdc.sinks.concurrency import ConcurrencyLimit
 from cdc.sinks.failures import Busy, TimedOut
-from cdc.sinks.pace import LONGEST_INTERVAL_S, Pace
+from cdc.sinks.pace import BRIEF_BACKOFF_S, LONGEST_INTERVAL_S, Pace
 
 if TYPE_CHECKING:
     from collections.abc import Hashable, Iterator
@@ -27,7 +27,7 @@ BatchT = TypeVar("BatchT")
 OUTAGE_KEYS: Final = 10
 """A topic is down once this many new events have failed with no success since."""
 
-_BRIEF_BACKOFF_S: Final = 1.0
+_FIRST_BACKOFF_S: Final = 0.1
 
 _ASKING_KEYS: Final = 3
 """A topic that is down pauses while this many of its keys have been told to wait."""
@@ -242,8 +242,10 @@ class KeyQueues(Generic[BatchT]):
                 topic.limit.timed_out(queue.request)
         if is_busy := isinstance(error, Busy):
             topic.pace.refused(is_down=topic.is_down)
-        queue.backoff_s = topic.pace.backoff_after(queue.backoff_s, is_busy=is_busy)
-        queue.was_just_refused = is_busy and queue.backoff_s < _BRIEF_BACKOFF_S
+            queue.backoff_s = topic.pace.backoff_after(queue.backoff_s, topic.keys)
+        else:
+            queue.backoff_s = max(2 * queue.backoff_s, _FIRST_BACKOFF_S)
+        queue.was_just_refused = is_busy and queue.backoff_s < BRIEF_BACKOFF_S
         queue.failures += 1
         topic.has_failed = True
         self.release(queue)

@@ -15,6 +15,9 @@ from typing import Final
 LONGEST_INTERVAL_S: Final = 0.125
 """Also the interval of a topic that is down."""
 
+BRIEF_BACKOFF_S: Final = 1.0
+"""A key counts as just refused until its backoff has grown to this."""
+
 _RESTING_S: Final = 0.0002
 _SHORTEST_S: Final = 0.001
 """Shorter intervals are not enforced, so occasional refusals cost nothing."""
@@ -25,8 +28,7 @@ _MOST_REFUSALS: Final = 16
 _STEP: Final = 1.08
 _SPEED_UP: Final = 0.8
 
-_FIRST_BACKOFF_S: Final = 0.1
-_FIRST_BUSY_BACKOFF_S: Final = 0.01
+_FIRST_BACKOFF_S: Final = 0.01
 _LIMITED_BACKOFF_FACTOR: Final = 1.3
 
 
@@ -65,15 +67,17 @@ class Pace:
             self._set(self._exact_s * _SPEED_UP)
         self._refusals, self._is_limited = 0, was_just_refused
 
-    def backoff_after(self, previous_s: float, *, is_busy: bool) -> float:
-        """Return a key's next backoff; ``previous_s`` is 0 at its first failure.
+    def backoff_after(self, previous_s: float, keys: int) -> float:
+        """Return a refused key's next backoff; ``previous_s`` is 0 the first time.
 
         Behind a rate limiter it grows slowly, so that no unlucky key falls far behind.
+        It stays short if the topic has few ``keys`` queued: they cause little load, and
+        the limiter would be idle while all of them wait.
         """
-        if not is_busy:
-            return max(2 * previous_s, _FIRST_BACKOFF_S)
         factor = _LIMITED_BACKOFF_FACTOR if self._is_limited and self.interval_s else 2
-        return max(factor * previous_s, _FIRST_BUSY_BACKOFF_S)
+        # Even if jitter halves it, each key gets a turn at the slowest pace.
+        longest_s = max(BRIEF_BACKOFF_S, 2 * keys * LONGEST_INTERVAL_S)
+        return min(max(factor * previous_s, _FIRST_BACKOFF_S), longest_s)
 
     def _set(self, seconds: float) -> None:
         self._exact_s = min(max(seconds, _RESTING_S), LONGEST_INTERVAL_S)

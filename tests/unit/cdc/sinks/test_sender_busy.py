@@ -59,7 +59,14 @@ def failing_if(condition, error):
 
 @pytest.mark.parametrize(
     ("per_s", "keys", "work_s"),
-    [(10, 1, 0.003), (10, 3, 0.003), (10, 200, 0.003), (10, 200, 0.5), (2, 200, 0.02)],
+    [
+        (10, 1, 0.003),
+        (10, 5, 0.003),
+        (10, 8, 0.1),
+        (10, 200, 0.003),
+        (10, 200, 0.5),
+        (2, 200, 0.02),
+    ],
 )
 async def test_rate_follows_a_limiter_and_recovers_without_it(per_s, keys, work_s):
     async with Gateway(order=limited(per_s, work_s)) as sink:
@@ -71,7 +78,7 @@ async def test_rate_follows_a_limiter_and_recovers_without_it(per_s, keys, work_
             await delivery
 
         assert 200 / (now() - began) > 0.7 * per_s
-        assert sink.attempts.total() < 200 * (3 if per_s == 10 else 5)
+        assert sink.attempts.total() < 200 * (3.5 if per_s == 10 else 5)
 
         sink.routes.clear()
         began = now()
