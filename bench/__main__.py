@@ -32,6 +32,7 @@ from bench.machine import machine
 from bench.peers import peers
 from bench.polling import polling
 from bench.rabbitmq import rabbitmq
+from bench.rate_limit import rate_limit
 from bench.recovery import recovery
 from bench.report import Report
 from bench.session import Options, Session
@@ -64,6 +65,7 @@ SCENARIOS: Final[Mapping[str, Callable[[Session], Awaitable[None]]]] = {
     "audit": audit,
     "rabbitmq": rabbitmq,
     "http": http,
+    "rate-limit": rate_limit,
     "redis": redis,
     "peers": peers,
 }

@@ -25,10 +25,7 @@ _NO_CONTENT: Final = b"HTTP/1.1 204 No Content\r\n\r\n"
 async def http(session: Session) -> None:
     """Measure signed requests to a receiver on loopback."""
     session.report.version("aiohttp", version("aiohttp"))
-    receiver, loop = _Receiver(), asyncio.get_running_loop()
-    server = await loop.create_server(lambda: _Connection(receiver), "127.0.0.1", 0)
-    async with server:
-        receiver.address = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/in"
+    async with receiving() as receiver:
         key = base64.b64encode(secrets.token_bytes(32)).decode()
         comparison = Comparison(
             title="HTTP",
@@ -44,6 +41,16 @@ async def http(session: Session) -> None:
             least_ratio=0.8,
         )
         await compare(session, comparison)
+
+
+@asynccontextmanager
+async def receiving() -> AsyncIterator[_Receiver]:
+    """Run a receiver on loopback that accepts and counts every request."""
+    receiver, loop = _Receiver(), asyncio.get_running_loop()
+    server = await loop.create_server(lambda: _Connection(receiver), "127.0.0.1", 0)
+    async with server:
+        receiver.address = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/in"
+        yield receiver
 
 
 class _Receiver:

@@ -8,11 +8,16 @@ import os
 import pwd
 import sys
 from contextlib import asynccontextmanager, suppress
+from typing import TYPE_CHECKING
 
 from cdc.local import PortLease
 from cdc.local.ports import LOOPBACK, is_listening
 from tests.servers.conda_forge import programs
 from tests.waiting import eventually
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Mapping
+    from pathlib import Path
 
 _NGINX_VERSION = "1.31.1"
 _NGINX = """
@@ -28,16 +33,25 @@ http {{
     fastcgi_temp_path fastcgi;
     scgi_temp_path scgi;
     uwsgi_temp_path uwsgi;
+    {limit}
     server {{
         listen {address};
         {locations}
     }}
 }}
 """
+_LIMIT = """
+    limit_req_zone $binary_remote_addr zone=clients:1m rate={per_s}r/s;
+    limit_req zone=clients;
+    limit_req_status {status};
+    error_log limited.log;
+"""
 
 
 @asynccontextmanager
-async def _serving(lease, folder, *command, **variables):
+async def _serving(
+    lease: PortLease, folder: Path, *command: str | Path, **variables: str
+) -> AsyncIterator[str]:
     """Run a server in a folder, which is also its home; yield its URL."""
     environment = os.environ | variables | {"HOME": str(folder)}
     process = await asyncio.create_subprocess_exec(
@@ -57,7 +71,9 @@ async def _serving(lease, folder, *command, **variables):
 
 
 @asynccontextmanager
-async def gunicorn(folder, application, **variables):
+async def gunicorn(
+    folder: Path, application: str, **variables: str
+) -> AsyncIterator[str]:
     """Serve ``module:name`` from a folder, with one synchronous worker."""
     with PortLease() as lease:
         address = f"{LOOPBACK}:{lease.port}"
@@ -67,7 +83,9 @@ async def gunicorn(folder, application, **variables):
 
 
 @asynccontextmanager
-async def uvicorn(folder, application, **variables):
+async def uvicorn(
+    folder: Path, application: str, **variables: str
+) -> AsyncIterator[str]:
     """Serve ``module:name`` from a folder."""
     with PortLease() as lease:
         command = sys.executable, "-m", "uvicorn", f"--port={lease.port}", application
@@ -76,8 +94,14 @@ async def uvicorn(folder, application, **variables):
 
 
 @asynccontextmanager
-async def nginx(folder, upstreams):
-    """Proxy each path in ``upstreams`` to its URL."""
+async def nginx(
+    folder: Path, upstreams: Mapping[str, str], *, per_s: int = 0, status: int = 503
+) -> AsyncIterator[str]:
+    """Proxy each path in ``upstreams`` to its URL.
+
+    With ``per_s``, requests above that rate get ``status``; no burst is allowed.
+    They are logged in the folder's ``limited.log``.
+    """
     program = await asyncio.to_thread(programs, "nginx", _NGINX_VERSION)
     locations = "\n".join(
         f"location {path} {{ proxy_pass {url}; }}" for path, url in upstreams.items()
@@ -87,6 +111,7 @@ async def nginx(folder, upstreams):
         config.write_text(
             _NGINX.format(
                 address=address,
+                limit=_LIMIT.format(per_s=per_s, status=status) if per_s else "",
                 locations=locations,
                 user=pwd.getpwuid(os.getuid()).pw_name,
                 group=grp.getgrgid(os.getgid()).gr_name,
