@@ -10,34 +10,22 @@ that no worker reads.
 
 from __future__ import annotations
 
-import json
 import re
-from base64 import b64decode, b64encode
 from bisect import bisect
-from datetime import UTC, datetime
-from decimal import Decimal
-from functools import reduce
-from operator import getitem
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import TYPE_CHECKING, Final
 
-from pydantic import BaseModel, Field, ValidationError
+from pydantic import BaseModel, Field
 
-from cdc.outbox.headers_column import PREBUILT_HEADER
+from cdc.sinks.kombu_message import TaskHeader
 from cdc.sinks.redis.keys import check_key
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Iterable
 
     from cdc.outbox import Event
     from cdc.sinks.redis.entry import Command
 
 _MAX_PRIORITY: Final = 9
-_TYPED: Final[dict[str, Callable[[Any], tuple[str, str]]]] = {
-    "base64": lambda text: ("base64", text),
-    "timestamp": lambda at: ("datetime", datetime.fromtimestamp(at, UTC).isoformat()),
-    "decimal": lambda parts: ("decimal", str(Decimal(parts[1]).scaleb(-parts[0]))),
-}
-"""For each kind in ``typed_headers``, the type and value in kombu's JSON."""
 
 
 class Transport(BaseModel):
@@ -58,13 +46,7 @@ class Transport(BaseModel):
     channel: str = ""
 
 
-class _Header(BaseModel):
-    exchange: str
-    routing_key: str
-    mandatory: bool = True
-    body: Literal["text", "base64"] = "text"
-    properties: dict[str, Any] = {}
-    typed_headers: list[Any] = []
+class _Header(TaskHeader):
     redis: Transport | None = None
 
 
@@ -81,22 +63,14 @@ class Task:
     """
 
     def __init__(self, event: Event, *, database: int, prefix: str) -> None:
-        try:
-            header = _Header.model_validate_json(
-                dict(event.headers)[PREBUILT_HEADER] or b""
-            )
-        except ValidationError as exc:
-            error = exc.errors()[0]
-            place = ".".join(map(str, (PREBUILT_HEADER, *error["loc"])))
-            raise ValueError(f"header {place} is invalid: {error['msg']}") from None
-        self._header = header
+        self._header = header = _Header.of(event)
         self._transport = header.redis or Transport.model_validate({"prefix": prefix})
         if self._transport.database not in (None, database):
             raise ValueError(
                 f"its workers read database {self._transport.database}, but"
                 f" CDC_REDIS__URL names database {database}"
             )
-        self._message = _message(event, header)
+        self._message = header.envelope(event)
 
     @property
     def is_for_redis(self) -> bool:
@@ -156,42 +130,3 @@ def _matches(pattern: str, routing_key: str) -> bool:
         return re.match(pattern, routing_key) is not None
     except re.error:
         return False
-
-
-def _message(event: Event, header: _Header) -> str:
-    properties = dict(header.properties)
-    headers = properties.pop("headers", None) or {}
-    try:
-        for (*parents, last), kind, exact in header.typed_headers:
-            name, value = _TYPED[kind](exact)
-            typed = {"__type__": name, "__value__": value}
-            reduce(getitem, parents, headers)[last] = typed
-    except (LookupError, TypeError, ValueError, ArithmeticError, OSError):
-        raise ValueError("typed_headers must list [path, type, value]") from None
-    message = {
-        "body": b64encode(_body(event.value, header.body)).decode(),
-        "content-encoding": properties.pop("content_encoding", None),
-        "content-type": properties.pop("content_type", None),
-        "headers": headers,
-        "properties": {
-            "priority": 0,
-            **properties,
-            "delivery_info": {
-                "exchange": header.exchange,
-                "routing_key": header.routing_key,
-            },
-            "body_encoding": "base64",
-            "delivery_tag": event.event_id,
-        },
-    }
-    return json.dumps(message)
-
-
-def _body(payload: bytes | None, form: str) -> bytes:
-    try:
-        text = json.loads(payload or b"")
-        return str.encode(text) if form == "text" else b64decode(text, validate=True)
-    except (ValueError, TypeError, RecursionError):
-        raise ValueError(
-            f"the payload must be a JSON string with the message's body as {form}"
-        ) from None

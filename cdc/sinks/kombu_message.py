@@ -1,0 +1,91 @@
+"""Converts a Celery task row to the JSON that kombu sends through Redis and SQS.
+
+The row is a prebuilt AMQP message: its payload is the body, and one header has the
+rest. This module does no I/O.
+"""
+
+from __future__ import annotations
+
+import json
+from base64 import b64decode, b64encode
+from datetime import UTC, datetime
+from decimal import Decimal
+from functools import reduce
+from operator import getitem
+from typing import TYPE_CHECKING, Any, Final, Literal, Self
+
+from pydantic import BaseModel, ValidationError
+
+from cdc.outbox.headers_column import PREBUILT_HEADER
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from cdc.outbox import Event
+
+_TYPED: Final[dict[str, Callable[[Any], tuple[str, str]]]] = {
+    "base64": lambda text: ("base64", text),
+    "timestamp": lambda at: ("datetime", datetime.fromtimestamp(at, UTC).isoformat()),
+    "decimal": lambda parts: ("decimal", str(Decimal(parts[1]).scaleb(-parts[0]))),
+}
+"""For each kind in ``typed_headers``, the type and value in kombu's JSON."""
+
+
+class TaskHeader(BaseModel):
+    """The header of a prebuilt message. A sink adds its transport's member."""
+
+    exchange: str
+    routing_key: str
+    mandatory: bool = True
+    body: Literal["text", "base64"] = "text"
+    properties: dict[str, Any] = {}
+    typed_headers: list[Any] = []
+
+    @classmethod
+    def of(cls, event: Event) -> Self:
+        """Parse an event's header; raise ValueError if it is invalid."""
+        try:
+            return cls.model_validate_json(dict(event.headers)[PREBUILT_HEADER] or b"")
+        except ValidationError as exc:
+            error = exc.errors()[0]
+            place = ".".join(map(str, (PREBUILT_HEADER, *error["loc"])))
+            raise ValueError(f"header {place} is invalid: {error['msg']}") from None
+
+    def envelope(self, event: Event, **more_properties: str) -> str:
+        """Return kombu's JSON message; raise ValueError if the row is invalid."""
+        properties = self.properties | more_properties
+        headers = properties.pop("headers", None) or {}
+        try:
+            for (*parents, last), kind, exact in self.typed_headers:
+                name, value = _TYPED[kind](exact)
+                typed = {"__type__": name, "__value__": value}
+                reduce(getitem, parents, headers)[last] = typed
+        except (LookupError, TypeError, ValueError, ArithmeticError, OSError):
+            raise ValueError("typed_headers must list [path, type, value]") from None
+        message = {
+            "body": b64encode(_body(event.value, self.body)).decode(),
+            "content-encoding": properties.pop("content_encoding", None),
+            "content-type": properties.pop("content_type", None),
+            "headers": headers,
+            "properties": {
+                "priority": 0,
+                **properties,
+                "delivery_info": {
+                    "exchange": self.exchange,
+                    "routing_key": self.routing_key,
+                },
+                "body_encoding": "base64",
+                "delivery_tag": event.event_id,
+            },
+        }
+        return json.dumps(message)
+
+
+def _body(payload: bytes | None, form: str) -> bytes:
+    try:
+        text = json.loads(payload or b"")
+        return str.encode(text) if form == "text" else b64decode(text, validate=True)
+    except (ValueError, TypeError, RecursionError):
+        raise ValueError(
+            f"the payload must be a JSON string with the message's body as {form}"
+        ) from None
