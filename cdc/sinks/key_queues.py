@@ -17,7 +17,7 @@ from cdc.sinks.failures import Busy, TimedOut
 from cdc.sinks.pace import BRIEF_BACKOFF_S, LONGEST_INTERVAL_S, Pace
 
 if TYPE_CHECKING:
-    from collections.abc import Hashable, Iterator
+    from collections.abc import Callable, Hashable, Iterator
 
     from cdc.errors import CdcError
     from cdc.outbox import Event
@@ -154,7 +154,12 @@ class KeyQueues(Generic[BatchT]):
 
     """
 
-    def __init__(self, concurrency: int) -> None:
+    def __init__(
+        self,
+        concurrency: int,
+        topic_of: Callable[[Event], str] = lambda event: event.topic,
+    ) -> None:
+        self._topic_of = topic_of
         self._queues: dict[Hashable, KeyQueue[BatchT]] = {}
         self._topics: dict[str, Topic[BatchT]] = {}
         self._ready: list[tuple[int, Topic[BatchT]]] = []
@@ -176,7 +181,7 @@ class KeyQueues(Generic[BatchT]):
         if (queue := self._queues.get(key)) is not None:
             queue.events.append(queued)
             return
-        topic = self._join(event.topic)
+        topic = self._join(self._topic_of(event))
         queue = self._queues[key] = KeyQueue(key, topic, deque((queued,)))
         heappush(topic.fresh, (number, queue))
         if not topic.is_offered:
@@ -277,7 +282,7 @@ class KeyQueues(Generic[BatchT]):
             queue.was_just_refused, queue.backoff_s = False, 0.0
         if queue.events:
             number, event, _ = queue.events[0]
-            queue.topic = following = self._join(event.topic)
+            queue.topic = following = self._join(self._topic_of(event))
             heappush(following.fresh, (number, queue))
             if not following.is_offered:
                 self.offer(following)
@@ -285,7 +290,7 @@ class KeyQueues(Generic[BatchT]):
             del self._queues[queue.key]
         topic.keys -= 1
         if not topic.keys and len(self._topics) > MAX_TOPICS:
-            del self._topics[done.event.topic]
+            del self._topics[self._topic_of(done.event)]
         return done
 
     def remove_successor(self, queue: KeyQueue[BatchT]) -> Queued[BatchT]:

@@ -127,6 +127,16 @@ class Sender(Sink):
     async def disconnect(self) -> None:
         """Release what :meth:`connect` acquired, in bounded time."""
 
+    def ordering_key(self, event: Event) -> tuple[str, bytes] | None:
+        """Return what events that must stay in order share; None for no order."""
+        if event.key is None:
+            return None
+        return self.order_scope(event.topic, event.headers), event.key
+
+    def failure_scope(self, event: Event) -> str:
+        """Name the events that an outage or a rate limit affects together."""
+        return event.topic
+
     async def __aenter__(self) -> Self:
         await self.connect()
         self.taken = taken = dict(self.taken)
@@ -171,7 +181,7 @@ class _Session:
         self._sink = sink
         self._taken = taken
         self._loop = asyncio.get_running_loop()
-        self._queues: KeyQueues[_Batch] = KeyQueues(sink.concurrency)
+        self._queues = KeyQueues[_Batch](sink.concurrency, sink.failure_scope)
         self._batches: dict[int, _Batch] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._timers: dict[object, asyncio.TimerHandle] = {}
@@ -220,16 +230,13 @@ class _Session:
         if own.number > self._last_batch:
             self._abandon(own, Withdrawn())
             return own.delivery
-        handler, scope = self._sink.rejection_handler, self._sink.order_scope
+        handler, key_of = self._sink.rejection_handler, self._sink.ordering_key
         withheld = []
         for event in batch.events:
             if handler is not None and handler.withhold(event):
                 withheld.append((event, own))
-            elif event.key is None:
-                self._queues.add(None, event, own)
             else:
-                key = scope(event.topic, event.headers), event.key
-                self._queues.add(key, event, own)
+                self._queues.add(key_of(event), event, own)
         if withheld:
             self._spawn(self._settle_rejected(withheld))
         self._dispatch()
