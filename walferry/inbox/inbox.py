@@ -9,6 +9,7 @@ from uuid import UUID
 from walferry.connections import run
 from walferry.errors import UsageError
 from walferry.inbox import failures, tables, versions
+from walferry.inbox.aws import aws_message
 from walferry.inbox.failures import ParkedMessage
 from walferry.inbox.message import (
     Arrival,
@@ -121,7 +122,7 @@ class Inbox:
         acknowledge the message.
 
         """
-        if isinstance(message, (str, UUID, Mapping)):
+        if isinstance(message, (str, UUID, Mapping)) and not aws_message(message):
             raise UsageError(
                 "process() needs the whole message in order to park it, not only its id"
                 " or headers"

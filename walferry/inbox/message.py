@@ -13,8 +13,10 @@ from typing import Any, Final, NamedTuple
 from uuid import UUID
 
 from walferry.errors import UsageError
+from walferry.inbox.aws import AwsMessage, aws_message
 
 _PIKA: Final = 3
+_AWS_ROUTING: Final = ("cdc.topic", "cdc.key")
 _MAX_INDEXED_LENGTH: Final = 500
 _SEPARATORS: Final = str.maketrans("-:/", "___")
 
@@ -24,7 +26,7 @@ class Message:
     """A message, independent of the client that received it.
 
     Attributes:
-        topic: the Kafka topic, RabbitMQ routing key or Redis stream.
+        topic: the Kafka topic, RabbitMQ routing key, Redis stream or outbox topic.
         key: the event's key.
         value: the payload; None for a null value.
         headers: name and value pairs, in order.
@@ -67,10 +69,12 @@ class Arrival(NamedTuple):
     message: Message
 
 
-def read(message: Any) -> Message:
+def read(message: Any) -> Message:  # noqa: PLR0911 - one for each client
     """Normalize a message from one of the supported clients.
 
-    They are aiokafka, confluent-kafka, aio-pika, pika, kombu, FastStream and redis-py.
+    They are aiokafka, confluent-kafka, aio-pika, pika, kombu, FastStream, redis-py and
+    boto3. A Lambda record from SQS or SNS works too.
+
     For pika, pass the callback's ``(method, properties, body)``. For redis-py, pass
     ``(stream, entry_id, fields)``, or only the last one or two of these. Any other
     mapping is treated as the headers.
@@ -82,6 +86,8 @@ def read(message: Any) -> Message:
     message = getattr(message, "raw_message", message)  # FastStream
     if isinstance(message, Message):
         return message
+    if received := aws_message(message):
+        return _aws(received)
     if isinstance(message, Mapping):
         return _mapping(message)
     match message:
@@ -137,6 +143,19 @@ def _redis(
         headers=tuple(named.items()),
         place=place,
         ordered_by=None if key is None else f"{topic} {_text(key)}",
+    )
+
+
+def _aws(message: AwsMessage) -> Message:
+    headers = message.headers()
+    topic, key = map(dict(headers).get, _AWS_ROUTING)
+    return Message(
+        topic=_storable(topic or b""),
+        key=key,
+        value=message.payload(),
+        headers=tuple(pair for pair in headers if pair[0] not in _AWS_ROUTING),
+        place=message.place,
+        ordered_by=None if key is None else f"{_text(topic)} {_text(key)}",
     )
 
 

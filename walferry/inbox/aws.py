@@ -1,0 +1,102 @@
+"""Decodes the messages of the SQS and SNS sinks. Does no I/O.
+
+boto3, Lambda and SNS's JSON envelope each spell a message differently. The encoder is
+``cdc.sinks.aws.message``.
+"""
+
+from __future__ import annotations
+
+import json
+from base64 import b64decode
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, NamedTuple
+from urllib.parse import unquote, unquote_to_bytes
+
+from walferry.errors import UsageError
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+
+class AwsMessage(NamedTuple):
+    """A message as it was received, with its location for error messages."""
+
+    body: str
+    attributes: Mapping[str, Mapping[str, Any]]
+    place: str
+
+    def headers(self) -> list[tuple[str, bytes | None]]:
+        """Return the attributes, followed by the headers packed in ``cdc.headers``."""
+        named = {name: _value(value) for name, value in self.attributes.items()}
+        named.pop("cdc.encoding", None)
+        packed = named.pop("cdc.headers", None)
+        headers: list[tuple[str, bytes | None]] = [*named.items()]
+        for parameter in packed.split(b"&") if packed else ():
+            name, equals, value = parameter.partition(b"=")
+            headers.append((unquote(name), unquote_to_bytes(value) if equals else None))
+        return headers
+
+    def payload(self) -> bytes | None:
+        """Return the payload as it was emitted."""
+        match _value(self.attributes.get("cdc.encoding", {})):
+            case b"null":
+                return None
+            case b"empty":
+                return b""
+            case b"base64":
+                return b64decode(self.body)
+        return self.body.encode()
+
+
+def aws_message(message: Any) -> AwsMessage | None:
+    """Recognize a message from boto3, or a Lambda record; None for anything else."""
+    match message:
+        case {"Body": body, "ReceiptHandle": _}:
+            own_id, attributes = map(message.get, ("MessageId", "MessageAttributes"))
+        case {"body": body, "receiptHandle": _} | {
+            "body": body,
+            "eventSource": "aws:sqs",
+        }:
+            own_id, attributes = map(message.get, ("messageId", "messageAttributes"))
+        case _ if isinstance(getattr(message, "receipt_handle", None), str):
+            own_id, attributes = message.message_id, message.message_attributes
+            body = message.body
+        case {"Sns": notification}:
+            return _notification(notification)
+        case {"Records": list()} | {"Messages": list()}:
+            raise UsageError(
+                "this is a batch of messages, and each needs its own transaction: pass"
+                " the items of its 'Records' or 'Messages' one by one"
+            )
+        case _:
+            return None
+    return _from_queue(body, attributes or {}, f"SQS message {own_id}")
+
+
+def _from_queue(body: str, attributes: Mapping[str, Any], place: str) -> AwsMessage:
+    # With the relay's attributes, even a body that looks like an envelope is a payload.
+    if attributes.keys().isdisjoint({"cdc.topic", "cdc.headers"}):
+        with suppress(ValueError, RecursionError):
+            if unwrapped := _notification(json.loads(body)):
+                return unwrapped
+    if not attributes:
+        place += ", which has no attributes; receive with MessageAttributeNames=['All']"
+    return AwsMessage(body, attributes, place)
+
+
+def _notification(envelope: Any) -> AwsMessage | None:
+    match envelope:
+        case {"TopicArn": _, "Message": str(body)}:
+            place = f"SNS message {envelope.get('MessageId')}"
+            return AwsMessage(body, envelope.get("MessageAttributes") or {}, place)
+    return None
+
+
+def _value(attribute: Mapping[str, Any]) -> bytes:
+    match attribute:
+        case {"BinaryValue": bytes(data)}:
+            return data
+        case {"binaryValue": str(text)} | {"Type": "Binary", "Value": str(text)}:
+            return b64decode(text)
+    texts = map(attribute.get, ("StringValue", "stringValue", "Value"))
+    return str(next(filter(None, texts), "")).encode()
