@@ -38,7 +38,8 @@ from slots.redaction import print_exception, redacted
 
 app = program(
     "cdc",
-    "Publish committed outbox rows from Postgres to Kafka, RabbitMQ, Redis or HTTP.\n\n"
+    "Publish committed outbox rows from Postgres to Kafka, RabbitMQ, Redis, SQS, SNS"
+    " or HTTP.\n\n"
     "Settings come from CDC_ variables, .env and cdc.toml; `cdc config` shows them.",
 )
 app.add_typer(run.commands)

@@ -89,7 +89,7 @@ def init(
             "--queue",
             metavar="NAME",
             help="RabbitMQ: also create this durable queue and bind it to every event."
-            " Can be repeated.",
+            " SQS: also create this queue. Can be repeated.",
         ),
     ] = None,
     yes: Yes = False,

@@ -33,8 +33,8 @@ def check(
         typer.Option(
             "--queue",
             metavar="NAME",
-            help="RabbitMQ: also check whether this queue may lose events. Can be"
-            " repeated.",
+            help="RabbitMQ: also check whether this queue may lose events. SQS: whether"
+            " it exists and keeps order. Can be repeated.",
         ),
     ] = None,
     as_json: Json = False,
@@ -99,8 +99,8 @@ def demo(
         str,
         typer.Option(
             metavar="NAME",
-            help="A built-in sink, as in CDC_SINK. Kafka is downloaded; other brokers"
-            " must be installed.",
+            help="A built-in sink, as in CDC_SINK. Kafka and a local SQS are"
+            " downloaded; other brokers must be installed.",
         ),
     ] = "kafka",
     source: Annotated[

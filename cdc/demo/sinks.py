@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import threading
 from abc import ABC, abstractmethod
 from collections import deque
+from contextlib import closing
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import TYPE_CHECKING, Any, Final
@@ -18,9 +20,12 @@ from pamqp.header import ContentHeader
 from redis.asyncio import Redis
 from typing_extensions import override
 
-from cdc.local import LocalKafka, LocalRabbitmq, LocalRedis
+from cdc.demo.queues import create_queue, subscribe, take_messages
+from cdc.local import LocalKafka, LocalRabbitmq, LocalRedis, LocalSns, LocalSqs
+from cdc.local.aws import DUMMY_KEY, REGION, LocalAws, aws_environment
 from cdc.sinks.rabbitmq.address import parse_url
 from cdc.sinks.rabbitmq.connection import connect
+from walferry.inbox.message import read
 from walferry.webhook import read_request
 
 if TYPE_CHECKING:
@@ -215,10 +220,60 @@ class _Redis(DemoSink):
                     await asyncio.sleep(_POLL_S)
 
 
+class _Sqs(DemoSink):
+    @override
+    def start(self, servers: ExitStack, say: Callable[[str], None]) -> dict[str, str]:
+        say("starting ElasticMQ, a local SQS")
+        server = servers.enter_context(LocalSqs(say))
+        self._create_queue(servers, server, "orders.fifo")
+        return _aws_settings("CDC_SQS__", server, QUEUE="orders.fifo")
+
+    def _create_queue(self, servers: ExitStack, server: LocalAws, name: str) -> None:
+        # The demo must not use the AWS account of the person who runs it.
+        os.environ.update(aws_environment(server.url))
+        self._sqs = servers.enter_context(closing(server.client("sqs")))
+        self._url = create_queue(self._sqs, name)
+
+    @override
+    async def read(self, received: Received) -> None:
+        while True:
+            messages = await asyncio.to_thread(take_messages, self._sqs, self._url)
+            for message in map(read, messages):
+                headers = {
+                    name: value.decode() for name, value in message.headers if value
+                }
+                received.add(headers, (message.key or b"").decode())
+            if not messages:
+                await asyncio.sleep(_POLL_S)
+
+
+class _Sns(_Sqs):
+    @override
+    def start(self, servers: ExitStack, say: Callable[[str], None]) -> dict[str, str]:
+        say("starting moto, a local SNS, which is much slower than the real one")
+        server = servers.enter_context(LocalSns())
+        self._create_queue(servers, server, "orders")
+        with closing(server.client("sns")) as sns:
+            topic = subscribe(sns, self._sqs, self._url, RawMessageDelivery="true")
+        return _aws_settings("CDC_SNS__", server, TOPIC=topic, CONCURRENCY="1")
+
+
+def _aws_settings(prefix: str, server: LocalAws, **own: str) -> dict[str, str]:
+    access = {
+        "ENDPOINT_URL": server.url,
+        "REGION": REGION,
+        "ACCESS_KEY_ID": DUMMY_KEY,
+        "SECRET_ACCESS_KEY": DUMMY_KEY,
+    }
+    return {prefix + name: value for name, value in (access | own).items()}
+
+
 DEMO_SINKS: Final[Mapping[str, type[DemoSink]]] = {
     "kafka": _Kafka,
     "rabbitmq": _Rabbitmq,
     "jsonl": _Jsonl,
     "http": _Http,
     "redis": _Redis,
+    "sqs": _Sqs,
+    "sns": _Sns,
 }

@@ -5,6 +5,7 @@ their folders removed however the parent process exits. Start reading at
 ``postgres.py``; ``processes.py`` and ``cleanup.py`` manage all their processes.
 """
 
+from cdc.local.aws import LocalSns, LocalSqs
 from cdc.local.kafka import LocalKafka
 from cdc.local.kafka_jars import DEFAULT_KAFKA_VERSION
 from cdc.local.ports import PortLease
@@ -19,5 +20,7 @@ __all__ = [
     "LocalPostgres",
     "LocalRabbitmq",
     "LocalRedis",
+    "LocalSns",
+    "LocalSqs",
     "PortLease",
 ]

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
     from cdc.sinks.kind import SinkKind
 
-_FOLDERS: Final = ("kafka", "jsonl", "rabbitmq", "http", "redis")
+_FOLDERS: Final = ("kafka", "jsonl", "rabbitmq", "http", "redis", "sqs", "sns")
 """Each is a value of ``CDC_SINK``. The folder's module ``kind`` defines ``KIND``, and
 its module ``sink`` defines ``from_settings``."""
 

@@ -35,6 +35,8 @@ SUMMARY = re.compile(
         pytest.param("rabbitmq", "polling", marks=pytest.mark.slow),
         pytest.param("http", "polling", marks=pytest.mark.slow),
         pytest.param("redis", "slot", marks=pytest.mark.slow),
+        # The demo itself sets dummy keys and its endpoint, and disables EC2 metadata.
+        pytest.param("sqs", "slot", marks=pytest.mark.slow),
     ],
 )
 async def test_demo_finishes_and_receives_every_event(sink: str, source: str) -> None:

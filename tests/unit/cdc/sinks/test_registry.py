@@ -17,7 +17,8 @@ MAY_NAME_A_SINK = ("demo/", "local/", "setup/debezium/", "sinks/registry.py")
 def test_loading_settings_imports_no_broker_client():
     program = (
         "import sys, cdc.settings;"
-        "print(*{'aiokafka', 'pamqp', 'aiohttp', 'redis'} & sys.modules.keys())"
+        "clients = {'aiokafka', 'pamqp', 'aiohttp', 'redis', 'botocore'};"
+        "print(*clients & sys.modules.keys())"
     )
 
     assert subprocess.check_output([sys.executable, "-c", program]).split() == []

@@ -1,0 +1,141 @@
+"""Encodes any event as a message that both SQS and SNS accept. Does no I/O.
+
+A message has at most ten attributes, and neither they nor its body may be empty or
+binary. Headers that cannot be attributes are packed into one, as a URL query string.
+That is not JSON, because an SNS filter policy requires attribute values that are valid
+inside a JSON string. :mod:`walferry.inbox.aws` is the decoder.
+"""
+
+from __future__ import annotations
+
+import re
+from base64 import b64encode
+from functools import lru_cache
+from hashlib import sha256
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from urllib.parse import quote
+
+if TYPE_CHECKING:
+    from cdc.outbox import Event
+
+MAX_BYTES: Final = 1 << 20
+"""No queue or topic can be configured to accept a larger message."""
+DEFAULT_BYTES: Final = 256 << 10
+"""The default limit of a topic, for one message and for a whole request."""
+
+_MAX_ATTRIBUTES: Final = 10
+_MAX_CUSTOM: Final = 5
+"""A fixed number, so that an event's payload never changes what a filter can match."""
+
+_IS_NAME: Final = re.compile(
+    r"(?!aws\.|amazon\.|cdc\.)(?=.{1,256}$)[\w-]+(\.[\w-]+)*", re.ASCII | re.IGNORECASE
+).fullmatch
+_IS_VALUE: Final = re.compile(r'[^\x00-\x1f"\\\ud800-\udfff\ufffe\uffff]+').fullmatch
+_IS_BODY: Final = re.compile(
+    r"[\t\n\r -\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]+"
+).fullmatch
+_IS_GROUP: Final = re.compile(rb"[!-~]{1,128}").fullmatch
+_NEEDS_NO_ESCAPE: Final = re.compile(rb"[\w.:~-]*").fullmatch
+_MAY_CHANGE_ON_RESEND: Final = frozenset({"cdc.committed", "cdc.last"})
+
+
+class Message(NamedTuple):
+    """One entry of a batch request.
+
+    Attributes:
+        body: the text of the message.
+        parameters: its other members, by their names in the API.
+        size_bytes: the size of the body and attributes, as AWS counts it.
+
+    """
+
+    body: str
+    parameters: dict[str, Any]
+    size_bytes: int
+
+
+def message_of(event: Event, relay: str, *, is_fifo: bool) -> Message:
+    """Encode an event. The caller checks the message's size."""
+    body, encoding = _body(event.value)
+    texts = _attributes(event, encoding)
+    parameters: dict[str, Any] = {
+        "MessageAttributes": {
+            name: {"DataType": "String", "StringValue": text}
+            for name, text in texts.items()
+        }
+    }
+    if is_fifo:
+        parameters["MessageGroupId"] = _group_id(event)
+        parameters["MessageDeduplicationId"] = deduplication_id(event, relay)
+    counted = "".join([body, *texts, *texts.values(), "String" * len(texts)])
+    return Message(body, parameters, len(counted.encode()))
+
+
+def deduplication_id(event: Event, relay: str) -> str:
+    """Return an id that only a resend of the same event has.
+
+    AWS acknowledges and discards a message whose id it has seen in the last five
+    minutes. The event's id alone would lose a replay, or another table's event with the
+    same number. So the hash covers the content, with its position or ``cdc.replay``.
+    """
+    headers = [pair for pair in event.headers if pair[0] not in _MAY_CHANGE_ON_RESEND]
+    digest = sha256(ascii((relay, event.topic, event.key, headers)).encode())
+    digest.update(event.value or b"")
+    return digest.hexdigest()
+
+
+def _group_id(event: Event) -> str:
+    key = event.event_id.encode() if event.key is None else event.key
+    return key.decode() if _IS_GROUP(key) else sha256(key).hexdigest()
+
+
+def _body(payload: bytes | None) -> tuple[str, str]:
+    """Return the body, and its ``cdc.encoding`` unless it is the payload itself."""
+    if not payload:
+        return "null", "null" if payload is None else "empty"
+    text = payload.decode(errors="surrogateescape")
+    if _IS_BODY(text) and not text.isspace():
+        return text, ""
+    return b64encode(payload).decode(), "base64"
+
+
+def _attributes(event: Event, encoding: str) -> dict[str, str]:
+    attributes = {"cdc.encoding": encoding} if encoding else {}
+    packed: list[str] = []
+
+    def add(name: str, value: bytes | None, *, has_room: bool) -> bool:
+        text = value.decode(errors="surrogateescape") if has_room and value else ""
+        if text.strip() and _IS_VALUE(text):
+            attributes[name] = text
+            return True
+        packed.append(_parameter(name, value))
+        return False
+
+    add("cdc.topic", event.topic.encode(), has_room=True)
+    custom, seen = 0, set()
+    for name, value in event.headers:
+        if name in seen or not _is_attribute_name(name):
+            packed.append(_parameter(name, value))
+        elif name in {"id", "type"}:
+            add(name, value, has_room=True)
+        else:
+            custom += add(name, value, has_room=custom < _MAX_CUSTOM)
+        seen.add(name)
+    if event.key is not None:
+        add("cdc.key", event.key, has_room=len(attributes) + 1 < _MAX_ATTRIBUTES)
+    return attributes | {"cdc.headers": "&".join(packed)} if packed else attributes
+
+
+@lru_cache(maxsize=256)
+def _is_attribute_name(name: str) -> bool:
+    return bool(_IS_NAME(name))
+
+
+def _parameter(name: str, value: bytes | None) -> str:
+    """Return ``name=value``, or only the name for a null header."""
+    escaped = _escaped(name.encode())
+    return escaped if value is None else f"{escaped}={_escaped(value)}"
+
+
+def _escaped(part: bytes) -> str:
+    return part.decode() if _NEEDS_NO_ESCAPE(part) else quote(part, ":")

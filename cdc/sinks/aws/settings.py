@@ -1,0 +1,82 @@
+"""The settings that the SQS and SNS sinks share."""
+
+from __future__ import annotations
+
+import re
+from abc import abstractmethod
+from typing import Annotated, Self, TypeAlias
+
+from pydantic import AfterValidator, Field, model_validator
+
+from cdc.setting_types import UNSET, Group, Password, PositiveSeconds, checked
+from cdc.sinks.aws.address import ORIGIN, REGION, Route
+from cdc.sinks.kind import Location
+
+Trimmed: TypeAlias = Annotated[str, AfterValidator(str.strip)]
+
+
+def _check_region(text: str) -> None:
+    if text and not re.fullmatch(REGION, text):
+        raise ValueError("must be a region's code, such as eu-west-1")
+
+
+def _check_endpoint(text: str) -> None:
+    if text and not re.fullmatch(rf"{ORIGIN}(/[\w./-]*)?", text):
+        raise ValueError("must be a URL without a login, such as http://localhost:9324")
+
+
+class AwsSettings(Group):
+    """How to reach an AWS service."""
+
+    region: Annotated[Trimmed, checked(_check_region)] = Field(
+        "",
+        description="the region, unless a URL or ARN names it; by default `AWS_REGION`,"
+        " `AWS_DEFAULT_REGION` or the profile's",
+    )
+    endpoint_url: Annotated[Trimmed, checked(_check_endpoint)] = Field(
+        "",
+        description="the URL of a compatible server or a VPC endpoint; by default"
+        " `AWS_ENDPOINT_URL`, or the region's",
+    )
+    access_key_id: Trimmed = Field(
+        "", description="an access key to use instead of AWS's credential chain"
+    )
+    secret_access_key: Annotated[Password | None, UNSET] = Field(
+        None, description="the secret of that key"
+    )
+    concurrency: int = Field(
+        8,
+        ge=1,
+        le=100,
+        description="the limit on requests in flight; each has up to ten events",
+    )
+    timeout_s: PositiveSeconds = Field(20.0, description="the timeout of one request")
+    max_attempts: int = Field(
+        20,
+        ge=0,
+        description="an event is rejected after AWS has called it invalid this many"
+        " times while accepting others; 0 retries indefinitely",
+    )
+
+    @model_validator(mode="after")
+    def _key_is_complete(self) -> Self:
+        if bool(self.access_key_id) != bool(self.secret_access_key):
+            raise ValueError("set both ACCESS_KEY_ID and SECRET_ACCESS_KEY, or neither")
+        return self
+
+    @property
+    @abstractmethod
+    def route(self) -> Route:
+        """Where each outbox topic's events go."""
+
+    @property
+    def endpoint(self) -> str | None:
+        """The configured endpoint, or the server in a queue URL that is not AWS's."""
+        example = self.route.example()
+        return self.endpoint_url or ("" if example.region else example.origin) or None
+
+    def location(self) -> Location:
+        """Return what tells this destination from others."""
+        example = self.route.example()
+        parts = self.endpoint, example.region or self.region, example.account
+        return Location(" ".join(filter(None, parts)), example.name)

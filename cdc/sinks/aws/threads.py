@@ -1,0 +1,47 @@
+"""Runs blocking calls in daemon threads.
+
+Python waits at exit for the threads of a ``ThreadPoolExecutor``, so with that a hanging
+request would keep a stopped relay alive beyond its grace period.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from concurrent.futures import Future
+from queue import SimpleQueue
+from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+T = TypeVar("T")
+_Job: TypeAlias = "tuple[Callable[[], Any], Future[Any]]"
+
+
+class DaemonThreads:
+    """A fixed number of threads. A call that is cancelled while queued never starts."""
+
+    def __init__(self, count: int) -> None:
+        self._count = count
+        self._jobs: SimpleQueue[_Job | None] = SimpleQueue()
+        for _ in range(count):
+            threading.Thread(target=self._work, name="aws", daemon=True).start()
+
+    def run(self, call: Callable[[], T]) -> asyncio.Future[T]:
+        future: Future[T] = Future()
+        self._jobs.put((call, future))
+        return asyncio.wrap_future(future)
+
+    def close(self) -> None:
+        """Let each thread end after its current call, without waiting for it."""
+        for _ in range(self._count):
+            self._jobs.put(None)
+
+    def _work(self) -> None:
+        for call, future in iter(self._jobs.get, None):
+            if future.set_running_or_notify_cancel():
+                try:
+                    future.set_result(call())
+                except Exception as exc:  # noqa: BLE001 - raised by the future
+                    future.set_exception(exc)

@@ -1,0 +1,24 @@
+"""Describes the SNS sink to the sink registry."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from cdc.sinks.interface import NO_TASKS, Naming
+from cdc.sinks.kind import SinkKind
+from cdc.sinks.sns.settings import SnsSettings
+
+if TYPE_CHECKING:
+    from cdc.sinks.kind import OutboxNaming
+
+
+def _naming(settings: SnsSettings, outbox: OutboxNaming) -> Naming:
+    return Naming(outbox.topic, settings.route.check_topic, NO_TASKS)
+
+
+KIND: Final = SinkKind(
+    group="sns",
+    settings=SnsSettings,
+    naming=_naming,
+    location=SnsSettings.location,
+)

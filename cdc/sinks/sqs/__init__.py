@@ -1,0 +1,1 @@
+"""Sends events and Celery tasks to Amazon SQS; see also :mod:`cdc.sinks.aws`."""

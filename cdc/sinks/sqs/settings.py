@@ -1,0 +1,29 @@
+"""The settings of the SQS sink."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from pydantic import Field
+
+from cdc.setting_types import checked
+from cdc.sinks.aws.address import Route
+from cdc.sinks.aws.settings import AwsSettings, Trimmed
+
+
+def _check_queue(template: str) -> None:
+    Route("sqs", template).example()
+
+
+class SqsSettings(AwsSettings):
+    """The SQS sink."""
+
+    queue: Annotated[Trimmed, checked(_check_queue)] = Field(
+        "{topic}.fifo",
+        description="the queue's name, URL or ARN. In the name, `{topic}` stands for"
+        " the event's topic, with `-` for each character that SQS does not allow",
+    )
+
+    @property
+    def route(self) -> Route:
+        return Route("sqs", self.queue)
