@@ -71,10 +71,13 @@ def message_row(
     message: Message,
     virtual_host: str | None = None,
     redis: Mapping[str, object] | None = None,
+    sqs: Mapping[str, object] | None = None,
 ) -> OutboxRow:
     """Build the outbox row for a task message.
 
-    ``redis`` is given if the broker is Redis; see :mod:`walferry.celery_redis`.
+    ``redis`` or ``sqs`` is given for that broker; see :mod:`walferry.celery_redis` and
+    :mod:`walferry.celery_sqs`.
+
     Raises UsageError if the relay could not publish the message unchanged.
     """
     # Celery passes all of its options as properties; AMQP clients ignore unknown ones.
@@ -98,6 +101,8 @@ def message_row(
         header["virtual_host"] = virtual_host
     if redis is not None:
         header["redis"] = redis
+    if sqs is not None:
+        header["sqs"] = sqs
     if "headers" in properties:
         typed: list[object] = []
         properties["headers"] = _for_jsonb(properties["headers"], [], typed)

@@ -25,6 +25,7 @@ from walferry.amqp import MOST_MS, Message, message_row
 from walferry.bypass_guard import warn_of_bypass
 from walferry.callers import is_called_by
 from walferry.celery_redis import redis_route, refuse_broadcast
+from walferry.celery_sqs import sqs_route
 from walferry.errors import UsageError
 from walferry.outbox import TABLE
 from walferry.schedule import Schedule, schedule_of
@@ -47,6 +48,8 @@ CONFIRM_TIMEOUT_S: Final = 10.0
 # "memory" is for tests that look for their tasks in the outbox table.
 _AMQP: Final = {"amqp", "amqps", "pyamqp", "librabbitmq", "memory"}
 _REDIS: Final = {"redis", "rediss"}
+_SQS: Final = {"sqs", "SQS"}
+_MADE_UP_HOSTS: Final = {"redis": "(Redis)", "sqs": "(SQS)"}
 # These modules send periodic tasks, callbacks and the next task of a chain or chord.
 _CELERY_SENDERS: Final = (
     "celery.app.builtins",
@@ -97,12 +100,12 @@ def _require_supported(app: Any) -> None:
         if app.conf.broker_transport and name not in TRANSPORT_ALIASES:
             name = resolve_transport(name).driver_type
         names.add(name)
-    if not (names <= _AMQP or names <= _REDIS):
+    if not (names <= _AMQP or names <= _REDIS or names <= _SQS):
         raise UsageError(
             f"Celery's broker is {' and '.join(sorted(names))}, but the relay delivers"
-            " tasks only to RabbitMQ or to Redis, so tasks sent in a transaction would"
-            " never run: set broker_url to amqp://... or redis://..., or remove amqp="
-            " from Celery(...)"
+            " tasks only to RabbitMQ, Redis or SQS, so tasks sent in a transaction"
+            " would never run: set broker_url to amqp://..., redis://... or sqs://, or"
+            " remove amqp= from Celery(...)"
         )
 
 
@@ -180,13 +183,10 @@ class OutboxAMQP(AMQP):  # type: ignore[misc]
             driver, virtual_host = self._own_broker(name, broker)
 
             def write(prebuilt: Message, declared: list[Any]) -> None:
-                route = None
-                if driver == "redis":
-                    if prebuilt.is_mandatory:
-                        queues = [*self.queues.values(), *declared]
-                        refuse_broadcast(name, prebuilt.exchange, options, queues)
-                    route = redis_route(broker, name, prebuilt, declared)
-                row = message_row(task_id, name, prebuilt, virtual_host, route)
+                if driver == "sqs" and not prebuilt.is_mandatory:
+                    return  # Celery has no monitoring events on SQS
+                route = self._route(broker, name, prebuilt, declared, options)
+                row = message_row(task_id, name, prebuilt, virtual_host, **route)
                 schedule = _schedule(task_id, prebuilt, body) if self.delayed else None
                 write_task(connection, row, self.table, schedule)
 
@@ -196,6 +196,25 @@ class OutboxAMQP(AMQP):  # type: ignore[misc]
             return send(_OutboxProducer(channel), name, message, **options)
 
         return send_task
+
+    def _route(
+        self,
+        broker: Any,
+        task: str,
+        message: Message,
+        declared: list[Any],
+        options: dict[str, Any],
+    ) -> dict[str, dict[str, object]]:
+        """Return where a broker without exchanges keeps the task, by its type."""
+        queues = [*self.queues.values(), *declared]
+        match broker.transport.driver_type:
+            case "sqs":
+                return {"sqs": sqs_route(broker, task, message, queues)}
+            case "redis":
+                if message.is_mandatory:
+                    refuse_broadcast(task, message.exchange, options, queues)
+                return {"redis": redis_route(broker, task, message, declared)}
+        return {}
 
     def _is_required(self) -> bool:
         if not self.strict:
@@ -224,9 +243,9 @@ class OutboxAMQP(AMQP):  # type: ignore[misc]
                 " only to the app's own broker. To send it directly, outside the"
                 " transaction, pass outbox=False"
             )
-        # Give Redis tasks a made-up virtual host. Every version of the RabbitMQ sink
+        # Give other tasks a made-up virtual host. Every version of the RabbitMQ sink
         # rejects a task for another virtual host, so none will publish them.
-        return driver, {"amqp": virtual_host, "redis": "(Redis)"}.get(driver)
+        return driver, {"amqp": virtual_host, **_MADE_UP_HOSTS}.get(driver)
 
     def _ends_running_task(self, task_id: str, body: Any) -> bool:
         """Return whether a message comes from ``self.retry()`` or ``self.replace()``.

@@ -51,7 +51,7 @@ def redis_route(
         route["bindings"] = [
             binding
             for queue in declared
-            for binding in _bindings(queue, message.exchange)
+            for binding in bindings_of(queue, message.exchange)
         ]
     return route
 
@@ -75,7 +75,7 @@ def refuse_broadcast(
         )
 
 
-def _bindings(queue: Any, exchange: str) -> list[tuple[str, str, str]]:
+def bindings_of(queue: Any, exchange: str) -> list[tuple[str, str, str]]:
     """Return a queue's bindings to an exchange: routing key, pattern and queue."""
     found = []
     for one in (queue, *getattr(queue, "bindings", ())):

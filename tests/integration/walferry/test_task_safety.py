@@ -126,10 +126,10 @@ def test_strict_mode_applies_to_task_bodies_but_not_to_callbacks(topic):
     "settings",
     [
         {"broker_url": "sentinel://:secret@127.0.0.1:1/0"},
-        {"broker_url": "sqs://127.0.0.1:1"},
+        {"broker_url": "mongodb://127.0.0.1:1"},
         {"broker_url": f"{NO_BROKER};rediss://127.0.0.1:1"},
         {"broker_write_url": "filesystem://"},
-        {"broker_transport": "sqs"},
+        {"broker_transport": "filesystem"},
     ],
 )
 def test_unsupported_broker_fails_at_startup_and_in_django_checks(database, settings):

@@ -71,6 +71,8 @@ def broker_settings() -> dict[str, str]:
     if (amqp := _outbox_amqp()) is None:
         return {}
     broker = amqp.app.connection_for_write()
+    if str(broker.transport_cls).lower() == "sqs":
+        return _sqs_settings(broker)
     # Celery's other URLs are failover addresses.
     nodes = [amqp.app.connection_for_write(url) for url in broker.alt] or [broker]
     if broker.transport_cls not in _BROKERS or broker.uri_prefix:
@@ -94,6 +96,32 @@ def broker_settings() -> dict[str, str]:
         if (file := tls.get(name) or tls.get(f"ssl_{name}"))
     }
     return {"CDC_SINK": sink, f"{group}URL": url, **files}
+
+
+def _sqs_settings(broker: Any) -> dict[str, str]:
+    """Return the region, endpoint and key that kombu's SQS transport would use."""
+    from botocore.session import Session
+
+    options = broker.transport_options
+    scheme = "https" if options.get("is_secure") else "http"
+    found = {
+        "REGION": options.get("region")
+        or Session().get_config_variable("region")
+        or "us-east-1",
+        "ENDPOINT_URL": broker.hostname and f"{scheme}://{_host(broker)}",
+    }
+    keys = {
+        (
+            queue.get("access_key_id", broker.userid),
+            queue.get("secret_access_key", broker.password),
+        )
+        for queue in (options.get("predefined_queues") or {"": {}}).values()
+    }
+    # The relay has one identity. If the queues' keys differ, it uses AWS's own chain.
+    if len(keys) == 1:
+        found["ACCESS_KEY_ID"], found["SECRET_ACCESS_KEY"] = keys.pop()
+    named = {f"CDC_SQS__{name}": value for name, value in found.items() if value}
+    return {"CDC_SINK": "sqs", **named}
 
 
 def _outbox_amqp() -> Any:

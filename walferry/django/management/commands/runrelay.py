@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from argparse import ArgumentParser
 
 _NO_BROKER: Final = (
-    "found no Celery app that sends tasks through the outbox to RabbitMQ or Redis."
+    "found no Celery app that sends tasks through the outbox to RabbitMQ, Redis or SQS."
     ' Create it with amqp="walferry.celery:OutboxAMQP", and import it in the'
     " project's __init__.py or pass --app MODULE. For another destination, set CDC_SINK"
 )
