@@ -80,6 +80,9 @@ securityContext:
 
 # An existing ServiceAccount, for IAM authentication. The relay never calls Kubernetes.
 serviceAccountName: ""
+# Or create one for each relay, with the name of its Deployment and these annotations:
+#   eks.amazonaws.com/role-arn: arn:aws:iam::123456789012:role/relay
+serviceAccountAnnotations: {}
 priorityClassName: ""
 podLabels: {}
 podAnnotations: {}

@@ -343,3 +343,19 @@ def test_wrong_values_are_refused(values, named):
         render(values=MINIMAL | values)
 
     assert "hunter2" not in str(refusal.value)
+
+
+def test_annotations_create_a_service_account_for_all_pods_of_a_relay():
+    role = {"eks.amazonaws.com/role-arn": "arn:aws:iam::123456789012:role/relay"}
+    values = MINIMAL | {"serviceAccountAnnotations": role}
+
+    found = objects(render(values=json.dumps(values)))
+
+    (account,) = of_relay(found, "ServiceAccount", "orders")
+    assert account["metadata"]["annotations"].items() >= role.items()
+    for kind in ("Deployment", "Job"):
+        (workload,) = of_relay(found, kind, "orders")
+        pod = workload["spec"]["template"]["spec"]
+        assert pod["serviceAccountName"] == account["metadata"]["name"]
+    with pytest.raises(HelmFailed, match="serviceAccountName"):
+        render(values=json.dumps(values | {"serviceAccountName": "existing"}))

@@ -11,6 +11,10 @@ The pod template of relays and Jobs.
 {{- $labels := include "walferry.labels" $relay | fromYaml -}}
 {{- $annotations := deepCopy ($relay.podAnnotations | default dict) -}}
 {{- $podLabels := omit ($relay.podLabels | default dict) "app" -}}
+{{- with $relay.serviceAccountAnnotations -}}
+  {{- /* A pod gets its role when it is created, so a new role needs new pods. */ -}}
+  {{- $_ := set $annotations "checksum/service-account" (toJson . | sha256sum) -}}
+{{- end -}}
 {{- if not .args -}}
   {{- /* Only relays get `app`: the budget and the monitor must not select a Job's pod. */ -}}
   {{- $_ := set $labels "app" $relay.fullname -}}

@@ -30,6 +30,12 @@ instead of .Values.relays, so that inheritance and validation are in one place.
   {{- include "walferry.refuseSecrets" (list $sensitive $relay.initEnv) -}}
   {{- $_ := set $relay "fullname" $fullname -}}
   {{- $_ := set $relay "release" $.Release.Name -}}
+  {{- if $relay.serviceAccountAnnotations -}}
+    {{- if $relay.serviceAccountName -}}
+      {{- fail (printf "relay %s: `serviceAccountName` names an existing account, and `serviceAccountAnnotations` creates one; set only one of them" $entry.name) -}}
+    {{- end -}}
+    {{- $_ := set $relay "serviceAccountName" $fullname -}}
+  {{- end -}}
 
   {{- if not $relay.image -}}
     {{- fail (printf "relay %s has no image: build the Dockerfile, push it, and set the value `image`" $entry.name) -}}
