@@ -41,6 +41,7 @@ from bench.source import SETTINGS
 from bench.tables import tables
 from bench.to_http import http
 from bench.to_redis import redis
+from bench.to_sqs import sqs
 from cdc.errors import RequirementMissing
 
 if TYPE_CHECKING:
@@ -67,6 +68,7 @@ SCENARIOS: Final[Mapping[str, Callable[[Session], Awaitable[None]]]] = {
     "http": http,
     "rate-limit": rate_limit,
     "redis": redis,
+    "sqs": sqs,
     "peers": peers,
 }
 DEFAULT: Final = tuple(name for name in SCENARIOS if name != "peers")

@@ -53,6 +53,7 @@ class Comparison:
         bare_module: a program that takes an address, a topic and a number of events.
         least_ratio: the target for the relay's rate over the reference's.
         races_long_backlog: whether the short one is too brief to measure a rate.
+        most_mib: the target for the relay's peak memory.
 
     """
 
@@ -63,6 +64,7 @@ class Comparison:
     bare_module: str
     least_ratio: float
     races_long_backlog: bool = False
+    most_mib: int = _MAX_MIB
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,7 +140,7 @@ async def compare(session: Session, comparison: Comparison) -> None:
         [run.rss_peak_bytes / 2**20 for run in found[relay.name, events]]
         for events in (short, long)
     )
-    report.target(f"{title}: peak MiB", max(before + after), most=_MAX_MIB)
+    report.target(f"{title}: peak MiB", max(before + after), most=comparison.most_mib)
     growth = median(after) / median(before)
     report.target(f"{title}: memory at ten times the backlog, x", growth, most=_FLAT)
 

@@ -307,7 +307,7 @@ async def delete_unpolled_rows(system):
             system.due_alarms.add("rows_deleted")
 
 
-@step("loss", sink=("kafka", "rabbitmq", "stream", "http", "redis"))
+@step("loss", sink=("kafka", "rabbitmq", "stream", "http", "redis", "sqs"))
 async def broker_outage(system):
     """Keep the broker down until metrics and status show that an event is waiting."""
     async with _observed(system):

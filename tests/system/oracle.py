@@ -221,7 +221,7 @@ def _duplicate(history, number, records):
     if exemption := _resent(history, number, streamed):
         recovered = [record for record in records[1:] if record.run]
         # Recovery has to omit what it can read back.
-        if sink in {"rabbitmq", "http"} or not recovered:
+        if sink in {"rabbitmq", "http", "sqs"} or not recovered:
             return exemption
         records = [records[0], *recovered]
     if sink == "stream" and (len(streamed) <= 1 or number in history.renumbered):
@@ -247,7 +247,7 @@ def _resent(history, number, streamed):
     sink = history.settings["sink"]
     if len(streamed) > history.checkpointed.get(number, len(streamed)):
         return None
-    if sink in {"jsonl", "rabbitmq", "http"} and number in history.interrupted:
+    if sink in {"jsonl", "rabbitmq", "http", "sqs"} and number in history.interrupted:
         return Exemption.AT_LEAST_ONCE
     return Exemption.REDIS if sink == "redis" and number in history.renumbered else None
 

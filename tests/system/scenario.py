@@ -11,12 +11,13 @@ from tests.system import (  # noqa: F401 - they add steps
     losses,
     maintenance,
     redis_steps,
+    sqs_steps,
 )
 from tests.system.steps import STEPS
 
 # A value that is listed twice is twice as likely. Shrinking prefers the first one.
 SETTINGS = {
-    "sink": ("jsonl", *["kafka"] * 4, "rabbitmq", "stream", "http", "redis"),
+    "sink": ("jsonl", *["kafka"] * 4, "rabbitmq", "stream", "http", "redis", "sqs"),
     "source": ("slot", "slot", "polling"),
     "server": ("18-pgoutput", "15-pgoutput", "15-wal2json"),
     "rejected": ("park", "park", "skip", "stop"),

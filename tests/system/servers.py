@@ -6,7 +6,13 @@ import asyncio
 import contextlib
 from collections import defaultdict
 
-from cdc.local import DEFAULT_KAFKA_VERSION, LocalKafka, LocalRabbitmq, PortLease
+from cdc.local import (
+    DEFAULT_KAFKA_VERSION,
+    LocalKafka,
+    LocalRabbitmq,
+    LocalSqs,
+    PortLease,
+)
 from tests.servers.kafka_classes import java_options, make_archive
 from tests.servers.proxy import Proxy
 from tests.system.waiting import until
@@ -89,6 +95,9 @@ class Servers(contextlib.ExitStack):
 
     async def rabbitmq(self):
         return await self._server(LocalRabbitmq)
+
+    async def sqs(self):
+        return await self._server(LocalSqs)
 
     async def _server(self, kind, *arguments):
         async with self._locks[kind]:

@@ -18,7 +18,7 @@ from tests.system.brokers import COMPACTED
 from tests.system.http_receiver import FAILURES
 from tests.system.waiting import until
 
-_BROKERS = ("kafka", "rabbitmq", "stream", "http", "redis")
+_BROKERS = ("kafka", "rabbitmq", "stream", "http", "redis", "sqs")
 _EVEN = "mod((payload->>'n')::int, 2) = 0"
 _NOT_POLLED = (
     "NOT EXISTS (SELECT FROM walferry_poll WHERE pg_visible_in_snapshot(o.txid, now))"
@@ -51,7 +51,7 @@ def step(group, weight=1, **needs):
     return register
 
 
-@step("condition", 3, sink=("kafka", "rabbitmq", "http"))
+@step("condition", 3, sink=("kafka", "rabbitmq", "http", "sqs"))
 async def missing_topic(system):
     if not system.missing_topics:
         topic = f"late{len(system.application.topics)}"

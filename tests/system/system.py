@@ -21,6 +21,7 @@ from tests.system.oracle import History, anomalies
 from tests.system.redis_streams import RedisStreams
 from tests.system.relay import Relay
 from tests.system.remedies import Undecided, apply_remedy
+from tests.system.sqs_queues import SqsQueues
 from tests.system.waiting import PATIENCE_S, Violation, until
 
 _BROKERS = {
@@ -30,6 +31,7 @@ _BROKERS = {
     "stream": Stream,
     "http": HttpReceiver,
     "redis": RedisStreams,
+    "sqs": SqsQueues,
 }
 _BLOCKED_S = 3.0
 _ALL_POLLS_CONFIRMED = (
