@@ -50,6 +50,7 @@ nav:
       - Kafka: kafka.md
       - RabbitMQ: rabbitmq.md
       - Redis: redis.md
+      - Amazon SQS and SNS: sqs.md
       - HTTP: http.md
       - JSON lines: jsonl.md
       - Custom sinks: own-sink.md
