@@ -16,6 +16,7 @@ import uvloop
 from aiokafka.errors import KafkaError
 
 from bench.audit import audit
+from bench.batch_jobs import BATCH_JOBS
 from bench.broker import Broker
 from bench.catch_up import catch_up
 from bench.cost import cost
@@ -58,6 +59,7 @@ SCENARIOS: Final[Mapping[str, Callable[[Session], Awaitable[None]]]] = {
     "library": library,
     "catch-up": catch_up,
     "latency": latency,
+    **BATCH_JOBS,
     "cost": cost,
     "growth": growth,
     "tables": tables,

@@ -35,6 +35,7 @@ _JVM: Final = (
     "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn",
 )
 _TUNED_WORKER: Final = {
+    "plugin.discovery": "service_load",  # only shortens its start
     "producer.linger.ms": "5",
     "producer.batch.size": str(256 << 10),
 }
