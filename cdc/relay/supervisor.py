@@ -272,8 +272,8 @@ class Supervisor:
         if self._recovering is not None:
             # A recovery may run for hours, so the startup timeout no longer applies.
             self._unconnected_since = None
-            for advice in ("remedy", "choices"):  # the operator has nothing to do
-                self._latest_error.pop(advice, None)
+            self._latest_error.pop("remedy", None)  # the operator has nothing to do
+            self._latest_error.pop("choices", None)
             _log.warning("recovering", **self._latest_error)
             self.reason = self._blocked_reason or str(exc)
             return None
