@@ -42,6 +42,8 @@ FROM generate_series(1, %s) AS n
 """
 _NEXT_XID: Final = "SELECT pg_snapshot_xmax(pg_current_snapshot())::text::bigint"
 _DELAYS_S: Final = (0.0, 0.05, 0.15, 0.3, 0.7)
+_PAUSES_S: Final = (0.0, 0.11, 0.2, 0.35)
+"""Without these, each probe would be scheduled just before the relay's next check."""
 _FILL_ROWS: Final = 10_000
 _PROBE_DEADLINE_S: Final = 300.0
 _BURST_DEADLINE_S: Final = 1800.0
@@ -101,8 +103,10 @@ class _Run:
             await self.source.execute(_FILL, min(_FILL_ROWS, waiting - done))
         await self._probe(_LIVE_PROBE)  # the relay has caught up
         late_s, delays_s = [], itertools.cycle(_DELAYS_S)
+        pauses_s = itertools.cycle(_PAUSES_S)
         until = time.monotonic() + self.session.options.seconds
         while time.monotonic() < until:
+            await asyncio.sleep(next(pauses_s))
             late_s.append(await self._probe(_DELAYED_PROBE, next(delays_s)))
         if min(late_s) < 0:
             raise RuntimeError(f"an event was published {-min(late_s):g} s early")
