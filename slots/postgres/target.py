@@ -45,6 +45,18 @@ _PAIR: Final = re.compile(
     r"\s*(?P<name>[^\s=]+)\s*=\s*(?P<value>'(?:[^'\\]|\\.)*'|(?:[^\s\\]|\\.)*)"
 )
 _KEYWORD: Final = re.compile(r"[a-zA-Z_]{1,40}")
+# Only the first value is examined, since a later password may contain anything.
+_DOTNET: Final = re.compile(
+    r"(host|server|data source|port|database|user ?(name|id)?|uid)\s*=[^=;']*;"
+    r"|(?-i:[A-Z])[a-z ]*=[^;]*;\s*[a-z ]+=",
+    re.IGNORECASE,
+)
+_GO_OPTIONS: Final = re.compile(
+    r"timezone|search_path|statement_timeout|binary_parameters|default_query_exec_mode"
+    r"|prefer_simple_protocol|pool_(max|min)_conns",
+    re.IGNORECASE,
+)
+"""Options of GORM, pgx and lib/pq, which are safe to name even after a password."""
 
 COMMAND_LIMIT_S: Final = 30.0
 """Keeps a hung password command from blocking a reconnect.
@@ -106,6 +118,13 @@ def parse(dsn: SecretStr) -> dict[str, Any]:
     text = libpq_form(dsn.get_secret_value())
     if text.startswith(_SCHEMES):
         _refuse_reserved(text.partition("://")[2])
+    elif _DOTNET.match(text):
+        # libpq may accept it as one long host name, which messages would show.
+        raise BadConnectionSettings(
+            "the DSN is separated by semicolons, like a .NET connection string",
+            hint="use spaces and libpq's keywords: host=... port=... dbname=..."
+            " user=... password=... sslmode=...",
+        )
     try:
         parts = conninfo_to_dict(text)
     except (psycopg.Error, ValueError):
@@ -186,11 +205,20 @@ def _unreadable(text: str) -> BadConnectionSettings:
         if name in known:
             continue
         near = next(iter(difflib.get_close_matches(name, known, n=1, cutoff=0.7)), None)
-        if near:
+        is_of_go = _GO_OPTIONS.fullmatch(name)
+        if near and not is_of_go:
             return BadConnectionSettings(
                 f"the DSN has an unknown keyword {name}", hint=f"did you mean {near}?"
             )
-        if may_be_secret or not _KEYWORD.fullmatch(name):
+        if may_be_secret and not is_of_go:
+            return BadConnectionSettings(
+                "the DSN has an unsupported keyword after its password",
+                hint=_ENCODE
+                if text.startswith(_SCHEMES)
+                else "remove the options that libpq does not support, and put a"
+                " password with spaces in single quotes",
+            )
+        if not _KEYWORD.fullmatch(name):
             break
         return BadConnectionSettings(
             f"the DSN has an unknown keyword {name}",

@@ -86,6 +86,32 @@ def test_invalid_dsn_is_rejected_and_not_quoted(dsn: str) -> None:
     assert caught.value.__context__ is None
 
 
+@pytest.mark.parametrize(
+    ("dsn", "named"),
+    [
+        ("host=h password=secret dbname=d TimeZone=Asia/Shanghai", "remove TimeZone"),
+        ("host=h password=secret search_path=app", "remove search_path"),
+        ("host=h password=my secret=1", "after its password"),
+        ("Host=h;Port=5432;Database=d;Username=u;Password=secret", ".NET"),
+        ("User ID=u; Password=secret; Server=h;", ".NET"),
+        ("Password=secret;Host=h", ".NET"),
+        ("host=h;Password=secret", ".NET"),
+    ],
+)
+def test_dsn_of_another_driver_is_diagnosed(dsn: str, named: str) -> None:
+    with pytest.raises(BadConnectionSettings) as caught:
+        parse(SecretStr(dsn))
+
+    said = f"{caught.value} {caught.value.hint}"
+    assert named in said
+    assert "secret" not in said
+
+
+@pytest.mark.parametrize("dsn", ["host=h password=a;Port=1", "password=a;Port=1"])
+def test_password_may_contain_semicolons(dsn: str) -> None:
+    assert "a;Port=1" in parse(SecretStr(dsn)).values()
+
+
 def test_dsn_in_quotation_marks_is_diagnosed() -> None:
     """Unlike a shell, ``docker --env-file`` keeps quotation marks in the value."""
     with pytest.raises(BadConnectionSettings, match="in quotation marks") as caught:
