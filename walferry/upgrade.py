@@ -121,6 +121,19 @@ _RETRIED: Final = """FOR attempts_left IN REVERSE 59..0 LOOP BEGIN
     EXCEPTION WHEN lock_not_available THEN
         IF attempts_left = 0 THEN RAISE; END IF; PERFORM pg_catalog.pg_sleep(0.8);
     END; END LOOP"""
+# Postgres carries on with the build of a client that was killed. That build waits for
+# older snapshots, so ours must end at each turn. It releases its lock just before it
+# commits, when only the xmax of its pg_index row still shows it.
+_WAIT_LABEL: Final = "<<running_index_build>>"
+_WAIT: Final = """LOOP
+        EXIT WHEN NOT EXISTS (
+            SELECT FROM pg_locks JOIN pg_stat_progress_create_index USING (pid)
+            WHERE relation = to_regclass({0}) AND datname = current_database()
+        ) AND NOT EXISTS (
+            SELECT FROM pg_index JOIN pg_locks ON transactionid = pg_index.xmax
+            WHERE indrelid = to_regclass({0}));
+        PERFORM pg_catalog.pg_sleep(0.2); COMMIT;
+    END LOOP"""
 
 
 class _Layout(NamedTuple):
@@ -197,6 +210,11 @@ def age_index_migration(
     return list(run(connection, plan(), autocommit=True))
 
 
+def waits_for_build(statement: str) -> bool:
+    """Whether a statement waits for a build that may make later ones unnecessary."""
+    return statement.partition("\n")[2].lstrip().startswith(_WAIT_LABEL)
+
+
 def offline_age_index(table: str, column: str) -> str:
     """Return the statement that indexes a time column of an unpartitioned table."""
     return _index(quoted(table), _identifier(column))
@@ -242,6 +260,9 @@ def _plan_index(
             needed[table].append(_atomically([create], _PARENT_LOCK_TIMEOUT))
         else:
             # An interrupted concurrent build leaves an invalid index.
+            if invalid:
+                wait = f"{_WAIT_LABEL} {_WAIT.format(_literal(name))}"
+                needed[table].append(_block([wait]))
             drops = [f"DROP INDEX CONCURRENTLY {index};" for index in invalid]
             needed[table] += [*drops, _index(name, key)]
     return needed
@@ -340,8 +361,11 @@ def _index(table: str, key: str) -> str:
 
 def _atomically(statements: Sequence[str], lock_timeout: str = LOCK_TIMEOUT) -> str:
     """Return one statement that runs all of them under the lock timeout."""
-    limit = f"SET LOCAL lock_timeout = '{lock_timeout}'"
-    body = "".join(f"    {statement};\n" for statement in (limit, *statements))
+    return _block([f"SET LOCAL lock_timeout = '{lock_timeout}'", *statements])
+
+
+def _block(statements: Sequence[str]) -> str:
+    body = "".join(f"    {statement};\n" for statement in statements)
     tag = "walferry"
     while f"${tag}$" in body:
         tag += "_"

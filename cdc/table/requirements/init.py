@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from psycopg import errors as pg_errors
@@ -96,13 +97,14 @@ async def _upgrade_steps(
     tables: Sequence[Table],
 ) -> list[Step]:
     names = tuple(table.table_name for table in tables)
-    statements = await pending_upgrade(
-        catalog.connection, replace(config, tables=names), catalog.missing
+    plan = partial(
+        pending_upgrade, config=replace(config, tables=names), new=catalog.missing
     )
+    statements = await plan(catalog.connection)
     altered = [table.table_name for table in tables if table.oid is not None]
 
     async def run(connection: Connection) -> list[str]:
-        await run_upgrade(connection, statements)
+        await run_upgrade(connection, statements, plan)
         return [
             f"table {table} upgraded: txid and seq record its order"
             for table in (names if altered else ())
@@ -122,8 +124,11 @@ async def age_index_steps(catalog: Catalog, config: SourceConfig) -> list[Step]:
     tables = [table for table in catalog.existing if pending.get(table.table_name)]
     statements = [one for table in tables for one in pending[table.table_name]]
 
+    async def plan_again(connection: Connection) -> set[str]:
+        return set().union(*(await pending_age_indexes(connection, config)).values())
+
     async def run(connection: Connection) -> list[str]:
-        await run_upgrade(connection, statements)
+        await run_upgrade(connection, statements, plan_again)
         return [
             f"table {table.table_name} upgraded: {config.time_column} is indexed"
             for table in tables

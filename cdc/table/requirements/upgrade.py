@@ -12,10 +12,10 @@ from cdc.table.catalog.lookup import index_lookups
 from slots.errors import PermissionDenied, SlotError
 from slots.postgres import SCAN_LIMIT_S, statement_limit
 from walferry.errors import UsageError
-from walferry.upgrade import age_index_statements, planned_statements
+from walferry.upgrade import age_index_statements, planned_statements, waits_for_build
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Collection, Sequence
+    from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
 
     from cdc.outbox import TableName
     from cdc.table.catalog.source_config import SourceConfig
@@ -72,14 +72,26 @@ async def is_upgraded(connection: Connection, config: SourceConfig) -> bool:
         return False
 
 
-async def run_upgrade(connection: Connection, statements: Sequence[str]) -> None:
-    """Run the statements of :func:`pending_upgrade` or :func:`pending_age_indexes`."""
+async def run_upgrade(
+    connection: Connection,
+    statements: Sequence[str],
+    plan_again: Callable[[Connection], Awaitable[Collection[str]]],
+) -> None:
+    """Run the statements of :func:`pending_upgrade` or :func:`pending_age_indexes`.
+
+    If an earlier command's index build is still running, ``plan_again`` then tells
+    which of them are still needed. This keeps the finished index.
+    """
+    needed: Collection[str] = statements
     try:
         # A concurrent index build waits for open transactions and blocks no writer.
         # The statements that do block writers set a short lock timeout themselves.
         async with statement_limit(connection, SCAN_LIMIT_S, lock_s=0):
             for statement in statements:
-                await connection.run(statement.encode())
+                if statement in needed:
+                    await connection.run(statement.encode())
+                if waits_for_build(statement):
+                    needed = await plan_again(connection)
     except SlotError as exc:
         hint = "run `cdc init --upgrade` again when no long transaction uses them"
         if isinstance(exc, PermissionDenied):

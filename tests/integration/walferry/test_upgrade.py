@@ -3,6 +3,7 @@
 import asyncio
 import io
 import uuid
+from contextlib import closing
 
 import psycopg
 import pytest
@@ -135,6 +136,26 @@ def test_interrupted_index_build_is_replaced(db, dsn):
     upgrade(db, "outbox")
 
     assert not db.execute("SELECT 1 FROM pg_index WHERE NOT indisvalid").fetchall()
+
+
+async def test_migration_waits_for_the_build_of_a_killed_one(db, dsn, engine):
+    db.execute(OLD.format("outbox"))
+    (build,) = age_index_migration(db, ["outbox"])
+    waiting = """SELECT 1 FROM pg_stat_activity
+                  WHERE datname = current_database() AND wait_event = ANY (%s)"""
+    with psycopg.connect(dsn) as report:
+        report.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; SELECT 1")
+        with closing(psycopg.connect(dsn, autocommit=True)) as killed:
+            killed.pgconn.send_query(build.encode())
+            await eventually(lambda: db.execute(waiting, [["virtualxid"]]).rowcount)
+
+        repeated = asyncio.create_task(asyncio.to_thread(migrate, engine))
+        await eventually(
+            lambda: db.execute(waiting, [["PgSleep", "relation"]]).rowcount
+        )
+    await repeated
+
+    assert age_indexes(db) == [True]
 
 
 @pytest.mark.parametrize("column", ["txid text", "seq int", "seq bigint"])
