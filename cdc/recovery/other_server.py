@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from cdc.position import horizon_at
 from cdc.position.gaps import NO_END, carried_over
 from cdc.table.snapshot.bounds import Bounds
-from cdc.table.snapshot.other_server import horizon_here
+from cdc.table.snapshot.other_server import unpublished_rows
 from cdc.table.snapshot.reader import open_snapshot
 
 if TYPE_CHECKING:
@@ -29,9 +29,10 @@ async def carry_over(
     fresh: Position,
     *,
     diverged_at: Lsn | None = None,
-) -> Position:
+) -> tuple[Position, Bounds]:
     """Return the ``fresh`` position of this server, with the coverage of ``known``.
 
+    Also returns the bounds of the rows that may be unpublished.
     ``diverged_at`` is where this server's timeline left the relay's, if it has.
     """
     before, now = known.identity, fresh.identity
@@ -45,7 +46,7 @@ async def carry_over(
     is_copy = is_same_database or await has_last_row(connection, config, known)
     async with open_snapshot(connection, None) as snapshot:
         selection = await snapshot.select(config.source, config.mapping, Bounds())
-        horizon = await horizon_here(
+        missing = await unpublished_rows(
             connection,
             selection,
             known,
@@ -55,7 +56,7 @@ async def carry_over(
         )
     tables = {table.name: table.oid for table in now.tables}
     covered = carried_over(known, tables, next_xid=snapshot.xmax)
-    return fresh.with_coverage(horizon=horizon, covered=covered)
+    return fresh.with_coverage(horizon=missing.horizon, covered=covered), missing
 
 
 async def has_last_row(

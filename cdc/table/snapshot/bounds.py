@@ -90,6 +90,8 @@ class Bounds:
 
     Attributes:
         horizon: only rows written by this transaction or a later one; a 64-bit id.
+        published: by table oid, an SQL condition for rows that are omitted despite the
+            ``horizon``, because they were published before a dump restored them.
         since: only rows from this time or event on. The caller must convert an LSN to a
             ``horizon``.
         until: only rows up to and including this time or event.
@@ -103,6 +105,7 @@ class Bounds:
     """
 
     horizon: int | None = None
+    published: Mapping[int, str] = field(default_factory=dict)
     since: Since | None = None
     until: Since | None = None
     key: str | None = None

@@ -6,6 +6,9 @@ its ``txid`` is below the horizon, and it is older than the time by which those
 transactions had ended. The lowest ``xmin`` among all other rows is the horizon on the
 new server. One doubtful row lowers it, which may repeat events but loses none.
 
+A dump restores a table or partition in one transaction, so no horizon can separate its
+rows. Those of the oldest transaction are therefore judged one by one.
+
 This relies on the time column: a row that is dated before its insert can be missed.
 """
 
@@ -31,13 +34,15 @@ _OPEN_TRANSACTION_MS: Final = 300_000
 """How much older a row's time may be than its commit, if no ``txid`` decides."""
 
 _LOWEST: Final = sql.SQL(
-    "SELECT pg_catalog.min({xid}) FROM {rows}"
-    " WHERE {is_streamed} AND ({was_published}) IS NOT TRUE"
+    "SELECT pg_catalog.min({xid}),"
+    " pg_catalog.min({xid}) FILTER (WHERE ({was_published}) IS NOT TRUE)"
+    " FROM {rows} WHERE {is_streamed} GROUP BY tableoid"
 )
+_WAS_RESTORED: Final = sql.SQL("{} = ANY ({}::int8[]) AND ({})")
 _WRITTEN_BY: Final = sql.SQL("SELECT {} FROM {} AND txid::xid = {}::xid")
 
 
-async def horizon_here(
+async def unpublished_rows(
     connection: Connection,
     selection: Selection,
     position: Position,
@@ -45,8 +50,8 @@ async def horizon_here(
     oldest_open: int,
     own_from: int | None,
     is_copy: bool,
-) -> int:
-    """Return the xid of this server below which every row was published elsewhere.
+) -> Bounds:
+    """Return the bounds of this server's rows that may not have been published.
 
     Args:
         connection: has the snapshot of ``selection`` open.
@@ -59,18 +64,25 @@ async def horizon_here(
 
     """
     horizon, copied = oldest_open, await _last_copied(connection, selection, position)
+    published: dict[int, str] = {}
     for table in selection.tables:
+        was_published = _was_published(
+            table, position, own_from, copied, is_copy=is_copy
+        )
         query = _LOWEST.format(
             xid=ROW_XID,
             rows=rows_of(table),
             is_streamed=is_published(table),
-            was_published=_was_published(
-                table, position, own_from, copied, is_copy=is_copy
-            ),
+            was_published=was_published,
         )
-        ((lowest,),) = await connection.rows(query)
-        horizon = min(horizon, lowest or horizon)
-    return horizon
+        partitions = await connection.rows(query)
+        horizon = min([horizon, *(lowest for _, lowest in partitions if lowest)])
+        if own_from is None and partitions:
+            restored_by = sorted({oldest for oldest, _ in partitions})
+            published[table.relation.oid or 0] = _WAS_RESTORED.format(
+                ROW_XID, restored_by, was_published
+            ).as_string(connection)
+    return Bounds(horizon=horizon, published=published)
 
 
 async def _last_copied(

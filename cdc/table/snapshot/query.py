@@ -315,7 +315,7 @@ def _published(table: OutboxTable) -> Iterator[sql.Composable]:
 def _bounds(table: OutboxTable, selection: Selection) -> Iterator[sql.Composable]:
     bounds = selection.bounds
     if bounds.horizon is not None:
-        yield sql.SQL("{} >= {}").format(ROW_XID, bounds.horizon)
+        yield from _from_horizon(table, bounds)
     if bounds.unproven is not None:
         yield from _unproven(table, bounds.unproven)
     if bounds.ids is not None:
@@ -328,6 +328,12 @@ def _bounds(table: OutboxTable, selection: Selection) -> Iterator[sql.Composable
         yield _side(table, selection, bounds.since, selection.since, ">=")
     if bounds.until is not None:
         yield _side(table, selection, bounds.until, selection.until, "<=")
+
+
+def _from_horizon(table: OutboxTable, bounds: Bounds) -> Iterator[sql.Composable]:
+    yield sql.SQL("{} >= {}").format(ROW_XID, bounds.horizon)
+    if (oid := table.relation.oid or 0) in bounds.published:
+        yield sql.SQL("({}) IS NOT TRUE").format(sql.SQL(bounds.published[oid]))
 
 
 def _unproven(table: OutboxTable, rows: Unproven) -> Iterator[sql.Composable]:

@@ -222,7 +222,13 @@ class FullSurvey(NamedTuple):
     @property
     def left_out(self) -> dict[int, LeftOut]:
         """The rows outside the bounds, by table oid."""
-        return {oid: summary.left_out for oid, summary in self.tables.items()}
+        found = {oid: summary.left_out for oid, summary in self.tables.items()}
+        bounds = self.selection.bounds
+        # These tables' unselected rows above the horizon are published, not left out.
+        for oid in found.keys() & bounds.published.keys():
+            end = min(found[oid].end, bounds.horizon or 0)
+            found[oid] = found[oid]._replace(end=end)
+        return found
 
 
 def groups_query(

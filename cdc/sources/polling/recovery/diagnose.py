@@ -69,15 +69,16 @@ async def _with_missing(
     position = replace(stored, epoch=stored.epoch + 1).with_coverage(
         horizon=None, covered=(), samples=()
     )
+    missing = Bounds()
     async with await connect(config.target) as connection:
         if ends and ends[1].is_restored and can_carry_over(stored):
             here = state.position_at(stored.end_lsn, ends[1]).identity
             fresh = replace(position, identity=here)
-            position = await carry_over(connection, config, stored, fresh)
+            position, missing = await carry_over(connection, config, stored, fresh)
         has_last = await has_last_row(connection, config, stored)
     return replace(
         found,
         position=position.with_polling(receipts=None),
-        missing=Bounds(horizon=position.coverage.horizon),
+        missing=missing,
         lacks_published=has_last is False,
     )

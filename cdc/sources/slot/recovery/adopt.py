@@ -206,14 +206,14 @@ async def _with_earlier_rows(
     """Carry the published rows over; count those that the slot will not deliver."""
     config, connection = lease.config, lease.connection
     now_ms, rows = time.time_ns() // 1_000_000, 0
+    bounds = Bounds(horizon=fresh.coverage.horizon)
     try:
         with suppress(OperatorNeeded):  # then no row counts as published
-            fresh = await with_published_rows(lease, known, fresh)
+            fresh, bounds = await with_published_rows(lease, known, fresh)
         info = await require(connection, config.source)
         with DiskSet() as backlog:
             async with open_snapshot(connection, None) as snapshot:
                 await read_backlog(connection, config, info, fresh, backlog)
-                bounds = Bounds(horizon=fresh.coverage.horizon)
                 async for piece in snapshot.events(
                     config.source, config.mapping, bounds, run_id=""
                 ):

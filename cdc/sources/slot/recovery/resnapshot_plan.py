@@ -95,9 +95,9 @@ class Plan:
             and position.coverage.horizon != self.position.coverage.horizon
         ):
             horizon = min(horizon, position.coverage.horizon or 0)
-        return replace(
-            self, position=position, bounds=replace(self.bounds, horizon=horizon)
-        )
+        published = self.bounds.published if position == self.position else {}
+        bounds = replace(self.bounds, horizon=horizon, published=published)
+        return replace(self, position=position, bounds=bounds)
 
     def refuse_drop(self, slot: Slot, *, may_drop: bool) -> None:
         """Raise OperatorNeeded when the slot may not be dropped."""
@@ -147,8 +147,11 @@ async def plan_resnapshot(
     position, doubt = await check_history(state, known)
     if is_automatic and not doubt and not bounds_given:
         doubt = await missing_proof(state, known)
+    missing = None
     if doubt:
-        position = await _on_another_history(state, known, bounds_given, doubt)
+        position = _on_another_history(state, known, bounds_given, doubt)
+        if STORED in bounds_given:
+            position, missing = await with_published_rows(state, known, position)
     found = state.server.compared_with(known)
     is_replaced = found.change is Change.REPLACED
     if is_replaced:
@@ -158,7 +161,7 @@ async def plan_resnapshot(
             remedy="insert the old table's unpublished rows into the new one",
         )
     return replace(
-        _plan(position, bounds_given),
+        _plan(position, bounds_given, missing),
         lost_from=None if doubt or is_replaced else known.end_lsn,
         left_at_ms=0 if known.recovery.unfinished else known.stored_at_ms,
         tables=tuple(table.oid or 0 for table in tables),
@@ -168,10 +171,11 @@ async def plan_resnapshot(
 
 async def with_published_rows(
     state: RelayState, known: Position, fresh: Position
-) -> Position:
+) -> tuple[Position, Bounds]:
     """Add what the relay published elsewhere to its first position on this server.
 
-    Raises OperatorNeeded if the stored position does not tell.
+    Also returns the bounds of the other rows. Raises OperatorNeeded if the stored
+    position does not tell.
     """
     server = state.server
     if not can_carry_over(known) or not has_same_filters(
@@ -186,7 +190,7 @@ async def with_published_rows(
     )
 
 
-async def _on_another_history(
+def _on_another_history(
     state: RelayState, known: Position, bounds_given: Mapping[str, str], doubt: str
 ) -> Position:
     """Return the first position of a new epoch, if the operator has asked for one."""
@@ -194,17 +198,16 @@ async def _on_another_history(
         is_elsewhere = state.server.compared_with(known).is_elsewhere
         cause = MismatchCause.DATABASE if is_elsewhere else MismatchCause.DOUBT
         raise SourceMismatch(doubt, cause=cause, position=known)
-    fresh = replace(
+    return replace(
         inherit_losses(state.first_position(), known),
         term=known.term + 1,
         epoch=known.epoch + (known.recovery.unfinished is None),
     ).with_recovery(unfinished=known.recovery.unfinished)
-    if STORED in bounds_given:
-        return await with_published_rows(state, known, fresh)
-    return fresh
 
 
-def _plan(position: Position, bounds_given: Mapping[str, str]) -> Plan:
+def _plan(
+    position: Position, bounds_given: Mapping[str, str], missing: Bounds | None = None
+) -> Plan:
     horizon, since = position.coverage.horizon, None
     since_ms: int | None = 0
     if "all" in bounds_given or FIRST in bounds_given:
@@ -222,7 +225,9 @@ def _plan(position: Position, bounds_given: Mapping[str, str]) -> Plan:
         since_ms = since.at_ms or 0
     return Plan(
         position=position,
-        bounds=Bounds(horizon=horizon, since=since, any_zone=True),
+        bounds=replace(
+            missing or Bounds(), horizon=horizon, since=since, any_zone=True
+        ),
         bounds_given=bounds_given,
         read_back_from_ms=since_ms,
         lost_from=None,
