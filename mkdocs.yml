@@ -43,6 +43,7 @@ nav:
       - Batch jobs and large transactions: large-transactions.md
   - When something breaks:
       - Runbook: runbook.md
+      - Diagnosing slots: slots.md
       - Recovery: recovery.md
       - Parked events: parking.md
       - Status, audit and trace: audit.md

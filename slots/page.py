@@ -300,13 +300,15 @@ def _kept(found: Diagnosis, kept: Curve) -> Figure:
     gap = found.gap_bytes
     note = f"{show_bytes(found.lag_bytes)} not confirmed by its consumer"
     if gap:
-        note += f", {show_bytes(gap)} for open transactions"
+        note += f", {show_bytes(gap)} confirmed but not released"
     value = show_bytes(found.retained_bytes)
     return Figure(label="WAL retained", value=value, note=note, curve=kept)
 
 
 def _limit(found: Diagnosis) -> Figure:
     left = found.budget
+    if found.slot.restart_lsn is None:
+        return Figure(label="WAL budget", value="unused", note="no WAL is reserved")
     if left is None:
         note = "max_slot_wal_keep_size is -1: it can fill the disk"
         return Figure(label="WAL budget", value="no limit", note=note)

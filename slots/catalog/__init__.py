@@ -11,6 +11,7 @@ from slots.catalog.change import (
     has_failover_slots,
     read_standbys,
 )
+from slots.catalog.disk_usage import read_checkpoint, read_disk_usage
 from slots.catalog.export import Exported, create_slot_with_snapshot
 from slots.catalog.read import get_slot, read
 from slots.catalog.wal_directory import WalDirectory, read_wal_directory
@@ -26,6 +27,8 @@ __all__ = [
     "get_slot",
     "has_failover_slots",
     "read",
+    "read_checkpoint",
+    "read_disk_usage",
     "read_standbys",
     "read_wal_directory",
 ]

@@ -18,12 +18,12 @@ from slots.lsn import Lsn
 from slots.state import (
     Diagnosis,
     Level,
-    causes,
     describe_risk,
     diagnoses,
     server_health,
 )
-from slots.state.causes import describe_consumer
+from slots.state.causes import all_causes, describe_consumer
+from slots.state.disk_usage import disk_causes
 from slots.state.limits import (
     show_bytes,
     show_count,
@@ -39,7 +39,8 @@ if TYPE_CHECKING:
 
     from rich.console import RenderableType
 
-    from slots.state import Finding, History, Limits, Reading, Slot
+    from slots.state import Cause, Finding, History, Limits, Reading, Slot
+    from slots.state.disk_usage import DiskUsage
     from slots.watch import View
 
 SCHEMA_VERSION: Final = 1
@@ -105,8 +106,7 @@ def slot_details(found: Diagnosis) -> RenderableType:
     """Return a slot's details, verdict and remedies."""
     reading, slot, trend, left = found.reading, found.slot, found.trend, found.budget
     decodes = f", {slot.plugin}, database {slot.database}" if slot.is_logical else ""
-    # The synced flag stays set after a promotion.
-    is_copy = reading.server.is_in_recovery and slot.synced
+    without_budget = "no limit" if slot.restart_lsn else "-"
     pairs = {
         "slot": slot.name,
         "kind": f"{slot.slot_type}{' temporary' * slot.temporary}{decodes}",
@@ -121,13 +121,14 @@ def slot_details(found: Diagnosis) -> RenderableType:
         f" {show_bytes(found.gap_bytes)}",
         "left": f"{show_bytes(left.safe_bytes)} ({show_share(left.share)} used)"
         if left
-        else ("nothing" if slot.is_lost else "no limit"),
+        else ("nothing" if slot.is_lost else without_budget),
         "growth": show_rate(trend.growth_bytes_s),
         "time to loss": show_seconds(found.time_to_loss_s),
         "xmin age": f"{show_count(slot.xmin_age)} (catalog"
         f" {show_count(slot.catalog_xmin_age)}) transactions",
         "two-phase": _flag(slot.two_phase),
-        "failover": _flag(slot.failover) + ", a copy from the primary" * bool(is_copy),
+        "failover": _flag(slot.failover)
+        + ", a copy from the primary" * reading.is_copy(slot),
     }
     grid = Table.grid(padding=(0, 2))
     grid.add_column(style="bold")
@@ -142,19 +143,31 @@ def slot_details(found: Diagnosis) -> RenderableType:
 def cause_lines(found: Diagnosis) -> list[Text]:
     """Return why a slot retains WAL, what is at risk, and the remedies."""
     lines = [_text(f"{found.slot.name}: {describe_risk(found)}", style="bold")]
-    holders = causes(found.reading, found.slot, found.trend)
-    for cause in holders:
-        held = f"{show_bytes(cause.held_bytes)}: " if cause.held_bytes else ""
-        lines.append(_text(f"  {held}{cause.text}"))
-        lines.append(_text(f"    -> {cause.remedy}", style="cyan"))
+    holders = all_causes(found)
+    lines += _cause_lines(holders)
     if not holders:
         lines.append(Text("  no significant WAL is retained", style="green"))
     server = found.reading.server
     if not server.sees_sessions:
         role = sql_identifier(server.role) if server.role_needs_quotes else server.role
-        hint = f"(role {server.role} cannot see details of other sessions: GRANT"
+        hint = f"(role {server.role} cannot see WAL files or session details: GRANT"
         lines.append(_text(f"  {hint} pg_monitor TO {role})", style="dim"))
     return lines
+
+
+def disk_lines(reading: Reading, slot: Slot | None, usage: DiskUsage) -> list[Text]:
+    """Return what else takes disk space; empty if there is nothing to report."""
+    found = disk_causes(reading, slot, usage)
+    size = f" (pg_wal holds {show_bytes(usage.wal_bytes)})" if usage.wal_bytes else ""
+    title = Text(f"other disk usage{size}:", style="bold")
+    return [title, *_cause_lines(found)] if found else []
+
+
+def _cause_lines(found: Iterable[Cause]) -> Iterator[Text]:
+    for cause in found:
+        held = f"{show_bytes(cause.held_bytes)}: " if cause.held_bytes else ""
+        yield _text(f"  {held}{cause.text}")
+        yield _text(f"    -> {cause.remedy}", style="cyan")
 
 
 def picture(
@@ -248,15 +261,19 @@ def one_slot(found: Diagnosis) -> dict[str, Any]:
     }
 
 
-def explanation(found: Diagnosis) -> dict[str, Any]:
-    """Return the JSON document for ``slots why``."""
-    reading = found.reading
+def explanation(
+    reading: Reading, found: Diagnosis | None, usage: DiskUsage
+) -> dict[str, Any]:
+    """Return the JSON document for ``slots why``; ``found`` is None without slots."""
+    of_disk = disk_causes(reading, found.slot if found else None, usage)
     return {
         "schema_version": SCHEMA_VERSION,
-        "slot": one_slot(found),
-        "stake": describe_risk(found),
-        "causes": [_record(one) for one in causes(reading, found.slot, found.trend)],
-        "blockers": [_record(one) for one in reading.blockers],
+        "slot": found and one_slot(found),
+        "stake": found and describe_risk(found),
+        "causes": [_record(cause) for cause in all_causes(found)] if found else [],
+        "blockers": [_record(blocker) for blocker in reading.blockers],
+        "wal_bytes": usage.wal_bytes,
+        "disk_causes": [_record(cause) for cause in of_disk],
     }
 
 
@@ -333,7 +350,7 @@ _COLUMNS: Final[dict[str, Callable[[Diagnosis], str]]] = {
     "lag": lambda one: show_bytes(one.lag_bytes),
     "gap": lambda one: show_bytes(one.gap_bytes),
     "left": lambda one: show_bytes(one.budget.safe_bytes if one.budget else None),
-    "xmin age": lambda one: show_count(one.slot.catalog_xmin_age),
+    "xmin age": lambda one: show_count(one.slot.oldest_xmin_age),
     "growth": lambda one: show_rate(one.trend.growth_bytes_s),
     "loss in": lambda one: show_short_seconds(one.time_to_loss_s),
     "verdict": lambda one: one.level.word,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
@@ -26,12 +27,14 @@ from slots.state import History, Slot, belongs_to_relay, diagnoses, most_urgent
 from slots.state.slot import LOGICAL
 
 if TYPE_CHECKING:
-    from slots.postgres import Target
+    from slots.postgres import Connection, Target
     from slots.state import Diagnosis, Limits, Reading
+    from slots.state.disk_usage import DiskUsage
 
 _RELAYS: Final = (
     "if it is a walferry relay's slot, run `cdc check` with the relay's settings"
 )
+_NO_SLOTS: Final = "there are no replication slots"
 LIMIT_S: Final = 10.0
 _INTERRUPTED: Final = 130
 SAMPLE: Final = "1s"
@@ -72,7 +75,7 @@ def _list(
     if found:
         console.print(render.slot_table(found, width=console.width))
     else:
-        console.print("there are no replication slots")
+        console.print(_NO_SLOTS)
     for line in render.finding_lines(reading, found, limits):
         console.print(line)
 
@@ -105,16 +108,32 @@ def _why(
     limit: LimitTexts = None,
 ) -> None:
     """Explain why a slot retains WAL, and what to do about it."""
-    _, slots, _ = _read_diagnoses(target, [name] if name else None, sample, limit)
-    if not slots:
-        raise SlotMissing("there are no replication slots", hint=_RELAYS)
-    found = most_urgent(slots)
+    limits, sample_s = read_limits(limit), read_seconds(sample, "--sample")
+    reading, found, usage = asyncio.run(_investigate(target, name, limits, sample_s))
+    disk_lines = render.disk_lines(reading, found.slot if found else None, usage)
+    if not found and not disk_lines:
+        raise SlotMissing(_NO_SLOTS, hint=_RELAYS)
     if as_json:
-        render.print_json(render.explanation(found))
+        render.print_json(render.explanation(reading, found, usage))
         return
     console = render.console()
-    for line in render.cause_lines(found):
+    for line in (*(render.cause_lines(found) if found else [_NO_SLOTS]), *disk_lines):
         console.print(line)
+
+
+async def _investigate(
+    target: Target, name: str | None, limits: Limits, sample_s: float
+) -> tuple[Reading, Diagnosis | None, DiskUsage]:
+    """Diagnose the named slot, or else the most urgent one, and the server's disk."""
+    connection = await _connect(target, LIMIT_S)
+    async with connection, connection.within(LIMIT_S + sample_s):
+        reading, history = await _sample(connection, sample_s)
+        reading = replace(reading, checkpoint=await catalog.read_checkpoint(connection))
+        names = [existing(reading, name).name] if name else []
+        slots = diagnoses(reading, history, limits, names)
+        found = most_urgent(slots) if slots else None
+        chosen = found.slot.name if found else None
+        return reading, found, await catalog.read_disk_usage(connection, chosen)
 
 
 def _read_diagnoses(
@@ -138,22 +157,30 @@ async def sample_slots(
     A single reading suffices if the server shows when its WAL segments were written.
     ``limit_s`` applies to connecting, and again to the readings excluding the pause.
     """
+    connection = await _connect(target, limit_s)
+    async with connection, connection.within(limit_s + sample_s):
+        return await _sample(connection, sample_s)
+
+
+async def _connect(target: Target, limit_s: float) -> Connection:
     try:
         async with asyncio.timeout(limit_s):
-            connection = await connect(target, timeout_s=limit_s)
+            return await connect(target, timeout_s=limit_s)
     except TimeoutError:
         raise ServerUnavailable(
             f"{address(target)}: no answer within {limit_s:g} s"
         ) from None
+
+
+async def _sample(connection: Connection, sample_s: float) -> tuple[Reading, History]:
     history = History(is_continuous=False)
-    async with connection, connection.within(limit_s + sample_s):
-        directory = await catalog.read_wal_directory(connection)
+    directory = await catalog.read_wal_directory(connection)
+    reading = await catalog.read(connection, relay_slots(), directory)
+    history.observe(reading)
+    if sample_s > 0:
+        await asyncio.sleep(sample_s)
         reading = await catalog.read(connection, relay_slots(), directory)
         history.observe(reading)
-        if sample_s > 0:
-            await asyncio.sleep(sample_s)
-            reading = await catalog.read(connection, relay_slots(), directory)
-            history.observe(reading)
     return reading, history
 
 

@@ -7,6 +7,7 @@ import math
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 
+from slots.state.holders import holders
 from slots.state.limits import (
     GB,
     Level,
@@ -151,7 +152,7 @@ class Diagnosis:
 
     @property
     def gap_bytes(self) -> int | None:
-        """Confirmed WAL that is still retained for open write transactions."""
+        """The WAL that is confirmed, but still retained."""
         return self.reading.gap_bytes(self.slot)
 
     @property
@@ -163,6 +164,11 @@ class Diagnosis:
 DISK_HINT: Final = (
     "for a forecast, set the space available for WAL, such as SLOTS_DISK=50GB"
     " (CDC_ALARMS__DISK for `cdc run`)"
+)
+
+CRASH_LOOP: Final = (
+    "it may fail on the same change at each attempt: check its log, which for a"
+    " subscription is the subscriber's server log"
 )
 
 RESNAPSHOT: Final = (
@@ -291,6 +297,11 @@ def inactivity(slot: Slot, trend: Trend) -> tuple[str, str]:
         return text, "its relay is running but not streaming: `cdc status` shows why"
     if slot.is_walferry:
         remedy = "start its relay (`cdc run`); if it has stopped, `cdc check` shows why"
+    elif trend.reads_in_batches:
+        return text, (
+            "it is read at intervals: check that job, and keep the threshold above its"
+            " interval, as in SLOTS_INACTIVE=2h:6h"
+        )
     elif slot.is_logical:
         remedy = "start its consumer"
     else:
@@ -371,7 +382,7 @@ def _sizes(found: Diagnosis) -> Iterator[_Measured]:
         return
     more = "free up disk space" if left.source == DISK else f"raise {left.source}"
     if (found.gap_bytes or 0) > (lag or 0):
-        remedy = f"{why} shows the transaction that retains the WAL: end it, or {more}"
+        remedy = f"{why} shows whether a transaction retains the WAL; or {more}"
     else:
         remedy = f"resume its consumer or {more}"
         remedy += f" in time; {why} shows what retains the WAL"
@@ -386,13 +397,15 @@ def _sizes(found: Diagnosis) -> Iterator[_Measured]:
 
 
 def _transactions(found: Diagnosis) -> Iterator[_Measured]:
-    remedy = f"`slots why {found.slot.name}` shows the transaction; end it"
-    gap = found.gap_bytes
-    text = f"{show_bytes(gap)} of WAL retained for open write transactions"
+    reading, slot, gap = found.reading, found.slot, found.gap_bytes
+    remedy = f"`slots why {slot.name}` shows which transaction, if any, to end"
+    text = f"{show_bytes(gap)} of WAL is confirmed, but still retained"
     yield Kind.TRANSACTION_GAP, gap, text, remedy
-    if gap or found.slot.is_being_created:
-        ages = [one.open_s for one in found.reading.blockers if one.open_s is not None]
-        oldest = max(ages, default=None)
+    blockers = reading.blockers
+    if not slot.is_being_created:
+        blockers = tuple(held.blocker for held in holders(reading, slot, found.trend))
+    if ages := [blocker.open_s for blocker in blockers if blocker.open_s is not None]:
+        oldest = max(ages)
         text = (
             "held back by a write transaction that has been open for"
             f" {show_seconds(oldest)}"
@@ -404,11 +417,14 @@ def _consumer(found: Diagnosis) -> Iterator[_Measured]:
     slot, trend = found.slot, found.trend
     if found.reading.lacks_consumer(slot):
         yield Kind.INACTIVE, trend.inactive_s, *inactivity(slot, trend)
-    text = "its consumer is connected and behind, and has confirmed nothing for"
-    text += f" {show_seconds(trend.stuck_s)}"
+    state = "is connected and behind" if slot.active else "has just disconnected"
+    text = f"its consumer {'keeps reconnecting' if trend.is_retrying else state}, and"
+    text += f" has confirmed nothing for {show_seconds(trend.stuck_s)}"
     remedy = f"find the cause with `slots why {slot.name}`"
+    if trend.is_retrying and not slot.is_walferry:
+        remedy = CRASH_LOOP
     yield Kind.NO_PROGRESS, trend.stuck_s, text, remedy
-    age = max(slot.xmin_age or 0, slot.catalog_xmin_age or 0)
+    age = slot.oldest_xmin_age
     rows = "rows" if age == slot.xmin_age else "catalog rows"
     text = (
         f"prevents VACUUM from removing dead {rows} of the last {show_count(age)}"

@@ -1,10 +1,10 @@
 """Explains why a slot retains WAL, what is at risk, and how to fix it.
 
 Retained WAL has two parts. Lag is WAL that the consumer has not confirmed. The
-transaction gap is confirmed WAL that is retained for a write transaction anywhere in
-the cluster, including a prepared one. Such a transaction holds restart_lsn at its start
-until it has ended, a running-xacts record has followed, and the consumer has confirmed
-past that record. Read-only transactions retain no WAL.
+transaction gap is WAL that is confirmed, but still retained. Postgres releases it once
+the consumer confirms past a later running-xacts record, and only up to the start of the
+oldest write transaction that was open then, anywhere in the cluster. A gap therefore
+does not prove that a transaction is at fault. Read-only transactions retain no WAL.
 """
 
 from __future__ import annotations
@@ -12,7 +12,15 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from slots.state.alarm_rules import DISK_HINT, inactivity, loss, raise_wal_limit_sql
+from slots.state.alarm_rules import (
+    CRASH_LOOP,
+    DISK_HINT,
+    Kind,
+    inactivity,
+    loss,
+    raise_wal_limit_sql,
+)
+from slots.state.holders import holders
 from slots.state.limits import (
     MB,
     show_bytes,
@@ -22,6 +30,7 @@ from slots.state.limits import (
     show_seconds,
     show_share,
 )
+from slots.state.progress import RECENT
 from slots.state.slot import WalStatus
 from slots.state.trend import DISK
 from slots.text import alter_system, sql_literal
@@ -30,6 +39,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping
 
     from slots.state.alarm_rules import Diagnosis
+    from slots.state.holders import Holder
     from slots.state.slot import Blocker, Reading, Slot
     from slots.state.trend import Trend
 
@@ -47,6 +57,11 @@ _HEARTBEAT: Final = (
     " with heartbeat.action.query)"
 )
 _MIN_REPORTED_BYTES: Final = 1 * MB
+_MIN_REPORTED_XMIN_AGE: Final = 1_000_000
+_OLDEST_SESSIONS: Final = (
+    "SELECT pid, usename, state, xact_start FROM pg_stat_activity WHERE {0} IS NOT NULL"
+    " ORDER BY age({0}) DESC;"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,8 +70,8 @@ class Cause:
 
     Attributes:
         who: a machine-readable category: ``consumer``, ``inactive``, ``transaction``,
-            ``prepared_transaction``, ``ended_transaction``, ``standby``, ``creation``
-            or ``lost``.
+            ``prepared_transaction``, ``ended_transaction``, ``standby``, ``creation``,
+            ``primary``, ``xmin`` or ``lost``; :mod:`.disk_usage` has more.
         held_bytes: the amount of WAL that it accounts for, if known.
         text: the description, with all known details.
         remedy: what the operator should do.
@@ -73,15 +88,33 @@ def causes(reading: Reading, slot: Slot, trend: Trend) -> tuple[Cause, ...]:
     """Return why a slot retains WAL; empty if the amount is insignificant."""
     if slot.is_lost:
         return (_lost(slot),)
+    if reading.is_copy(slot):
+        return tuple(_of_copy(reading, slot))
     if slot.is_being_created:
-        return (_creation(slot), *_blocking(reading, None))
-    return (*_of_lag(reading, slot, trend), *_of_gap(reading, slot))
+        return tuple(_of_creation(reading, slot))
+    return (*_of_lag(reading, slot, trend), *_of_gap(reading, slot, trend))
+
+
+def all_causes(found: Diagnosis) -> tuple[Cause, ...]:
+    """Return why a slot retains WAL, and why it holds back VACUUM if it does."""
+    reading, slot = found.reading, found.slot
+    of_wal = causes(reading, slot, found.trend)
+    is_old = (slot.oldest_xmin_age or 0) >= _MIN_REPORTED_XMIN_AGE or any(
+        finding.kind is Kind.XMIN_AGE for finding in found.findings
+    )
+    return (*of_wal, _xmin(reading, slot)) if is_old and not slot.is_lost else of_wal
 
 
 def describe_risk(found: Diagnosis) -> str:
     """Describe the retained WAL, the remaining budget and how long that will last."""
     if found.slot.is_lost:
         return "the slot is invalidated, retains no WAL and cannot be resumed"
+    if found.slot.restart_lsn is None:
+        return "the slot retains no WAL until its consumer first connects"
+    return _describe_retention(found)
+
+
+def _describe_retention(found: Diagnosis) -> str:
     held = f"{show_bytes(found.retained_bytes)} of WAL retained"
     if found.trend.growth_bytes_s is not None:
         held += f", growing by {show_rate(max(0.0, found.trend.growth_bytes_s))}"
@@ -152,18 +185,7 @@ def standby_problem(reading: Reading, name: str) -> str | None:
 def _of_lag(reading: Reading, slot: Slot, trend: Trend) -> Iterator[Cause]:
     lag = reading.lag_bytes(slot) or 0
     if reading.lacks_consumer(slot):
-        text, remedy = inactivity(slot, trend)
-        if slot.name in (reading.server.synchronized_standby_slots or ()):
-            # Dropping the standby's slot does not stop failover slots waiting for it.
-            text += ", and consumers of failover slots receive nothing meanwhile"
-            gone = (
-                f"if it is decommissioned, first {_without(reading, [slot.name])} then"
-            )
-            remedy = remedy.replace("if it is decommissioned,", gone)
-        text += f"; {show_bytes(lag)} of WAL pending"
-        if lag and slot.relay_pid is None:
-            remedy += ", which discards the pending changes"
-        yield Cause("inactive", lag, text, remedy)
+        yield _absent_consumer(reading, slot, trend, lag)
     if not slot.active or not lag:
         return
     if late := _late_standbys(reading, slot, is_moving=not trend.still_s):
@@ -171,6 +193,37 @@ def _of_lag(reading: Reading, slot: Slot, trend: Trend) -> Iterator[Cause]:
         return
     if lag >= _MIN_REPORTED_BYTES:
         yield _slow_consumer(reading, slot, trend, lag)
+
+
+def _absent_consumer(reading: Reading, slot: Slot, trend: Trend, lag: int) -> Cause:
+    text, remedy = inactivity(slot, trend)
+    pending = f"{show_bytes(lag)} of WAL pending"
+    if slot.name in (reading.server.synchronized_standby_slots or ()):
+        # Dropping the standby's slot does not stop failover slots waiting for it.
+        text += ", and consumers of failover slots receive nothing meanwhile"
+        remedy = (
+            "start the standby; if it is decommissioned, first"
+            f" {_without(reading, [slot.name])} then `slots drop {slot.name}`"
+        )
+    elif slot.is_logical and not slot.is_walferry:
+        if trend.stuck_s:
+            text = (
+                f"its consumer was connected {show_seconds(trend.inactive_s or 0)} ago,"
+                f" but has confirmed nothing for {show_seconds(trend.stuck_s)}"
+            )
+            return Cause("consumer", lag, f"{text}; {pending}", CRASH_LOOP)
+        if trend.reads_in_batches:
+            text = f"its consumer reads at intervals, and is advancing; {pending}"
+            return Cause("consumer", lag, text, "no action is needed if it keeps up")
+        if (trend.inactive_s or 0) < RECENT.total_seconds():
+            remedy = (
+                "start its consumer, unless it connects only briefly, as a SQL job or a"
+                f" crash loop does (`slots watch {slot.name}` tells which); if it is"
+                f" decommissioned, `slots drop {slot.name}`"
+            )
+    if lag and slot.relay_pid is None and not trend.reads_in_batches:
+        remedy += ", which discards the pending changes"
+    return Cause("inactive", lag, f"{text}; {pending}", remedy)
 
 
 def absent_standbys(reading: Reading, slot: Slot) -> dict[str, str]:
@@ -217,9 +270,11 @@ def _slow_consumer(reading: Reading, slot: Slot, trend: Trend, lag: int) -> Caus
             "find out what the relay is waiting for: `cdc status`, its log, /readyz and"
             " /status"
         )
-    else:
+    elif slot.is_logical:
         remedy = "check the consumer's log, and whether its destination accepts"
-        remedy += " writes" + _HEARTBEAT * slot.is_logical
+        remedy += f" writes{_HEARTBEAT}"
+    else:
+        remedy = "check the log, disk and network of the standby or backup"
     return Cause("consumer", lag, text, remedy)
 
 
@@ -242,57 +297,135 @@ def _late_standbys(reading: Reading, slot: Slot, *, is_moving: bool) -> dict[str
     return late
 
 
-def _of_gap(reading: Reading, slot: Slot) -> Iterator[Cause]:
-    gap = reading.gap_bytes(slot)
-    if not gap:
-        return
-    blocking = tuple(_blocking(reading, gap))
-    yield from blocking
-    if not blocking and gap >= _MIN_REPORTED_BYTES:
-        yield Cause(
-            "ended_transaction",
-            gap,
-            f"{show_bytes(gap)} of WAL is retained for a write transaction that has"
-            " ended",
-            "it is released once the consumer confirms past the next running-xacts"
-            " record: within seconds if it is connected, otherwise never",
+def _of_copy(reading: Reading, slot: Slot) -> Iterator[Cause]:
+    retained = reading.retained_bytes(slot) or 0
+    if retained >= _MIN_REPORTED_BYTES:
+        text = "it is a copy of the primary's slot, and advances only after that one"
+        remedy = (
+            f"run `slots why {slot.name}` on the primary; if it retains less there,"
+            " look for synchronization errors in this standby's log"
         )
+        yield Cause("primary", retained, text, remedy)
 
 
-def _blocking(reading: Reading, gap: int | None) -> Iterator[Cause]:
-    """Yield a cause for each of the oldest open write transactions.
-
-    A transaction counts as old if the role may not see when it began.
-    """
-    old = [
-        one for one in reading.blockers if one.open_s is None or one.open_s >= _SHORT_S
-    ]
-    if not old and (gap or 0) >= _MIN_REPORTED_BYTES:
-        old = list(reading.blockers)
-    for number, blocker in enumerate(old[:_SHOWN]):
-        gid = blocker.gid
-        if gid is None:
-            who = "transaction"
-            remedy = "have its application end it, or SELECT"
-            remedy += f" pg_terminate_backend({blocker.pid});"
-        else:
-            who = "prepared_transaction"
-            name = sql_literal(gid)
-            remedy = f"COMMIT PREPARED {name} or ROLLBACK PREPARED {name} in"
-            remedy += f" database {blocker.database}"
-        text = f"open write transaction: {describe_blocker(blocker)}"
-        yield Cause(who, gap if number == 0 else None, text, remedy)
+def _of_gap(reading: Reading, slot: Slot, trend: Trend) -> Iterator[Cause]:
+    gap = reading.gap_bytes(slot) or 0
+    possible = holders(reading, slot, trend)
+    main = [held for held in possible if _is_main_cause(reading, slot, held)]
+    for number, held in enumerate(main[:_SHOWN]):
+        yield _transaction(held.blocker, None if number else held.most_bytes)
+    if main:
+        return
+    shown = [held for held in possible if _is_old(held.blocker)]
+    if gap >= _MIN_REPORTED_BYTES:
+        yield _unreleased(reading, gap)
+        shown = shown or possible
+    else:
+        shown = [held for held in shown if held.least_bytes or held.blocker.open_s]
+    yield from map(_possible_transaction, shown[:_SHOWN])
 
 
-def _creation(slot: Slot) -> Cause:
-    return Cause(
-        "creation",
-        None,
-        f"it is still being created (by {describe_consumer(slot)}), which waits for all"
-        " write transactions that were already open",
-        "end those transactions, or cancel the creation; prepared transactions never"
-        " time out",
+def _is_old(blocker: Blocker) -> bool:
+    """Whether a transaction is more than normal traffic, or its age is hidden."""
+    return blocker.open_s is None or blocker.open_s >= _SHORT_S
+
+
+def _is_main_cause(reading: Reading, slot: Slot, held: Holder) -> bool:
+    """Whether a transaction is known to account for half of the retained WAL."""
+    # The upper bound is close only if the times of the WAL segments went into it.
+    is_dated = reading.written and held.blocker.open_s is not None
+    size = held.most_bytes if held.least_bytes and is_dated else held.least_bytes
+    return size >= max(_MIN_REPORTED_BYTES, (reading.retained_bytes(slot) or 0) / 2)
+
+
+def _unreleased(reading: Reading, gap: int) -> Cause:
+    text = "confirmed WAL that Postgres has not released yet"
+    remedy = (
+        "Postgres releases it as the consumer confirms newer WAL, usually within a"
+        " minute or a few reads, unless an open transaction needs it"
     )
+    if not reading.server.is_in_recovery:
+        return Cause("ended_transaction", gap, text, remedy)
+    text += "; a write transaction on the primary may retain it"
+    remedy += "; if it stays, check pg_prepared_xacts on the primary, and run there:"
+    remedy += f" {_OLDEST_SESSIONS.format('backend_xid')}"
+    return Cause("primary", gap, text, remedy)
+
+
+def _transaction(blocker: Blocker, held_bytes: int | None) -> Cause:
+    text = f"open write transaction: {describe_blocker(blocker)}"
+    if blocker.gid is None:
+        remedy = "have its application end it, or SELECT"
+        remedy += f" pg_terminate_backend({blocker.pid});"
+        return Cause("transaction", held_bytes, text, remedy)
+    name = sql_literal(blocker.gid)
+    remedy = (
+        f"if its transaction manager has abandoned it, COMMIT PREPARED {name} or"
+        f" ROLLBACK PREPARED {name} in database {blocker.database}"
+    )
+    return Cause("prepared_transaction", held_bytes, text, remedy)
+
+
+def _possible_transaction(held: Holder) -> Cause:
+    """Name a transaction that may be harmless, without advice to terminate it."""
+    cause = _transaction(held.blocker, None)
+    size = show_bytes(held.most_bytes)
+    share = f"retains up to {size}"
+    if not held.least_bytes:
+        share = f"may retain up to {size}, or nothing"
+    remedy = cause.remedy
+    if held.blocker.gid is None:
+        remedy = "if it stays open and the slot keeps growing, ask its owner to end it"
+    return Cause(cause.who, None, f"{cause.text}; it {share}", remedy)
+
+
+def _of_creation(reading: Reading, slot: Slot) -> Iterator[Cause]:
+    text = (
+        f"it is still being created (by {describe_consumer(slot)}), which waits for all"
+        " write transactions that were already open"
+    )
+    remedy = (
+        "end those transactions, or cancel the creation; prepared transactions never"
+        " time out"
+    )
+    if reading.server.is_in_recovery:
+        text += " on the primary"
+        remedy += (
+            ". If the primary is idle, run there: SELECT pg_log_standby_snapshot();"
+        )
+    yield Cause("creation", None, text, remedy)
+    # Only the oldest one is certain to be among them.
+    for blocker in reading.blockers[:1]:
+        if _is_old(blocker):
+            yield _transaction(blocker, None)
+
+
+def _xmin(reading: Reading, slot: Slot) -> Cause:
+    age = slot.oldest_xmin_age or 0
+    rows = "rows" if age == slot.xmin_age else "catalog rows"
+    text = (
+        f"VACUUM cannot remove dead {rows} of the last {show_count(age)} transactions"
+    )
+    if slot.is_logical:
+        text += ", because decoding may still need them"
+        remedy = "they are released together with the slot's retained WAL"
+    elif not slot.active:
+        text += ", because the slot keeps its standby's last hot_standby_feedback"
+        remedy = "they are released once the standby reconnects, or the slot is dropped"
+    elif reading.blockers and reading.blockers[0].age_transactions >= age:
+        text += ", because of a write transaction on this server:"
+        text += f" {describe_blocker(reading.blockers[0])}"
+        remedy = "ask its owner to end it"
+    elif age == slot.xmin_age:
+        text += ", because its standby asks to keep them (hot_standby_feedback)"
+        remedy = (
+            "the likely cause is a long transaction on the standby, or delayed replay;"
+            f" run there: {_OLDEST_SESSIONS.format('backend_xmin')}"
+        )
+    else:
+        text += ", because a logical slot on its standby needs them"
+        remedy = "run `slots list` on the standby"
+    return Cause("xmin", None, text, remedy)
 
 
 def _lost(slot: Slot) -> Cause:

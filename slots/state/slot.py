@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import enum
 from dataclasses import dataclass
+from datetime import timedelta
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 if TYPE_CHECKING:
@@ -18,6 +19,9 @@ RELAY_SESSION: Final = "walferry status of "
 """The application name of a relay's heartbeat session is this prefix plus the slot
 name.
 """
+
+FILE_TIME_PRECISION: Final = timedelta(seconds=1)
+"""Postgres rounds the modification time of a WAL segment down to this."""
 
 _RELAY: Final = "walferry"
 _OURS: Final = "walferry slots"
@@ -120,6 +124,12 @@ class Slot:
         return self.is_logical and not self.is_lost and self.confirmed_flush_lsn is None
 
     @property
+    def oldest_xmin_age(self) -> int | None:
+        """The age of xmin or catalog_xmin, whichever is older."""
+        ages = (self.xmin_age, self.catalog_xmin_age)
+        return max((age for age in ages if age is not None), default=None)
+
+    @property
     def position(self) -> Lsn | None:
         """The confirmed position, or restart_lsn for a physical slot."""
         return self.confirmed_flush_lsn if self.is_logical else self.restart_lsn
@@ -183,7 +193,7 @@ class Server:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Blocker:
-    """An open write transaction, which holds back every slot's restart_lsn.
+    """An open write transaction, which restart_lsn of a logical slot cannot pass.
 
     Attributes:
         xid: its transaction id.
@@ -217,6 +227,13 @@ class Written(NamedTuple):
     wal: Lsn
 
 
+class Checkpoint(NamedTuple):
+    """Where a checkpoint began, and the next transaction id at that moment."""
+
+    redo_lsn: Lsn
+    next_xid: int
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Reading:
     """All slots of a cluster and the context to diagnose them, from one round trip.
@@ -229,6 +246,7 @@ class Reading:
         blockers: the oldest open write transactions in the cluster.
         blocker_count: the total number of open write transactions.
         written: the known history of WAL positions, oldest first.
+        checkpoint: the last checkpoint, if it was read.
 
     """
 
@@ -237,6 +255,7 @@ class Reading:
     blockers: tuple[Blocker, ...]
     blocker_count: int
     written: tuple[Written, ...] = ()
+    checkpoint: Checkpoint | None = None
 
     def slot(self, name: str) -> Slot | None:
         """Return a slot by name."""
@@ -265,7 +284,7 @@ class Reading:
         return next((one.at for one in self.written if one.wal > position), None)
 
     def gap_bytes(self, slot: Slot) -> int | None:
-        """Return the confirmed WAL that is retained for open write transactions."""
+        """Return the WAL that is confirmed, but still retained."""
         if slot.is_lost or not slot.is_logical:
             return None
         return _distance(slot.confirmed_flush_lsn, slot.restart_lsn)
@@ -275,9 +294,12 @@ class Reading:
 
         A synchronized slot on a standby needs none until the standby is promoted.
         """
+        return not slot.active and not self.is_copy(slot)
+
+    def is_copy(self, slot: Slot) -> bool:
+        """Whether this server is a standby that synchronizes the slot."""
         # The synced flag stays set after a promotion.
-        is_copy = self.server.is_in_recovery and bool(slot.synced)
-        return not slot.active and not is_copy
+        return self.server.is_in_recovery and bool(slot.synced)
 
     def ahead_bytes(self, slot: Slot) -> int:
         """Return how far a primary's slot is beyond the end of the WAL.

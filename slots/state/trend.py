@@ -12,12 +12,12 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from slots.lsn import ZERO
-from slots.state.limits import HOUR_S, MB, MINUTE_S
+from slots.state.limits import HOUR_S, MINUTE_S
+from slots.state.progress import Progress
 
 if TYPE_CHECKING:
     from datetime import datetime
 
-    from slots.lsn import Lsn
     from slots.state.limits import Limits
     from slots.state.slot import Reading, Slot
 
@@ -45,11 +45,6 @@ DISK: Final = "the disk's free space"
 """The budget's source if no limit is set and the server runs on this machine."""
 
 _KIND: Final = ("slot_type", "plugin", "database", "temporary")
-_BEHIND_BYTES: Final = 16 * MB
-"""A silent consumer counts as stuck only once it is a WAL segment behind.
-
-An idle server writes a little WAL, and some consumers confirm only their own changes.
-"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,11 +75,14 @@ class Trend:
         is_settled: whether the forecast is reliable enough for an alarm.
         inactive_s: how long the slot has had no consumer.
         stuck_s: how long the consumer has been lagging without confirming anything.
+            A reconnect does not reset it.
         may_be_stuck_longer: whether ``stuck_s`` is only a lower bound. The consumer was
             already stuck at the first reading, and the role lacks the privilege to see
             when the stall began.
         still_s: how long the confirmed position has been unchanged, whether or not the
             consumer is lagging.
+        is_retrying: whether the consumer keeps reconnecting without confirming.
+        reads_in_batches: whether the slot advances without a lasting connection.
 
     """
 
@@ -95,6 +93,8 @@ class Trend:
     stuck_s: float | None = None
     may_be_stuck_longer: bool = False
     still_s: float | None = None
+    is_retrying: bool = False
+    reads_in_batches: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,11 +111,7 @@ class _SlotHistory:
 
     samples: deque[Sample]
     recent: deque[Sample]
-    inactive_from: datetime | None = None
-    position: Lsn | None = None
-    position_from: datetime | None = None
-    stuck_from: datetime | None = None
-    lacks_start: bool = False
+    progress: Progress
 
 
 class History:
@@ -161,12 +157,14 @@ class History:
         past = self._past.get(slot.name)
         if past is None or self._at is None:
             return Trend()
-        inactive_s = self._since(slot.inactive_since or past.inactive_from)
-        stuck_s = self._since(past.stuck_from)
+        progress = past.progress
+        inactive_s = self._since(slot.inactive_since or progress.inactive_from)
+        stuck_s = self._since(progress.stuck_from)
+        is_read = slot.active or (progress.reads_in_batches and not progress.is_gone)
         # A consumer that disconnects briefly must not raise an alarm.
-        stalled_s = stuck_s or 0.0 if slot.active else inactive_s
+        stalled_s = stuck_s or (0.0 if is_read else inactive_s)
         is_moving = stalled_s is not None and stalled_s < _SETTLED_S
-        is_still = not slot.active or bool(stuck_s)
+        is_still = not is_read or bool(stuck_s)
         # A burst of writes just after the server's start does not predict the next
         # hour.
         is_young = self._has_past and _span_s(self._written) < _SETTLED_S
@@ -181,8 +179,10 @@ class History:
             and (not is_moving or _span_s(past.samples) >= _SETTLED_S),
             inactive_s=None if slot.active else inactive_s,
             stuck_s=stuck_s,
-            may_be_stuck_longer=bool(stuck_s) and past.lacks_start,
-            still_s=self._since(past.position_from),
+            may_be_stuck_longer=bool(stuck_s) and progress.lacks_start,
+            still_s=self._since(progress.moved_at),
+            is_retrying=progress.is_retrying,
+            reads_in_batches=progress.reads_in_batches,
         )
 
     def samples(self, name: str) -> tuple[Sample, ...]:
@@ -194,29 +194,15 @@ class History:
         return tuple(past.recent if is_young else past.samples)
 
     def _remember(self, slot: Slot, reading: Reading) -> _SlotHistory:
-        past = self._past.get(slot.name) or _SlotHistory(
-            deque(), deque(maxlen=_DETAILED)
-        )
-        now = reading.server.at
-        if slot.active:
-            past.inactive_from = None
-        elif self._is_continuous and past.inactive_from is None:
-            past.inactive_from = now
-        lag = reading.lag_bytes(slot)
-        is_behind = lag is not None and lag >= _BEHIND_BYTES
-        if not (is_behind and slot.active):
-            past.stuck_from = None
-        elif past.position_from is None:
-            past.stuck_from = _stuck_since(reading, slot)
-            past.lacks_start = not reading.server.sees_sessions
-        elif past.stuck_from is None or slot.position != past.position:
-            past.stuck_from, past.lacks_start = now, False
-        if past.position_from is None or slot.position != past.position:
-            past.position_from = now
-        past.position = slot.position
+        past = self._past.get(slot.name)
+        if past is None:
+            progress = Progress(reading, slot, is_continuous=self._is_continuous)
+            past = _SlotHistory(deque(), deque(maxlen=_DETAILED), progress)
+        else:
+            past.progress.observe(reading, slot)
         retained = reading.retained_bytes(slot)
         if retained is not None:
-            sample = Sample(now.timestamp(), retained)
+            sample = Sample(reading.server.at.timestamp(), retained)
             past.recent.append(sample)
             _keep(past.samples, sample)
         return past
@@ -276,16 +262,6 @@ def is_replaced(before: Slot, now: Slot, *, has_restarted: bool) -> bool:
     if has_restarted or before.statistics_reset_at != now.statistics_reset_at:
         return False
     return (now.decoded_transactions or 0) < (before.decoded_transactions or 0)
-
-
-def _stuck_since(reading: Reading, slot: Slot) -> datetime:
-    """Estimate from a single reading when a lagging consumer got stuck.
-
-    This is when its oldest unconfirmed WAL segment was completed, or when it connected
-    if that is later.
-    """
-    since = reading.unconfirmed_since(slot) or reading.server.at
-    return max(since, slot.active_since or since)
 
 
 def _keep(samples: deque[Sample], fresh: Sample) -> None:

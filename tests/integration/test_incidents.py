@@ -260,11 +260,12 @@ async def test_remedy_ends_wal_retaining_transaction_in_other_database(
         forgotten = await connect(source.server.dsn("postgres"))
         await forgotten.execute("BEGIN")
         await forgotten.execute("SELECT pg_current_xact_id()")
+        await source.execute("CHECKPOINT")  # shows that the transaction came first
         await write_wal(source, 3)
         await shop.has(await source.insert_event())
 
         async def is_named() -> bool:
-            return "open write transaction:" in await why()
+            return "pg_terminate_backend" in await why()
 
         await eventually(is_named)
         assert "database postgres" in slots.out

@@ -51,6 +51,7 @@ async def test_long_write_transaction_in_any_database_is_reported(
     session = await stage.begin_write(database)
     async with stage.watch(transaction_gap="5MB", transaction_age="1s") as watched:
         assert await watched.up() == {}
+        await stage.admin.execute("CHECKPOINT")  # shows that the transaction came first
         await stage.write(9)
         await stage.confirm_all("orders")
 
@@ -69,6 +70,28 @@ async def test_long_write_transaction_in_any_database_is_reported(
     assert f"database {database}" in cause["text"]
     assert "idle in transaction" in cause["text"]
     assert f"pg_terminate_backend({session.info.backend_pid})" in cause["remedy"]
+
+
+@pytest.mark.parametrize("role", ["postgres", "plain"])
+@pytest.mark.parametrize("has_checkpoint", [False, True])
+async def test_transaction_that_began_after_the_retained_wal_is_not_blamed(
+    stage: Stage, slots: Command, role: str, *, has_checkpoint: bool
+) -> None:
+    await stage.admin.execute("CREATE ROLE plain LOGIN")
+    await catalog.create_slot(stage.admin, "orders")
+    await stage.begin_write()
+    await stage.write(4)
+    await stage.confirm_all("orders")
+    await stage.end_writes()
+    if has_checkpoint:
+        await stage.admin.execute("CHECKPOINT")
+    await stage.begin_write()
+
+    causes = await slots.why(stage.as_role(role), "orders")
+
+    assert causes["ended_transaction"]["held_bytes"] >= 2 * MB
+    assert "pg_terminate_backend" not in slots.out
+    assert not (has_checkpoint and "transaction" in causes)
 
 
 async def test_prepared_transaction_is_reported_with_its_remedy(

@@ -92,7 +92,7 @@ def test_transaction_gap_is_shown_separately() -> None:
 
     kept = figures(shown)["WAL retained"]
     assert kept.value == "40 MB"
-    assert kept.note.endswith("10 MB for open transactions")
+    assert kept.note.endswith("10 MB confirmed but not released")
     assert figures(shown)["Limit reached"].value == "not expected"
 
 

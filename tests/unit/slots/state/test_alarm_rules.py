@@ -49,7 +49,7 @@ def test_remedy_targets_the_transaction_that_retains_the_wal() -> None:
     assert "its consumer" in found(behind(900 * MB))[Kind.BUDGET].remedy
     remedy = found(behind(0, 900 * MB))[Kind.BUDGET].remedy
     assert "its consumer" not in remedy
-    assert "the transaction that retains the WAL: end it" in remedy
+    assert "whether a transaction retains the WAL" in remedy
 
 
 def test_healthy_slot_has_no_findings() -> None:

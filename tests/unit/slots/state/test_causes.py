@@ -22,8 +22,9 @@ from slots.state import (
     diagnose,
 )
 from slots.state.alarm_rules import DISK_HINT
-from slots.state.causes import absent_standbys, describe_blocker
+from slots.state.causes import absent_standbys, all_causes, describe_blocker
 from slots.state.limits import GB, MB
+from slots.state.slot import Checkpoint
 from tests.unit.slots.readings import BEGIN, at, behind, idle, reading, slot
 
 OLD = Blocker(
@@ -204,10 +205,16 @@ def test_healthy_standby_is_not_blamed(
     assert only(one, look).who == "consumer"
 
 
+def held_by(held: Slot, *blockers: Blocker) -> Reading:
+    """Return a reading that shows these transactions to precede the retained WAL."""
+    checkpoint = Checkpoint(Lsn(BEGIN - 20 * MB), next_xid=50)
+    return replace(reading(held, blockers=blockers), checkpoint=checkpoint)
+
+
 def test_write_transaction_is_reported_with_all_details() -> None:
     one = behind(0, 20 * MB)
 
-    cause = only(one, reading(one, blockers=(OLD,)))
+    cause = only(one, held_by(one, OLD))
 
     assert cause.who == "transaction"
     assert cause.held_bytes == 20 * MB
@@ -229,7 +236,7 @@ def test_write_transaction_is_reported_with_all_details() -> None:
 def test_prepared_transaction_is_reported_with_its_remedy() -> None:
     one = behind(0, 20 * MB)
 
-    cause = only(one, reading(one, blockers=(PREPARED,)))
+    cause = only(one, held_by(one, PREPARED))
 
     assert cause.who == "prepared_transaction"
     assert "'gid-1'" in cause.text
@@ -240,7 +247,7 @@ def test_only_the_three_oldest_transactions_are_listed() -> None:
     one = behind(0, 20 * MB)
     young = replace(OLD, xid=99, open_s=0.2)
     hidden = Blocker(xid=5, age_transactions=20)
-    look = reading(one, blockers=(young, hidden, OLD, PREPARED, OLD))
+    look = held_by(one, young, hidden, OLD, PREPARED, OLD)
 
     found = causes(look, one, Trend())
 
@@ -253,7 +260,9 @@ def test_recent_transactions_are_listed_if_nothing_else_explains_retained_wal() 
     young = replace(OLD, open_s=0.2)
     one, little = behind(0, 20 * MB), behind(0, 900)
 
-    assert only(one, reading(one, blockers=(young,))).who == "transaction"
+    _, possible = causes(reading(one, blockers=(young,)), one, Trend())
+    assert (possible.who, possible.held_bytes) == ("transaction", None)
+    assert "pg_terminate_backend" not in possible.remedy
     assert causes(reading(little, blockers=(young,)), little, Trend()) == ()
 
 
@@ -270,6 +279,101 @@ def test_slot_being_created_lists_its_blockers() -> None:
     found = causes(reading(one, blockers=(OLD,)), one, Trend())
 
     assert [cause.who for cause in found] == ["creation", "transaction"]
+
+
+@pytest.mark.parametrize("blocker", [OLD, PREPARED])
+def test_transaction_is_not_the_main_cause_beside_a_larger_lag(
+    blocker: Blocker,
+) -> None:
+    lagging = behind(15 * MB, 5 * MB)
+
+    *_, cause = causes(held_by(lagging, blocker), lagging, Trend())
+
+    assert f"xid {blocker.xid}" in cause.text
+    assert cause.held_bytes is None
+    assert "pg_terminate_backend" not in cause.remedy
+
+
+def test_transaction_is_charged_only_with_the_wal_since_it_began() -> None:
+    held = behind(0, 100 * MB)
+    written = (
+        Written(at(-4000), Lsn(BEGIN - 64 * MB)),
+        Written(at(-3000), Lsn(BEGIN - 48 * MB)),
+    )
+
+    cause = only(held, replace(reading(held, blockers=(OLD,)), written=written))
+
+    assert cause.held_bytes == 64 * MB
+
+
+def test_creation_does_not_blame_normal_traffic() -> None:
+    new = slot(confirmed_flush_lsn=None)
+    young = replace(OLD, open_s=0.2)
+
+    assert only(new, reading(new, blockers=(young,))).who == "creation"
+
+
+@pytest.mark.parametrize(
+    ("local", "remedy"),
+    [
+        (behind(0, 20 * MB), "backend_xid"),
+        (behind(20 * MB, active=False, synced=True), "`slots why a` on the primary"),
+        (slot(confirmed_flush_lsn=None), "pg_log_standby_snapshot"),
+    ],
+)
+def test_standby_refers_to_the_primary(local: Slot, remedy: str) -> None:
+    assert remedy in only(local, reading(local, is_in_recovery=True)).remedy
+
+
+@pytest.mark.parametrize("trend", [Trend(stuck_s=400), Trend(reads_in_batches=True)])
+def test_slot_whose_consumer_comes_and_goes_is_not_to_be_dropped(trend: Trend) -> None:
+    cause = only(behind(20 * MB, active=False), trend=trend)
+
+    assert cause.who == "consumer"
+    assert "slots drop" not in cause.remedy
+
+
+@pytest.mark.parametrize(
+    ("old", "blockers", "named"),
+    [
+        (slot(catalog_xmin_age=9), (), "decoding"),
+        (standby(xmin_age=9), (), "backend_xmin"),
+        (standby(xmin_age=9), (OLD,), "pid 3"),
+        (standby(xmin_age=9, active=False), (), "reconnects"),
+        (standby(xmin_age=1, catalog_xmin_age=9), (), "`slots list` on the standby"),
+    ],
+)
+def test_xmin_alarm_is_explained(
+    old: Slot, blockers: tuple[Blocker, ...], named: str
+) -> None:
+    look = reading(old, blockers=blockers)
+
+    *others, cause = all_causes(
+        diagnose(look, old, Trend(), Limits.of({"xmin_age": "8"}))
+    )
+
+    assert cause.who == "xmin"
+    assert named in cause.text + cause.remedy
+    assert [*all_causes(diagnose(look, old, Trend(), Limits()))] == others
+
+
+def test_slot_that_was_just_in_use_is_to_be_watched_first() -> None:
+    assert "`slots watch a`" in only(idle(), trend=Trend(inactive_s=3)).remedy
+    assert "`slots watch a`" not in only(idle(), trend=Trend(inactive_s=90)).remedy
+
+
+def test_transaction_with_a_few_bytes_is_omitted_beside_a_large_lag() -> None:
+    lagging = behind(40 * MB, 56)
+
+    assert only(lagging, reading(lagging, blockers=(OLD,))).who == "consumer"
+
+
+def test_unused_slot_does_not_deny_the_wal_limit() -> None:
+    unused = standby(restart_lsn=None, safe_wal_bytes=None, active=False)
+
+    assert LIMIT not in describe_risk(
+        diagnose(reading(unused), unused, Trend(), Limits())
+    )
 
 
 def test_hidden_session_is_reported_by_xid() -> None:

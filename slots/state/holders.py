@@ -1,0 +1,69 @@
+"""Bounds how much of a slot's confirmed WAL each open transaction can retain.
+
+A write transaction retains the WAL from about its first write on. Postgres does not
+show that position, but three observations narrow it down: when each WAL segment was
+completed, which transaction ids the last checkpoint had seen, and when the slot last
+moved. A transaction that began after the confirmed position retains none of that WAL.
+"""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from slots.state.limits import MB
+from slots.state.slot import FILE_TIME_PRECISION
+
+if TYPE_CHECKING:
+    from slots.state.slot import Blocker, Reading, Slot
+    from slots.state.trend import Trend
+
+_XIDS: Final = 1 << 32
+
+
+class Holder(NamedTuple):
+    """An open transaction, and the bounds of the confirmed WAL written since it began.
+
+    With a lower bound of 0, it may have nothing to do with the slot's retained WAL.
+    """
+
+    blocker: Blocker
+    least_bytes: int
+    most_bytes: int
+
+
+def holders(reading: Reading, slot: Slot, trend: Trend) -> list[Holder]:
+    """Return the transactions that may retain confirmed WAL, oldest first."""
+    gap, confirmed = reading.gap_bytes(slot) or 0, slot.confirmed_flush_lsn or 0
+    unmoved_s = max(trend.still_s or 0.0, trend.inactive_s or 0.0)
+    # A few bytes explain nothing beside a consumer that is far behind.
+    trivial_bytes = MB if (reading.lag_bytes(slot) or 0) > MB else 0
+    found = []
+    for blocker in reading.blockers:
+        earlier, later = _positions_around(reading, blocker)
+        most = min(gap, confirmed - max(earlier, default=0))
+        least = max(0, confirmed - min(later, default=confirmed))
+        open_s = blocker.open_s if blocker.gid is None else None
+        if most > trivial_bytes and (open_s is None or open_s >= unmoved_s):
+            found.append(Holder(blocker, min(least, most), most))
+    return found
+
+
+def _positions_around(
+    reading: Reading, blocker: Blocker
+) -> tuple[list[int], list[int]]:
+    """Return WAL positions from before a transaction began, and from afterwards."""
+    earlier: list[int] = []
+    later: list[int] = []
+    if checkpoint := reading.checkpoint:
+        is_newer = (blocker.xid - checkpoint.next_xid) % _XIDS < _XIDS // 2
+        (earlier if is_newer else later).append(checkpoint.redo_lsn)
+    if blocker.open_s is not None:
+        began_at = reading.server.at - timedelta(seconds=blocker.open_s)
+        for completed_at, position in reading.written:
+            if completed_at > began_at:
+                later.append(position)
+            # A prepared transaction shows only when it was prepared.
+            elif blocker.gid is None and completed_at + FILE_TIME_PRECISION <= began_at:
+                earlier.append(position)
+    return earlier, later
