@@ -105,10 +105,12 @@ class Progress:
     def _time_absence(self, lag: int) -> None:
         # Before Postgres 17, a job that finds nothing to read leaves no trace.
         is_done = self.reads_in_batches and not lag
-        has_just_left = self._is_continuous and self.inactive_from is None
+        was_just_here = self.inactive_from is None or self._seen_at == self._now
+        # A short sample cannot time a stall, so there only progress excuses an absence.
+        is_timed = self._is_continuous and was_just_here
         if self._slot.active:
             self.inactive_from = None
-        elif self._seen_at == self._now or is_done or has_just_left:
+        elif self.moved_at == self._now or is_done or is_timed:
             self.inactive_from = self._now
 
 

@@ -150,9 +150,7 @@ async def test_migration_waits_for_the_build_of_a_killed_one(db, dsn, engine):
             await eventually(lambda: db.execute(waiting, [["virtualxid"]]).rowcount)
 
         repeated = asyncio.create_task(asyncio.to_thread(migrate, engine))
-        await eventually(
-            lambda: db.execute(waiting, [["PgSleep", "relation"]]).rowcount
-        )
+        await eventually(lambda: db.execute(waiting, [["PgSleep"]]).rowcount)
     await repeated
 
     assert age_indexes(db) == [True]

@@ -6,7 +6,7 @@ import pytest
 
 from slots.alarm_tracker import Alarms
 from slots.lsn import Lsn
-from slots.state import History, Limits, Written
+from slots.state import History, Limits, Written, diagnoses
 from slots.state.limits import MB
 from tests.unit.slots.readings import BEGIN, at, behind, idle, reading, seen
 
@@ -77,6 +77,20 @@ def test_consumer_that_returns_after_an_outage_is_not_stuck():
 )
 def test_healthy_consumer_raises_no_alarm(healthy):
     assert changes(map(healthy, HOUR)) == []
+
+
+@pytest.mark.parametrize(("lag", "kinds"), [(20 * MB, ["inactive"]), (MB, [])])
+def test_short_sample_is_healthy_only_if_the_slot_advances(lag, kinds):
+    history, second = (
+        History(is_continuous=False),
+        absent(1, lag, decoded_transactions=1),
+    )
+    history.observe(absent(0))
+    history.observe(second)
+
+    (found,) = diagnoses(second, history, Limits())
+
+    assert [finding.kind for finding in found.findings] == kinds
 
 
 def test_job_that_stops_is_reported_without_advice_to_drop_its_slot():
