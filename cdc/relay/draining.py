@@ -40,7 +40,7 @@ class Draining(Attempt):
 
     async def _stop_when_done(self, relay: Relay) -> None:
         while not self._is_done(relay):
-            if self._runtime.longest_in_flight_s() > STALL_LIMIT_S:
+            if self._runtime.silence_s() > STALL_LIMIT_S:
                 why = next(iter(self._sink.troubles), "the sink does not answer")
                 raise Undelivered(
                     f"the backlog cannot be published: {why}",

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 import structlog
 
 from cdc.errors import CdcError, RecordTooLarge, SinkUncertain
-from cdc.sinks.interface import Taken
+from cdc.sinks.interface import Taken, Trouble, Withdrawn
 from cdc.sinks.kafka.client.batches import now_ms
 from cdc.sinks.kafka.rejections import larger_records
 from cdc.sinks.kafka.topic_queues import fail
@@ -30,6 +30,14 @@ acknowledge need not be resent."""
 
 SILENCE_S: Final = 4.0
 """Report a cluster that has acknowledged nothing for this long."""
+
+_DRAINING_SHARE: Final = 0.7
+"""A throttled shutdown leaves the rest of its grace period for storing the position."""
+
+_QUOTA_REMEDY: Final = (
+    "none if the backlog clears; otherwise raise the quota (producer_byte_rate or"
+    " request_percentage), or set CDC_KAFKA__COMPRESSION"
+)
 
 _log = structlog.get_logger("cdc.sinks.kafka")
 
@@ -62,9 +70,10 @@ class InFlight:
         self._topics = topics
         self._offsets = offsets
         self._batches: dict[asyncio.Future[None], RecordBatch] = {}
-        self._acknowledged_at = 0.0
         self._deadline_timer: asyncio.TimerHandle | None = None
         self._grace_timer: asyncio.TimerHandle | None = None
+        self._stop_timer: asyncio.TimerHandle | None = None
+        self._has_logged_quota = False
         self.error: CdcError | None = None
         self.on_failure: Callable[[CdcError], None] = lambda _: None
         self.events = 0
@@ -75,7 +84,7 @@ class InFlight:
         await self._producer.submit(batch, self._on_response)
         self._batches[batch.outcome] = batch
         if self._deadline_timer is None:
-            self._schedule_check(batch.deadline)
+            self._schedule_check(self._producer.deadline(batch))
 
     def fail(self, error: CdcError) -> CdcError:
         """Record a failure, and return the earliest error recorded so far.
@@ -93,14 +102,42 @@ class InFlight:
         self._producer.halt()
         self._fail_batches(first)
 
+    def wind_down(self, limit_s: float) -> None:
+        """Leave to the next run whatever a quota does not let through in time.
+
+        The queues can be full before the first response reveals a quota.
+        """
+        if self._stop_timer is None:
+            self._stop_timer = asyncio.get_running_loop().call_later(
+                limit_s * _DRAINING_SHARE, self._withdraw
+            )
+
+    def _withdraw(self) -> None:
+        if self._batches and self.throttling():
+            self.abort(Withdrawn())
+
     def close(self) -> None:
         """Fail whatever is still unacknowledged."""
-        for timer in (self._deadline_timer, self._grace_timer):
+        for timer in (self._deadline_timer, self._grace_timer, self._stop_timer):
             if timer is not None:
                 timer.cancel()
         closed = SinkUncertain("closed before the broker had answered")
         self.on_failure(closed)
         self._fail_batches(closed)
+
+    def throttling(self) -> str:
+        """Describe the quota that delays events; empty if there is none."""
+        producer, state = self._producer, self._state
+        if not producer.is_throttled:
+            return ""
+        now = asyncio.get_running_loop().time()
+        if now > producer.quota.throttled_until + SILENCE_S:
+            return ""
+        return Trouble(
+            f"Kafka at {state.settings.bootstrap_servers} throttles client"
+            f" {state.client_id}, which has reached a quota",
+            _QUOTA_REMEDY,
+        )
 
     def silence(self) -> str:
         """Describe how long nothing has been acknowledged; empty if all is well."""
@@ -108,8 +145,7 @@ class InFlight:
         if oldest is None:
             return ""
         settings = self._state.settings
-        submitted_at = oldest.deadline - settings.delivery_timeout_s
-        since = max(submitted_at, self._acknowledged_at)
+        since = max(self._producer.waits_since(oldest), self._producer.acknowledged_at)
         silent_s = asyncio.get_running_loop().time() - since
         if silent_s < SILENCE_S:
             return ""
@@ -169,10 +205,14 @@ class InFlight:
         before = state.taken.get(batch.topic)
         events = batch.count + (before.events if before else 0)
         state.taken[batch.topic] = Taken(events, time.time())
-        self._acknowledged_at = asyncio.get_running_loop().time()
         if state.is_silent:
             _log.info("broker_answers")
             state.is_silent = False
+        if not self._producer.is_throttled:
+            self._has_logged_quota = False
+        elif not self._has_logged_quota and (trouble := self.throttling()):
+            _log.warning("broker_throttles", trouble=trouble, remedy=_QUOTA_REMEDY)
+            self._has_logged_quota = True
         learned = state.learned
         if learned.unexplained or learned.unverified:
             learned.unverified.discard(batch.where)
@@ -184,15 +224,13 @@ class InFlight:
         self._deadline_timer = loop.call_at(due, self._check_oldest)
 
     def _check_oldest(self) -> None:
-        """Time out the oldest batch if it is overdue, or report a silent cluster.
-
-        One timer serves all batches, because they are kept in deadline order.
-        """
+        """Time out the batch that has waited longest, or report a silent cluster."""
         self._deadline_timer = None
-        oldest = next(iter(self._batches.values()), None)
+        oldest = min(self._batches.values(), key=self._producer.deadline, default=None)
         if oldest is None:
             return
-        if asyncio.get_running_loop().time() >= oldest.deadline:
+        deadline = self._producer.deadline(oldest)
+        if asyncio.get_running_loop().time() >= deadline:
             self._time_out(oldest)
             return
         if topic := self._topics.known(oldest.topic):
@@ -204,15 +242,15 @@ class InFlight:
         if silence and not self._state.is_silent:
             _log.warning("broker_silent", trouble=silence)
         self._state.is_silent = bool(silence)
-        self._schedule_check(oldest.deadline)
+        self._schedule_check(deadline)
 
     def _time_out(self, oldest: RecordBatch) -> None:
         learned, errors = self._state.learned, self._producer.error_messages
         limit_s = self._state.settings.delivery_timeout_s
-        if self._acknowledged_at > oldest.deadline - limit_s:
+        if self._producer.acknowledged_at > oldest.waits_since:
             # Other partitions made progress, so the overdue topics are at fault.
             for batch in self._batches.values():
-                if batch.deadline < oldest.deadline + limit_s / 2:
+                if batch.waits_since < oldest.waits_since + limit_s / 2:
                     learned.stall(batch, errors.get(batch.place))
         self.abort(learned.silence(oldest, limit_s, errors.get(oldest.place)))
 

@@ -23,6 +23,7 @@ _SENTENCES: Final = {
     " {retry_in_s}",
     "records_deleted": "Records of topic {topic}, partition {partition} were deleted",
     "topic_lost": "Topic {topic} {reason}: events published to it earlier are gone",
+    "broker_throttles": _DELAYED,
     "topic_missing": _DELAYED,
     "topic_denied": _DELAYED,
     "topic_stalled": _DELAYED,

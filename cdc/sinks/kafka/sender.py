@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+from bisect import bisect
+from itertools import accumulate
 from typing import TYPE_CHECKING
 
 from cdc.errors import RecordTooLarge, SinkUncertain
@@ -68,12 +70,24 @@ class Sender:
     ) -> None:
         """Add a topic's events to its queued record batches, or submit new ones.
 
-        Events that an earlier run has already delivered are skipped.
+        Events that an earlier run has already delivered are skipped. Under a quota, the
+        others are queued a few at a time.
         """
-        producer, in_flight, state = self.producer, self.in_flight, self.state
-        settings, learned = state.settings, state.learned
         if self.once is not None:
             events = self.once.unsent(topic, events)
+        while events and self.producer.is_throttled:
+            count = _count_within(events, await self.producer.wait_for_budget())
+            if self.in_flight.error is not None:
+                raise self.in_flight.error
+            await self._pack(topic, events[:count], delivery)
+            events = events[count:]
+        await self._pack(topic, events, delivery)
+
+    async def _pack(
+        self, topic: Topic, events: Sequence[Event], delivery: KafkaDelivery
+    ) -> None:
+        producer, in_flight, state = self.producer, self.in_flight, self.state
+        settings, learned = state.settings, state.learned
         self.watch.publishing_to(topic)
         state.max_message_bytes[topic.name] = topic.limit_bytes
         if self._partition_counts.get(topic.name) != topic.partitions:
@@ -128,3 +142,9 @@ class Sender:
         """Fail what is unacknowledged, and disconnect."""
         self.in_flight.close()
         await self.producer.discard()
+
+
+def _count_within(events: Sequence[Event], size_bytes: int) -> int:
+    """Return how many of the first events fit this size; at least one."""
+    totals = list(accumulate(event.size_bytes for event in events))
+    return max(1, bisect(totals, size_bytes))

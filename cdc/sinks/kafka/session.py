@@ -13,12 +13,14 @@ import structlog
 
 from cdc.errors import CdcError, SinkDenied, SinkUnavailable
 from cdc.outbox.event import reference_of
+from cdc.sinks.interface import Withdrawn
 from cdc.sinks.kafka.client.batches import KafkaDelivery, spread
 from cdc.sinks.kafka.client.producer import Producer
 from cdc.sinks.kafka.client.topics import IllegalTopic, TopicDirectory
 from cdc.sinks.kafka.exactly_once.takeover import ExactlyOnce
 from cdc.sinks.kafka.sender import Sender
 from cdc.sinks.kafka.stores.published_offsets import PublishedOffsets
+from cdc.sinks.kafka.topic_queues import fail
 from cdc.sinks.kafka.topic_watch import TopicWatch
 from cdc.sinks.kafka.waiting_topics import FENCE_LIMIT_S, WaitingTopics
 
@@ -102,12 +104,23 @@ class Session:
         return self.sender.once is not None and not self.sender.once.unreadable
 
     def troubles(self) -> list[str]:
-        """Describe the delays: waiting topics, and missing acknowledgements."""
-        lines, silence = self._waiting.troubles(), self.sender.in_flight.silence()
-        return [*lines, silence] if silence else lines
+        """Describe the delays: waiting topics, and silent or throttling brokers."""
+        lines, in_flight = self._waiting.troubles(), self.sender.in_flight
+        delay = in_flight.silence() or in_flight.throttling()
+        return [*lines, delay] if delay else lines
 
     async def publish(self, batch: EventBatch) -> KafkaDelivery:
         """Queue a batch, waiting while the producer's queues are full."""
+        try:
+            return await self._queue(batch)
+        except Withdrawn as exc:
+            # The relay expects this from a delivery, and not from publish() itself.
+            delivery = KafkaDelivery()
+            delivery.sent.append(asyncio.get_running_loop().create_future())
+            fail(delivery.sent[0], exc)
+            return delivery
+
+    async def _queue(self, batch: EventBatch) -> KafkaDelivery:
         sender = self.sender
         in_flight = sender.in_flight
         if in_flight.error is not None:

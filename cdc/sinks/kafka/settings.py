@@ -170,8 +170,8 @@ class KafkaSettings(Group):
     )
     delivery_timeout_s: PositiveSeconds = Field(
         120.0,
-        description="timeout for an acknowledgement, retries included. After it the"
-        " relay reconnects and resends",
+        description="how long a partition may make no progress, retries included and"
+        " throttle time excluded. After it the relay reconnects and resends",
     )
     security_protocol: Literal["PLAINTEXT", "SSL", "SASL_PLAINTEXT", "SASL_SSL"] = (
         Field(

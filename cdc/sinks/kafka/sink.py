@@ -134,6 +134,13 @@ class KafkaSink(Sink):
             raise SinkUncertain("the connection to Kafka is closed")
         return await self._session.publish(batch)
 
+    def wind_down(self, limit_s: float) -> None:
+        """Keep a quota from delaying the shutdown beyond ``limit_s``."""
+        if self._session is not None:
+            self._session.sender.in_flight.wind_down(limit_s)
+        if producer := self.positions.connected:
+            producer.max_throttle_s = 0
+
     @property
     def appends_once(self) -> bool:
         """Whether resent events are deduplicated.
@@ -145,7 +152,7 @@ class KafkaSink(Sink):
 
     @property
     def troubles(self) -> Sequence[str]:
-        """A line for each delay: a waiting topic, or missing acknowledgements."""
+        """A line for each delay: a waiting topic, a silent broker or a quota."""
         return [] if self._session is None else self._session.troubles()
 
     @property

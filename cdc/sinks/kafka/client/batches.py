@@ -54,13 +54,13 @@ class RecordBatch(Records):
         tries: how many attempts to send it have failed and been retried.
         outcome: a future that completes when the broker responds. It fails without a
             response if the sink fails first.
-        deadline: the loop time after which the outcome counts as unknown.
+        waits_since: the loop time from which its delivery timeout counts.
 
     """
 
     data: bytearray
     outcome: asyncio.Future[None]
-    deadline: float
+    waits_since: float
 
     def __init__(
         self, topic: str, partition: int, *, limit_bytes: int, compression: int = 0

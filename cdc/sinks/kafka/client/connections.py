@@ -32,7 +32,7 @@ from cdc.sinks.kafka.client.errors import (
     is_login_throttled,
     named,
 )
-from cdc.sinks.kafka.client.produce import send_batches
+from cdc.sinks.kafka.client.produce import send_batches, throttle_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
@@ -50,7 +50,6 @@ _IDLE_MS: Final = 180_000
 """Azure silently drops a connection that has been idle for 240 s."""
 
 _DESCRIBE_PRODUCERS: Final = 61
-_LONGEST_THROTTLE_MS: Final = 60_000
 _HEDGE_S: Final = 0.25
 """How long a broker may take before the next one is asked as well."""
 
@@ -291,7 +290,9 @@ class Connections(AIOKafkaClient):  # type: ignore[misc] # aiokafka has no types
     ) -> Any:
         """Send a request to one broker, and return its response."""
         response = await super().send(node_id, request, group=group)
-        return self.note_throttle(response, node_id, group)
+        if throttle_s := throttle_of(response):
+            self.pause(node_id, throttle_s, group)
+        return response
 
     def is_ready(self, node_id: int) -> bool:
         """Return whether a broker is connected, and does not throttle us."""
@@ -312,20 +313,21 @@ class Connections(AIOKafkaClient):  # type: ignore[misc] # aiokafka has no types
     def produce(self, node_id: int, topics: Topics) -> asyncio.Future[Any]:
         """Send record batches to a broker that was just checked to be ready.
 
-        The caller must pass the response to :meth:`note_throttle`.
+        The caller must pass the response's throttle time to :meth:`pause`.
         """
         connection = self._conns[node_id, ConnectionGroup.DEFAULT]
         return send_batches(connection, topics, self._request_timeout_ms / 1000)
 
-    def note_throttle(
-        self, response: Any, node_id: int, group: int = ConnectionGroup.DEFAULT
-    ) -> Any:
-        """Record a response's throttle time, and return the response."""
-        if throttle_ms := getattr(response, "throttle_time_ms", 0):
-            # Capped, so that no wait is unbounded. The broker enforces the rest.
-            wait_s = min(throttle_ms, _LONGEST_THROTTLE_MS) / 1000
-            self._throttled_until[node_id, group] = self._loop.time() + wait_s
-        return response
+    def pause(
+        self, node_id: int, wait_s: float, group: int = ConnectionGroup.DEFAULT
+    ) -> None:
+        """Send no request on a connection for this long."""
+        self._throttled_until[node_id, group] = self._loop.time() + wait_s
+
+    def disconnect(self, node_id: int) -> None:
+        """Close the main connection to a broker. The next request opens another."""
+        if connection := self._conns.get((node_id, ConnectionGroup.DEFAULT)):
+            connection.close()
 
 
 async def _first_success(

@@ -30,6 +30,7 @@ _API_KEY: Final = 0
 _OLDEST, _NEWEST = 3, 8
 _ALL_REPLICAS: Final = -1
 _NULL: Final = -1
+_LONGEST_THROTTLE_S: Final = 600.0
 _JOINED_BYTES: Final = 64 << 10
 """Smaller requests are written as one buffer, which is cheaper than many."""
 
@@ -107,13 +108,18 @@ def _string(text: str) -> bytes:
     return _INT16.pack(len(data)) + data
 
 
+def throttle_of(response: object) -> float:
+    """Return any response's throttle time in seconds, capped to bound the wait."""
+    return min(getattr(response, "throttle_time_ms", 0) / 1000, _LONGEST_THROTTLE_S)
+
+
 def send_batches(
     connection: Any, topics: Topics, limit_s: float
 ) -> asyncio.Future[Any]:
     """Write a request, and return the future of its response.
 
     A broker handles a connection's requests one at a time, so ``limit_s`` counts from
-    the response to the previous one.
+    the response to the previous one, and excludes that response's throttle time.
     """
     lowest, highest = connection._versions.get(_API_KEY, (0, 0))  # noqa: SLF001
     version = min(highest, _NEWEST)
@@ -132,8 +138,11 @@ def send_batches(
         raise KafkaConnectionError(f"Connection at {where} broken: {exc}") from exc
     response = asyncio.get_running_loop().create_future()
 
-    def start_timer(_previous: object = None) -> None:
-        timer = response.get_loop().call_later(limit_s, _time_out, connection, response)
+    def start_timer(previous: asyncio.Future[Any] | None = None) -> None:
+        wait_s = limit_s
+        if previous and not previous.cancelled() and not previous.exception():
+            wait_s += throttle_of(previous.result())
+        timer = response.get_loop().call_later(wait_s, _time_out, connection, response)
         response.add_done_callback(lambda _: timer.cancel())
 
     pending = connection._requests  # noqa: SLF001

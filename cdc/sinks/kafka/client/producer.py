@@ -11,6 +11,7 @@ and waits forever for an unavailable broker.
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections import defaultdict
 from dataclasses import dataclass
@@ -27,6 +28,8 @@ from cdc.sinks.kafka.client.batches import RecordBatch, now_ms
 from cdc.sinks.kafka.client.cluster import KafkaClient
 from cdc.sinks.kafka.client.errors import THROTTLED, AppendUnverified, named
 from cdc.sinks.kafka.client.options import codec_of
+from cdc.sinks.kafka.client.produce import throttle_of
+from cdc.sinks.kafka.client.quota import Quota
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
@@ -62,10 +65,14 @@ _CHECK_LIMIT_S: Final = 5.0
 
 @dataclass(slots=True)
 class _Broker:
-    """The requests in flight to a broker. Each prompt response allows one more."""
+    """The requests in flight to a broker. Each prompt response allows one more.
+
+    ``progress_at`` is the loop time of its last response, plus the throttle time.
+    """
 
     in_flight: int = 0
     limit: int = 1
+    progress_at: float = -math.inf
 
 
 class Producer(KafkaClient):
@@ -81,6 +88,9 @@ class Producer(KafkaClient):
         log_ends: the last known log end offset of each partition where earlier
             producers were fenced. If the broker acknowledges a batch at a lower offset,
             it may have dropped the batch as a duplicate.
+        acknowledged_at: the loop time of the last acknowledgement.
+        quota: how the brokers throttle this producer.
+        max_throttle_s: a longer throttle time is cut to this, by reconnecting.
 
     """
 
@@ -88,6 +98,8 @@ class Producer(KafkaClient):
     producer_id = -1
     epoch = -1
     is_stopped = False
+    max_throttle_s = math.inf
+    acknowledged_at = _responded_at = -math.inf
 
     def _prepare(self) -> None:
         super()._prepare()
@@ -102,6 +114,9 @@ class Producer(KafkaClient):
         self._is_dispatch_due = self._is_looking_up_leaders = self._is_abandoned = False
         self.error_messages: dict[TopicPartition, KafkaError] = {}
         self.log_ends: dict[TopicPartition, int] = {}
+        self._progress_at: dict[TopicPartition, float] = {}
+        self._clock = asyncio.get_running_loop().time
+        self.quota = Quota()
 
     async def _begin(self) -> None:
         await super()._begin()
@@ -151,35 +166,56 @@ class Producer(KafkaClient):
     async def submit(self, batch: RecordBatch, answered: Answered) -> None:
         """Queue a batch; ``answered`` is later called with its base offset or error.
 
-        Raises SinkUncertain if its partition's queue stays full, or after
+        The caller must call :meth:`halt` once the batch is past its :meth:`deadline`,
+        which also ends every wait for room. Raises SinkUncertain after
         :meth:`fail_queued`.
         """
-        limit_s = self.settings.delivery_timeout_s
-        batch.deadline = asyncio.get_running_loop().time() + limit_s
         await self.wait_for_room(batch.place)
         if self._is_abandoned:
             raise SinkUncertain(f"{batch.where}: not sent, an earlier batch has failed")
+        batch.waits_since = self._clock()
         self.batches.add(batch)
         self._answers[batch] = answered
         self._dispatch_soon()
 
-    async def wait_for_room(self, place: TopicPartition | None = None) -> None:
-        """Wait while a partition's queue is full, or by default all queues together.
+    def deadline(self, batch: RecordBatch) -> float:
+        """Return the loop time at which a batch times out, unless there is progress."""
+        return self.waits_since(batch) + self.settings.delivery_timeout_s
 
-        Raises SinkUncertain after ``delivery_timeout_s``.
+    def waits_since(self, batch: RecordBatch) -> float:
+        """Return the loop time of a batch's submission, or of any later progress.
+
+        An acknowledgement in its partition is progress. So are its leader's responses
+        and their throttle times, while the batch merely waits for its turn.
         """
-        if not (self.batches and self.batches.is_full(place)):
-            return
-        limit_s = self.settings.delivery_timeout_s
-        try:
-            async with asyncio.timeout(limit_s):
-                while self.batches.is_full(place) and not self.is_stopped:
-                    self._has_room.clear()
-                    await self._has_room.wait()
-        except TimeoutError as exc:
-            raise SinkUncertain(
-                f"produce queue full for {limit_s:g} s, the broker accepts no batches"
-            ) from exc
+        place = batch.place
+        since = max(batch.waits_since, self._progress_at.get(place, -math.inf))
+        if place not in self.error_messages:
+            leader = self.connections.cluster.leader_for_partition(place)
+            since = max(since, self._brokers[leader].progress_at)
+        batch.waits_since = since
+        return since
+
+    async def wait_for_room(self, place: TopicPartition | None = None) -> None:
+        """Wait while a partition's queue is full, or by default all queues together."""
+        while self.batches and self.batches.is_full(place) and not self.is_stopped:
+            self._has_room.clear()
+            await self._has_room.wait()
+
+    @property
+    def is_throttled(self) -> bool:
+        """Whether a quota has recently limited this producer."""
+        return self.quota.is_limiting(self._clock())
+
+    async def wait_for_budget(self) -> int:
+        """Wait until half of the quota's budget is free, and return that many bytes."""
+        while True:
+            half = self.quota.budget_bytes(self._clock()) // 2
+            pending = sum(batch.size_bytes or batch.size() for batch in self._answers)
+            if pending <= half or self.is_stopped:
+                return half
+            self._has_room.clear()
+            await self._has_room.wait()
 
     def _close(self, batch: RecordBatch) -> None:
         sequence = self._next_sequence[batch.place]
@@ -210,9 +246,9 @@ class Producer(KafkaClient):
         answer: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         try:
             await self.submit(batch, partial(_resolve, answer))
-            async with asyncio.timeout_at(batch.deadline):
-                await answer
+            await self._await_answer(batch, answer)
         except BaseException as exc:
+            answer.cancel()
             self.halt()
             if isinstance(exc, TimeoutError):
                 raise SinkUncertain(
@@ -225,6 +261,16 @@ class Producer(KafkaClient):
                 raise named(exc, batch.where) from exc
             raise
         return batch.count
+
+    async def _await_answer(
+        self, batch: RecordBatch, answer: asyncio.Future[int]
+    ) -> None:
+        while not answer.done():
+            left_s = self.deadline(batch) - self._clock()
+            if left_s <= 0:
+                raise TimeoutError
+            await asyncio.wait([answer], timeout=left_s)
+        answer.result()
 
     def stop_sending(self) -> None:
         """Send no more requests. Those in flight still get their responses.
@@ -360,20 +406,31 @@ class Producer(KafkaClient):
         if response.cancelled():
             return  # halt() has failed the batches
         try:
-            answer = self.connections.note_throttle(response.result(), leader)
+            answer = response.result()
         except Exception as exc:  # noqa: BLE001 - becomes the batches' outcome
             self._request_failed(leader, request, exc)
             return
+        broker, throttle_s = self._brokers[leader], throttle_of(answer)
+        self._responded_at = self._clock()
+        broker.progress_at = self._responded_at + min(throttle_s, self.max_throttle_s)
+        if throttle_s:
+            self._throttle(leader, throttle_s)
         enforces_order = self.connections.has_producer_state(leader)
         for topic, partitions in answer.topics:
             for found in partitions:
                 if (batch := request.get((topic, found[0]))) is not None:
                     self._handle_partition(batch, found, enforces_order=enforces_order)
-        broker = self._brokers[leader]
         broker.in_flight -= 1
         is_prompt = time.monotonic() - sent_at < _SLOW_S
         broker.limit = min(broker.limit + 1, MAX_IN_FLIGHT) if is_prompt else 1
+        self._has_room.set()
         self.dispatch()
+
+    def _throttle(self, leader: int, throttle_s: float) -> None:
+        self.quota.throttled(throttle_s, self._clock())
+        self.connections.pause(leader, min(throttle_s, self.max_throttle_s))
+        if throttle_s > self.max_throttle_s:
+            self.connections.disconnect(leader)
 
     def _request_failed(self, leader: int, request: Request, error: Exception) -> None:
         for batch in list(request.values()):
@@ -408,6 +465,8 @@ class Producer(KafkaClient):
             self.log_ends[place] = offset + batch.count
         self.batches.acknowledge(place, enforces_order=enforces_order)
         self.error_messages.pop(place, None)
+        self._progress_at[place] = self.acknowledged_at = self._responded_at
+        self.quota.acknowledged(batch.size_bytes, self._responded_at)
         if answered := self._answers.pop(batch, None):
             answered(batch, offset)
 
@@ -426,6 +485,9 @@ class Producer(KafkaClient):
             pause_s = _THROTTLED_PAUSES_S[: batch.tries + 1][-1]
         batch.tries += 1
         place = batch.place
+        if place not in self.error_messages:
+            # From here on, the leader's responses no longer count as progress.
+            self._progress_at[place] = self.waits_since(batch)
         self.error_messages[place] = error
         asyncio.get_running_loop().call_later(pause_s, self._unmute, place)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import TYPE_CHECKING, Final
 
 from aiokafka.errors import (
@@ -68,12 +69,14 @@ class CompactedTopic:
         check_name: the name under which ``cdc check`` reports on the topic.
         setting: the setting that names the topic.
         contents: what the topic stores, for messages.
+        max_throttle_s: see :class:`Producer`.
 
     """
 
     check_name = ""
     setting = ""
     contents = ""
+    max_throttle_s = math.inf
 
     def __init__(self, settings: KafkaSettings, client_id: str, topic: str) -> None:
         self._settings = settings
@@ -199,6 +202,7 @@ class CompactedTopic:
             producer = None
         if producer is None:
             producer = Producer(self._settings, self._client_id)
+            producer.max_throttle_s = self.max_throttle_s
             await producer.start()
             self._producer = producer
         return producer

@@ -72,6 +72,9 @@ class KafkaPositions(CompactedTopic):
         offsets: where in each partition the relay's next run starts to look for events
             that were already sent. Loaded by :meth:`read`, and written along with later
             positions.
+        max_throttle_s: positions share the events' quota, and so their throttle times.
+            But a position is also the heartbeat that keeps other servers from taking
+            over, so it waits only briefly. Its bytes still count against the quota.
 
     """
 
@@ -79,6 +82,7 @@ class KafkaPositions(CompactedTopic):
     setting = "CDC_KAFKA__STATE_TOPIC"
     contents = "the positions"
     pace = WriteInterval(events_s=0.1, idle_s=1.0, idle_bytes=0, heartbeat_s=5.0)
+    max_throttle_s = 3.0
 
     def __init__(self, settings: KafkaSettings, client_id: str = "walferry") -> None:
         super().__init__(settings, client_id, settings.state_topic)
