@@ -11,8 +11,8 @@ from cdc.errors import CdcError
 from cdc.sinks.redis import scripts
 from cdc.sinks.redis.barrier import FSYNC_DELAY_S, Barrier
 from cdc.sinks.redis.connection import connect
-from cdc.sinks.redis.memory import measure
 from cdc.sinks.redis.replies import error_of
+from cdc.sinks.redis.usage import Meter
 from slots.text import counted
 
 if TYPE_CHECKING:
@@ -41,7 +41,7 @@ async def check_server(
                 ok(name, f"{connection.where} answers ({server.product})"),
                 *_check_tls(settings),
                 check_durability(server, barrier.durability, settings),
-                await _check_memory(connection, server, settings),
+                await _check_memory(Meter(connection, keys), server, settings),
             ]
             name = "redis.keys"
             found += await _check_commands(connection, keys, settings)
@@ -106,7 +106,7 @@ def _check_tls(settings: RedisSettings) -> list[CheckResult]:
 
 
 async def _check_memory(
-    connection: Connection, server: Server, settings: RedisSettings
+    meter: Meter, server: Server, settings: RedisSettings
 ) -> CheckResult:
     name, most = "redis.memory", server.number("maxmemory")
     if not server.policy:
@@ -131,7 +131,7 @@ async def _check_memory(
         )
     # The relay pauses short of its limit, as soon as its next batch does not fit.
     wanted = _BATCH_BYTES + min(settings.max_event_bytes, most // 10)
-    usage = await measure(connection, settings, server, wanted)
+    usage = await meter.measure(server, wanted)
     # If the relay has no limit of its own, that of Redis still applies.
     room = usage.room if server.evictable_keys else min(usage.room, most - usage.used)
     detail = f"{usage.used * 100 // most} % of maxmemory is used"
@@ -140,7 +140,8 @@ async def _check_memory(
     detail += f"; the relay pauses at {settings.max_memory_percent} %"
     if room >= wanted:
         return ok(name, detail)
-    return warning(name, f"{detail}, and its next batch may not fit", usage.remedy)
+    cause, remedy = await meter.explain(usage)
+    return warning(name, f"{detail}, and its next batch may not fit: {cause}", remedy)
 
 
 async def _check_commands(

@@ -47,5 +47,9 @@ KIND: Final = SinkKind(
             "task_for_another_broker",
         ),
         "{reason}",
-    ),
+    )
+    | {
+        "redis_trimmed_early": "Redis is short of memory, so stream {topic} loses"
+        " entries early, once every consumer group has acknowledged them"
+    },
 )

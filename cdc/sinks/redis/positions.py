@@ -6,24 +6,33 @@ acknowledged. Comparing it with Redis' own count reveals lost writes.
 
 from __future__ import annotations
 
+import asyncio
 import secrets
 from contextlib import suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final, TypeVar
 
 from cdc.position import parse
 from cdc.sinks.redis.barrier import FSYNC_DELAY_S
 from cdc.sinks.redis.connection import connect
 from cdc.sinks.redis.keys import TRIMMED, keys_of, state_key
+from cdc.sinks.redis.ownership import StateInUse, require_unused
 from cdc.sinks.redis.watermark import Watermark
 from cdc.sinks.stores.watermarks import WatermarkPositions
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Awaitable, Callable, Sequence
 
     from cdc.sinks import StoredPosition
     from cdc.sinks.redis.settings import RedisSettings
-    from slots.postgres import Target
+    from slots.postgres import Connection, Target
+
+T = TypeVar("T")
+
+_ORIGIN: Final = """
+SELECT pg_catalog.current_database()::pg_catalog.text,
+       pg_catalog.to_char(pg_catalog.pg_postmaster_start_time() AT TIME ZONE 'UTC',
+                          'YYYY-MM-DD HH24:MI:SS.US')"""
 
 
 class RedisPositions(WatermarkPositions[Watermark]):
@@ -31,11 +40,13 @@ class RedisPositions(WatermarkPositions[Watermark]):
 
     Attributes:
         is_takeover: the current write begins a term, and does not move the position.
+        origin: identifies the database that the position was read from.
 
     """
 
     member = "redis"
     is_takeover = False
+    origin = ""
     # The longest wait for durability, and as much again for a busy machine.
     pace = replace(WatermarkPositions.pace, write_s=2 * FSYNC_DELAY_S)
 
@@ -50,24 +61,46 @@ class RedisPositions(WatermarkPositions[Watermark]):
             source, schemas, relay, Watermark(state_id=secrets.token_hex(4))
         )
         self._settings = settings
+        self._querying = asyncio.Lock()
+
+    async def read(self, name: str) -> StoredPosition | None:
+        self.origin = await self.read_origin()
+        return await super().read(name)
+
+    async def read_origin(self) -> str:
+        """Identify the database in a way that no copy of it shares."""
+        ((database, started),) = await self._query(_ORIGIN)
+        return f"database {database}, on a server that started at {started} UTC"
 
     async def newest_published(self) -> str:
         async with connect(self._settings) as connection:
-            position: bytes | None = await connection.ask("HGET", self._key, "position")
+            position: bytes | None = await connection.ask(
+                "HGET", self.state_key, "position"
+            )
         return (position or b"").decode()
 
     async def remove_position(self, name: str) -> None:
         """Delete the relay's keys in Redis, and then its stored position.
 
         The keys go first, because only the position records the state key's name.
+        They stay if this database is a copy, and the original's relay is using them.
         """
         if name == self._relay:
-            async with connect(self._settings) as connection:
-                keys = keys_of(name)
-                if streams := await connection.ask("SMEMBERS", keys.streams):
-                    await connection.ask_if_allowed("HDEL", TRIMMED, *streams)
-                await connection.ask("DEL", self._key, *keys)
+            with suppress(StateInUse):
+                await self._delete_keys()
         await super().remove_position(name)
+
+    async def _delete_keys(self) -> None:
+        keys = keys_of(self._relay)
+        async with connect(self._settings) as connection:
+            await require_unused(connection, self.state_key, self.origin)
+            if streams := await connection.ask("SMEMBERS", keys.streams):
+                await connection.ask_if_allowed("HDEL", TRIMMED, *streams)
+            await connection.ask("DEL", self.state_key, *keys)
+
+    async def _run(self, work: Callable[[Connection], Awaitable[T]]) -> T:
+        async with self._querying:  # the heartbeat shares the connection
+            return await super()._run(work)
 
     async def _store(self, kept: StoredPosition) -> None:
         last, self.is_takeover = self._last, False
@@ -78,5 +111,6 @@ class RedisPositions(WatermarkPositions[Watermark]):
         await super()._store(kept)
 
     @property
-    def _key(self) -> str:
+    def state_key(self) -> str:
+        """The key of the relay's state in Redis."""
         return state_key(self._relay, self.watermark.state_id)

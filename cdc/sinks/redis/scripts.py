@@ -3,7 +3,8 @@
 The active relay keeps its state in a hash. ``owner`` is the token of the newest
 session. ``serial`` counts the calls that have appended, and so reveals lost writes.
 ``position`` is the ``cdc.position`` of the last appended event, and ``history`` names
-the period within which such positions are unique (see ``Sink.history``).
+the period within which such positions are unique (see ``Sink.history``). ``origin`` and
+``alive_until`` are the heartbeat (see ``ownership``).
 
 Redis refuses the whole of ``APPEND`` when it is out of memory. The other scripts run
 even then; otherwise the relay could not trim its streams.
@@ -22,6 +23,13 @@ return redis.call('HMGET', KEYS[1], 'serial', 'history', 'position')
 """
 """Takes ownership of the state, which fences earlier sessions; returns their progress.
 """
+
+HEARTBEAT: Final = """#!lua flags=allow-oom
+if redis.call('HGET', KEYS[1], 'owner') == ARGV[1] then
+    redis.call('HSET', KEYS[1], 'origin', ARGV[2], 'alive_until', ARGV[3])
+end
+"""
+"""Records that the owner is running. A key with an expiry could be evicted."""
 
 APPEND: Final = """#!lua
 local state, streams, tasks, unreported, last = unpack(KEYS, 1, 5)
@@ -112,19 +120,21 @@ local function earlier(one, other)
     return tonumber(ms) < tonumber(other_ms) and one or other
 end
 
--- Returns the first id that a group has yet to acknowledge; nil without groups.
+-- Returns the first id that any group has yet to acknowledge, and that group.
 local function first_needed(stream)
-    local first
+    local first, slowest
     for _, list in ipairs(redis.call('XINFO', 'GROUPS', stream)) do
         local group = fields(list)
         local ms, sequence = group['last-delivered-id']:match('(%d+)-(%d+)')
-        local unread = ms .. '-' .. string.format('%.0f', sequence + 1)
-        first = earlier(first or unread, unread)
+        local needed = ms .. '-' .. string.format('%.0f', sequence + 1)
         if group.pending > 0 then
-            first = earlier(first, redis.call('XPENDING', stream, group.name)[2])
+            needed = earlier(needed, redis.call('XPENDING', stream, group.name)[2])
+        end
+        if not first or earlier(first, needed) == needed then
+            first, slowest = needed, group.name
         end
     end
-    return first
+    return first, slowest
 end
 """
 
@@ -153,7 +163,7 @@ return {{budget, deleted}}
 """Removes old entries that no consumer group needs, and finds deleted streams."""
 
 DROP_ACKNOWLEDGED: Final = f"""{_TRIMMING}
-local budget, removed = tonumber(ARGV[1]), 0
+local budget, removed, trimmed = tonumber(ARGV[1]), 0, {{}}
 for index = 2, #KEYS do
     local stream = KEYS[index]
     local first = redis.call('TYPE', stream).ok == 'stream' and first_needed(stream)
@@ -167,10 +177,11 @@ for index = 2, #KEYS do
             first = earlier(first, kept and kept[1] or first)
             redis.call('HSET', KEYS[1], stream, first:match('%d+'))
             removed = removed + count
+            trimmed[#trimmed + 1] = stream
         end
     end
 end
-return removed
+return trimmed
 """
 """Removes up to a quarter of each stream that has groups, if all have acknowledged it.
 
@@ -178,22 +189,36 @@ The newest entries stay as long as possible, because deduplication reads them ba
 time of the cut is recorded, so that the audit can tell it from a loss.
 """
 
-SAMPLE: Final = """#!lua flags=no-writes
+CONSUMERS: Final = f"""{_TRIMMING}
+if redis.call('TYPE', KEYS[1]).ok ~= 'stream' then
+    return {{0, 0, ''}}
+end
+local _, slowest = first_needed(KEYS[1])
+return {{1, #redis.call('XINFO', 'GROUPS', KEYS[1]), slowest or ''}}
+"""
+"""Returns whether a key is a stream, the number of its groups, and the slowest one."""
+
+SIZES: Final = """#!lua flags=no-writes
+local sizes, nodes = {}, math.floor(20000 / math.max(1, #KEYS))
+for index, key in ipairs(KEYS) do
+    sizes[index] = redis.call('MEMORY', 'USAGE', key, 'SAMPLES', nodes) or 0
+end
+return sizes
+"""
+"""Returns each key's memory. By default Redis would look at only its oldest entries."""
+
+SCAN_EXPIRING: Final = """#!lua flags=no-writes
 redis.call('SELECT', ARGV[1])
-local count, total, largest = 0, 0, 0
-for _ = 1, 1000 do
-    local key = redis.call('RANDOMKEY')
-    if not key or count == 64 then
-        break
-    elseif redis.call('PTTL', key) > 0 then
-        local size = redis.call('MEMORY', 'USAGE', key) or 0
-        count, total, largest = count + 1, total + size, math.max(largest, size)
+local cursor, keys = unpack(redis.call('SCAN', ARGV[2], 'COUNT', ARGV[3]))
+local count, size = 0, 0
+for _, key in ipairs(keys) do
+    if redis.call('PTTL', key) > 0 then
+        count, size = count + 1, size + (redis.call('MEMORY', 'USAGE', key) or 0)
     end
 end
--- One large key must not stand for many: too high an estimate would fill the server.
-return count > 1 and math.floor((total - largest) / (count - 1)) or 0
+return {cursor, count, size}
 """
-"""Estimates the mean size of a database's keys that have an expiry."""
+"""Continues a scan of a database, and adds up the keys that have an expiry."""
 
 PROBE: Final = """#!lua flags=no-writes
 for _, command in ipairs(cmsgpack.unpack(ARGV[1])) do

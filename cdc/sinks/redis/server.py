@@ -76,6 +76,14 @@ class Server:
         )
         return {int(one[1]): int(one[2]) for one in found if one}
 
+    @property
+    def key_count(self) -> int:
+        """The number of keys in all databases."""
+        counts = re.findall(
+            r"^keys=(\d+)", "\n".join(self.fields.values()), re.MULTILINE
+        )
+        return sum(map(int, counts))
+
     def number(self, name: str) -> int:
         """Return a numeric field; 0 if the server omits it."""
         found = re.match(r"\d+", self.fields.get(name, ""))

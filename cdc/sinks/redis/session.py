@@ -8,7 +8,6 @@ the stored position always matches the streams.
 
 from __future__ import annotations
 
-import secrets
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from cdc.errors import SinkUncertain
@@ -80,9 +79,9 @@ class Session:
         self._read_back: ReadBack | None = None
         self.watermark = self.durable = watermark
 
-    async def claim(self, history: str) -> list[str]:
+    async def claim(self, owner: str, history: str) -> list[str]:
         """Become the only session that appends; return the topics that lost events."""
-        self._owner, self._history = secrets.token_hex(8), history
+        self._owner, self._history = owner, history
         count, last_history, position = await self._connection.ask(
             "EVAL", scripts.CLAIM, 1, self._state, self._owner
         )

@@ -10,6 +10,7 @@ after a failure, so their batches are acknowledged only after the barrier.
 from __future__ import annotations
 
 import asyncio
+import secrets
 import time
 from contextlib import AsyncExitStack
 from functools import partial
@@ -25,6 +26,7 @@ from cdc.sinks.redis.checks import check_durability, check_server
 from cdc.sinks.redis.connection import connect
 from cdc.sinks.redis.keys import keys_of
 from cdc.sinks.redis.memory import Memory
+from cdc.sinks.redis.ownership import require_unused, send_heartbeats
 from cdc.sinks.redis.pipeline import Pipeline
 from cdc.sinks.redis.positions import RedisPositions
 from cdc.sinks.redis.reader import StreamReader
@@ -86,6 +88,7 @@ class RedisSink(Sink):
     preferred_batch_bytes = 256 << 10
 
     _session: Session | None = None
+    _last_owner = ""
     _barrier: Barrier
     _memory: Memory
     _stack: AsyncExitStack
@@ -164,7 +167,7 @@ class RedisSink(Sink):
         positions, settings = self._positions, self._settings
         server = await barrier.probe(positions.watermark)
         trimming = Trimming(connection, settings, keys_of(self._relay))
-        memory = Memory(connection, settings, trimming)
+        memory = Memory(connection, keys_of(self._relay), trimming)
         session = Session(
             connection, barrier, self._relay, positions.watermark, self._note_lost
         )
@@ -181,13 +184,25 @@ class RedisSink(Sink):
                 _log.warning(
                     "redis_not_durable", reason=found.detail, remedy=found.remedy
                 )
-            lost = await session.claim(self.history)
+            lost = await self._claim(connection, session)
             positions.next_watermark = partial(self._next_watermark, session, barrier)
             self._note_lost(lost)
             await positions.store_losses()
         self._session, self._barrier, self._memory = session, barrier, memory
         self.durability = str(barrier.durability)
         self._monitor = self._spawn(self._watch(connection, session, trimming))
+
+    async def _claim(self, connection: Connection, session: Session) -> list[str]:
+        """Take over the relay's state, unless another database's relay is using it."""
+        positions, state = self._positions, self._positions.state_key
+        await require_unused(connection, state, positions.origin, self._last_owner)
+        self._last_owner = owner = secrets.token_hex(8)
+        lost = await session.claim(owner, self.history)
+        if positions.origin:
+            self._spawn(
+                send_heartbeats(connection, state, owner, positions.read_origin)
+            )
+        return lost
 
     async def _next_watermark(self, session: Session, barrier: Barrier) -> Watermark:
         # Delivery begins after the takeover, which confirms no event, and so need not
@@ -208,6 +223,7 @@ class RedisSink(Sink):
             self.before_send()
 
     def _count(self, chunk: Chunk) -> None:
+        self._memory.meter.add_keys(chunk.keys)
         for topic, count in chunk.topics.items():
             before = self._taken.get(topic)
             if before is not None or len(self._taken) < _MAX_TOPICS:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+import structlog
+
 from cdc.sinks.redis import scripts
 from cdc.sinks.redis.keys import TRIMMED
 
@@ -15,6 +17,10 @@ if TYPE_CHECKING:
 _STREAMS_PER_STEP: Final = 200
 _ENTRIES_PER_CALL: Final = 100_000
 """A script blocks the server, so many entries are removed in several calls."""
+
+_MAX_LOGGED: Final = 20
+
+_log = structlog.get_logger("cdc.sinks.redis")
 
 
 class Trimming:
@@ -28,6 +34,7 @@ class Trimming:
         self._registry = keys.streams
         self._unreported = keys.deleted
         self._cursors: dict[str, bytes] = {}
+        self._logged: set[bytes] = set()
 
     async def drop_old(self) -> list[str]:
         """Trim the next streams by age; return those of them that were deleted."""
@@ -51,7 +58,20 @@ class Trimming:
             return False
         streams = await self._next_streams("acknowledged")
         script = ("EVAL", scripts.DROP_ACKNOWLEDGED, 1 + len(streams), TRIMMED)
-        return bool(streams and await self._ask(*script, *streams, _ENTRIES_PER_CALL))
+        trimmed = streams and await self._ask(*script, *streams, _ENTRIES_PER_CALL)
+        for stream in trimmed:
+            self._log_first_trim(stream)
+        return bool(trimmed)
+
+    def _log_first_trim(self, stream: bytes) -> None:
+        if stream not in self._logged and len(self._logged) < _MAX_LOGGED:
+            self._logged.add(stream)
+            _log.warning(
+                "redis_trimmed_early",
+                topic=stream.decode(),
+                remedy="none if all its consumers use groups; to keep entries for"
+                " CDC_REDIS__KEEP_S, raise maxmemory",
+            )
 
     async def _next_streams(self, scan: str) -> list[bytes]:
         cursor = self._cursors.get(scan, b"0")

@@ -53,6 +53,56 @@ async def test_cache_is_evicted_for_events_but_some_room_remains(shop_on):
     await shop.has_each_once()
 
 
+async def test_cache_with_a_few_large_values_delays_nothing(shop_on):
+    shop = await shop_on("redis", CACHE)
+    async with shop.client.pipeline(transaction=False) as pipeline:
+        for number in range(5000):
+            pipeline.set(f"session:{number}", "x", ex=3600)
+        await pipeline.execute()
+    for number in range(10):
+        await shop.client.set(f"report:{number}", "x" * 900_000, ex=3600)
+    await shop.commit(100, padding=10_000)
+    async with shop.process() as relay:
+        await shop.has_each_once()
+
+    assert "delivery_delayed" not in relay.stderr
+
+
+async def test_few_expiring_keys_do_not_let_the_relay_fill_the_server(shop_on):
+    shop = await shop_on("redis", CACHE)
+    for number in range(50):
+        await shop.client.rpush("another queue", "x" * 100_000)
+        await shop.client.set(f"result:{number}", "x", ex=3600)
+    await shop.commit(1000, padding=10_000)
+    async with shop.process() as relay:
+        await status_when(relay, is_paused)
+
+    assert (await shop.client.info("stats"))["evicted_keys"] == 0
+    assert await shop.client.set("a worker's write", "x" * 500_000)
+
+
+@pytest.mark.parametrize("groups", [(), ("retired",), ("current", "retired")])
+async def test_printed_commands_free_the_stream_that_pauses_all_others(shop_on, groups):
+    shop, visits = await shop_on("redis", SMALL), "outbox.event.visit"
+    for group in groups:
+        has_read = "0" if group == "retired" else str(1 << 50)
+        await shop.client.xgroup_create(visits, group, has_read, mkstream=True)
+    await shop.commit(1000, padding=10_000, about="visit")
+    await shop.commit(1)
+    async with shop.process() as relay:
+        delay = await relay.logged(60, event="delivery_delayed")
+        assert visits in delay["trouble"]
+
+        for command in re.findall(r"`(.*?)`", delay["remedy"]):
+            await shop.client.execute_command(*command.split())
+        await relay.shows(PUBLISHED, 1001)
+
+    early = [
+        line["topic"] for line in relay.log if line["event"] == "redis_trimmed_early"
+    ]
+    assert early == ([visits] if "current" in groups else [])
+
+
 @slow
 @pytest.mark.parametrize("flavor", ["debian", "valkey"])
 async def test_printed_rule_lets_the_relay_measure_the_cache(shop_on, flavor):

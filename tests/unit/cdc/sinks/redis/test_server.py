@@ -105,6 +105,12 @@ def test_only_a_volatile_policy_makes_expiring_keys_evictable(policy, evictable)
     assert (found.used_memory, found.run_id) == (70, "abc")
 
 
+def test_keys_are_counted_across_databases():
+    info = b"expired_keys:9\r\ndb0:keys=3,expires=0\r\ndb2:keys=50,expires=40\r\n"
+
+    assert Server.parse("Redis", info).key_count == 53
+
+
 def test_watermark_of_0_3_0_is_read():
     stored = {"state_id": "a", "serial": 1, "topics": {"orders": 1}}
 

@@ -1,0 +1,92 @@
+"""Keeps the relay of a copied database from taking over the original's state in Redis.
+
+A copy has the original's position, and so the name of its state, but a leader lock of
+its own. The leader therefore writes a heartbeat to that state, which names its
+*origin*: its Postgres server process and database. A relay of another origin takes over
+only once the heartbeat has stopped, as it does after a restart or a failover.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final, NoReturn
+
+from cdc.errors import CdcError, OperatorNeeded
+from cdc.sinks.redis import scripts
+from slots.errors import SlotError
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from cdc.sinks.redis.connection import Connection
+
+HEARTBEAT_S: Final = 2
+EXPIRY_S: Final = 3 * HEARTBEAT_S
+_PATIENCE_S: Final = 15.0
+_POLL_S: Final = 0.25
+
+
+class StateInUse(OperatorNeeded):
+    """A relay of another server or database is using this relay's state in Redis."""
+
+    section = "another-relay-has-this-name"
+    hint = (
+        "if this database is a copy, set CDC_REDIS__URL to a Redis of its own; to move"
+        " that relay here, stop it, and then restart this one"
+    )
+    # Otherwise the copy would take over during the original's next outage.
+    is_rechecked = False
+
+
+async def require_unused(
+    connection: Connection, state: str, origin: str, last_owner: str = ""
+) -> None:
+    """Wait for another origin's heartbeat to expire; raise StateInUse if it goes on.
+
+    ``last_owner`` is the token of this process's previous session, which has ended.
+    """
+    deadline = time.monotonic() + _PATIENCE_S
+    while True:
+        other, owner, alive_until = await connection.ask(
+            "HMGET", state, "origin", "owner", "alive_until"
+        )
+        if other in (None, origin.encode()) or owner == last_owner.encode():
+            return
+        now = await connection.ask_if_allowed("TIME")
+        if now is None or int(now[0]) >= int(alive_until):
+            return
+        if time.monotonic() > deadline:
+            raise StateInUse(
+                "this relay is already running on another server or database"
+                f" ({other.decode(errors='replace')}), and publishes to"
+                f" {connection.where}"
+            )
+        await asyncio.sleep(_POLL_S)
+
+
+async def send_heartbeats(
+    connection: Connection,
+    state: str,
+    owner: str,
+    read_origin: Callable[[], Awaitable[str]],
+) -> NoReturn:
+    """Renew the heartbeat whenever Postgres answers.
+
+    A leader that hangs on a dead primary thus does not block its successor.
+    """
+    while True:
+        with suppress(CdcError, SlotError):  # the session notices an outage by itself
+            origin = await read_origin()
+            now_s, _ = await connection.ask("TIME")  # some servers forbid it in scripts
+            await connection.ask(
+                "EVAL",
+                scripts.HEARTBEAT,
+                1,
+                state,
+                owner,
+                origin,
+                int(now_s) + EXPIRY_S,
+            )
+        await asyncio.sleep(HEARTBEAT_S)

@@ -1,0 +1,64 @@
+"""Says what fills Redis, and how to free it. Does no I/O."""
+
+from __future__ import annotations
+
+import re
+from typing import Final, NamedTuple
+
+MIB: Final = 1 << 20
+_UNSAFE: Final = re.compile(rb"[^\w.:/@=+-]")
+
+
+class LargestKey(NamedTuple):
+    """The stream or task queue of the relay that takes the most memory.
+
+    Attributes:
+        groups: how many consumer groups it has.
+        slowest: the group that needs its oldest entries.
+
+    """
+
+    name: bytes
+    size: int
+    is_stream: bool
+    groups: int
+    slowest: bytes
+
+
+def explain(key: LargestKey | None, *, trims: bool) -> tuple[str, str]:
+    """Return the cause and its remedy. ``key`` is None if no key stands out."""
+    if key is None:
+        trim = "lower CDC_REDIS__KEEP_S" if trims else "set CDC_REDIS__TRIM=true"
+        return (
+            "the relay has found no large stream or queue of its own",
+            f"raise maxmemory, {trim}, or find other data with `redis-cli --memkeys`",
+        )
+    name, group = _argument(key.name), _argument(key.slowest)
+    holds = f"{name} holds {key.size / MIB:.1f} MiB"
+    if not key.is_stream:
+        return f"queue {holds}", "start more workers for it, or raise maxmemory"
+    empty = f"`XTRIM {name} MAXLEN 0`"
+    unneeded = f"if nobody needs its entries, delete them: {empty}"
+    if not trims:
+        return (
+            f"stream {holds}, and trimming is off",
+            f"raise maxmemory, or set CDC_REDIS__TRIM=true; {unneeded}",
+        )
+    if not key.groups:
+        return (
+            f"stream {holds}, and without a consumer group is trimmed only by age",
+            f"raise maxmemory, or lower CDC_REDIS__KEEP_S; {unneeded}",
+        )
+    # A stream that loses its last group is no longer trimmed early.
+    then = f", and then {empty}" if key.groups == 1 else ""
+    remedy = (
+        "let that group catch up, or raise maxmemory; if the group is unused:"
+        f" `XGROUP DESTROY {name} {group}`{then}"
+    )
+    return f"stream {holds}, and waits for consumer group {group}", remedy
+
+
+def _argument(name: bytes) -> str:
+    """Quote a name for redis-cli's prompt. Names come from rows."""
+    escaped = _UNSAFE.sub(lambda found: b"\\x%02x" % ord(found[0]), name)
+    return name.decode() if name and escaped == name else f'"{escaped.decode()}"'

@@ -1,0 +1,153 @@
+"""Measures the memory that Redis cannot evict.
+
+A server that is also a cache is always full, and does not report how much of that it
+could evict. A sample of its keys misjudges this, since a few large values can make up
+most of a cache. So the relay's own keys are measured each time, and everything else,
+which changes slowly, by an occasional scan of all keys.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from dataclasses import dataclass
+from itertools import islice
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from cdc.sinks.redis import scripts
+from cdc.sinks.redis.remedies import LargestKey, explain
+from cdc.sinks.redis.replies import MEASURING_RULE
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from cdc.sinks.redis.connection import Connection
+    from cdc.sinks.redis.keys import Keys
+    from cdc.sinks.redis.server import Server
+
+_NO_LIMIT: Final = 100
+_MAX_OWN_KEYS: Final = 1000
+"""Further keys of the relay are measured by the scan."""
+
+_KEYS_PER_CALL: Final = 1000
+"""A script blocks the server: a few milliseconds for this many keys."""
+
+_FIRST_CALLS: Final = 100
+_LATER_CALLS: Final = 5
+_RESCAN_S: Final = 60.0
+_LARGE_SHARE: Final = 0.1
+
+
+class Usage(NamedTuple):
+    """A server's memory, in bytes.
+
+    Attributes:
+        used: under pressure, only what Redis cannot evict.
+        room: what the relay may still add; negative above its limit.
+
+    """
+
+    used: int
+    room: float
+
+
+@dataclass(slots=True)
+class _Scan:
+    """The databases that are left, and the keys with an expiry that were found."""
+
+    databases: list[int]
+    cursor: bytes = b"0"
+    count: int = 0
+    size: int = 0
+
+
+class Meter:
+    """Measures one server. Calls must not overlap."""
+
+    def __init__(self, connection: Connection, keys: Keys) -> None:
+        self._connection = connection
+        self._registry = keys.streams
+        self._own: set[bytes] = set()
+        self._scan: _Scan | None = None
+        self._scanned_at = -math.inf
+        self._other_bytes: int | None = None
+        self._is_allowed = True
+
+    def add_keys(self, names: Iterable[str | bytes]) -> None:
+        """Count these streams or queues as the relay's own."""
+        new = {name.encode() if isinstance(name, str) else name for name in names}
+        self._own.update(islice(new - self._own, _MAX_OWN_KEYS - len(self._own)))
+
+    async def measure(self, server: Server, wanted: int = 0) -> Usage:
+        """Return the usage. Keys are measured only if ``wanted`` does not fit."""
+        used, most = server.used_memory, server.number("maxmemory")
+        percent = self._connection.settings.max_memory_percent
+        limit = most * percent / 100 if most and percent < _NO_LIMIT else math.inf
+        self._is_allowed = True
+        if used + wanted > limit and server.evictable_keys:
+            if wanted or time.monotonic() > self._scanned_at + _RESCAN_S or self._scan:
+                await self._continue_scan(server)
+            if self._is_allowed:
+                used = min(used, await self._unevictable(server))
+        return Usage(used, limit - used)
+
+    async def explain(self, usage: Usage) -> tuple[str, str]:
+        """Return what takes the memory, and how to get more room."""
+        if not self._is_allowed:
+            remedy = (
+                f"give its user the ACL rule {MEASURING_RULE}, set"
+                f" CDC_REDIS__MAX_MEMORY_PERCENT={_NO_LIMIT}, or raise maxmemory"
+            )
+            return "the relay may not measure what Redis can evict", remedy
+        size, name = max(await self._own_sizes(), default=(0, b""))
+        largest, ask = None, self._connection.ask_if_allowed
+        is_large = size > _LARGE_SHARE * usage.used
+        if is_large and (found := await ask("EVAL", scripts.CONSUMERS, 1, name)):
+            largest = LargestKey(name, size, *found)
+        return explain(largest, trims=self._connection.settings.trim)
+
+    async def _unevictable(self, server: Server) -> int:
+        own = await self._own_bytes()
+        if self._other_bytes is not None:
+            return own + self._other_bytes
+        # Until the first scan of a large server ends, go by its key counts.
+        share = 1 - sum(server.evictable_keys.values()) / server.key_count
+        return own + int(share * (server.used_memory - own))
+
+    async def _own_bytes(self) -> int:
+        return sum(size for size, _ in await self._own_sizes())
+
+    async def _own_sizes(self) -> list[tuple[int, bytes]]:
+        ask = self._connection.ask_if_allowed
+        self.add_keys(await ask("SRANDMEMBER", self._registry, _MAX_OWN_KEYS) or ())
+        names = list(self._own)
+        sizes = await ask("EVAL", scripts.SIZES, len(names), *names)
+        return list(zip(sizes, names, strict=True)) if sizes else []
+
+    async def _continue_scan(self, server: Server) -> None:
+        is_first = self._scan is None and self._other_bytes is None
+        scan = self._scan = self._scan or _Scan(list(server.evictable_keys))
+        for _ in range(_FIRST_CALLS if is_first else _LATER_CALLS):
+            step = scan.databases[-1], scan.cursor, _KEYS_PER_CALL
+            found = await self._connection.ask_if_allowed(
+                "EVAL", scripts.SCAN_EXPIRING, 0, *step
+            )
+            if found is None:
+                self._is_allowed = False
+                return
+            scan.cursor, count, size = found
+            scan.count += count
+            scan.size += size
+            if scan.cursor == b"0":
+                scan.databases.pop()
+            if not scan.databases:
+                await self._finish_scan(scan)
+                return
+
+    async def _finish_scan(self, scan: _Scan) -> None:
+        own, server = await self._own_bytes(), await self._connection.server()
+        # Keys have come and gone meanwhile, so scale to their present number.
+        count = sum(server.evictable_keys.values())
+        evictable = scan.size * count // max(1, scan.count)
+        self._other_bytes = max(0, server.used_memory - evictable - own)
+        self._scan, self._scanned_at = None, time.monotonic()

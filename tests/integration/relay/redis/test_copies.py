@@ -1,0 +1,80 @@
+"""The relay of a copied database leaves the original's Redis alone."""
+
+import asyncio
+from contextlib import AsyncExitStack
+
+import pytest
+
+from cdc.sinks.redis.ownership import StateInUse
+from tests.servers.postgres_copies import base_backup
+from tests.servers.redis import redis_server
+
+pytestmark = [pytest.mark.postgres, pytest.mark.redis, pytest.mark.timeout(240)]
+slow = pytest.mark.slow
+
+STAGING = "outbox.event.staging"
+
+
+@pytest.fixture
+async def original_and_copy(shop_on, private_postgres, request):
+    """A streaming relay, and the same settings for a copy that has one more event."""
+    postgres = private_postgres()
+    shop = await shop_on(postgres=postgres)
+    shop.overrides["CDC_ON_SLOT_LOSS"] = "resnapshot"
+    await shop.output("init", "--upgrade", "--yes")
+    if getattr(request, "param", "slot") == "polling":
+        await shop.output("switch", "polling")
+        shop.overrides["CDC_SOURCE"] = "polling"
+    async with AsyncExitStack() as stack:
+        relay = await stack.enter_async_context(shop.process())
+        await relay.streaming()
+        await shop.commit(3)
+        await shop.has_each_once()
+        server = stack.enter_context(await asyncio.to_thread(base_backup, postgres))
+        copy = shop.on(server)
+        stack.push_async_callback(copy.source.disconnect)
+        await copy.commit(1, about="staging")
+        yield shop, relay, copy
+
+
+async def is_undisturbed(shop, relay):
+    await shop.commit(1)
+    await shop.has_each_once()
+    return "retrying" not in relay.stderr and not await shop.numbers(STAGING)
+
+
+@pytest.mark.parametrize(
+    "original_and_copy", ["slot", pytest.param("polling", marks=slow)], indirect=True
+)
+async def test_copy_stops_until_it_has_its_own_redis(original_and_copy):
+    shop, relay, copy = original_and_copy
+
+    _, remedy = await copy.stops()
+
+    assert remedy == StateInUse.hint
+    assert await copy.source.slot_row() is None
+    with redis_server("redis") as own:
+        async with copy.process(CDC_REDIS__URL=own.url) as second:
+            await second.streaming()
+    assert await is_undisturbed(shop, relay)
+
+
+@slow
+async def test_relay_moves_to_the_copy_once_the_original_is_stopped(original_and_copy):
+    shop, relay, copy = original_and_copy
+    await copy.output("recover", "--yes", code=4)
+
+    await relay.kill()
+
+    async with copy.process() as second:
+        await second.streaming()
+    assert await shop.numbers(STAGING) == [3]
+
+
+@slow
+async def test_destroying_the_copys_relay_keeps_the_originals_state(original_and_copy):
+    shop, relay, copy = original_and_copy
+
+    await copy.output("destroy", "--yes", "--force")
+
+    assert await is_undisturbed(shop, relay)
