@@ -52,6 +52,7 @@ SENTENCES: Final[Mapping[str, str]] = {
     "recovering": "Recovering automatically: {reason}",
     "stopped": "{reason}",
     "giving_up": "Stopped: {reason}",
+    "set_up_postponed": "Setup has to wait: {reason}",
     "set_up": "First start: {reason}",
     "restarting": "The relay has ended, and starts again in {retry_in_s}",
     "relay_failed": "The relay has failed",

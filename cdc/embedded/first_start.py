@@ -11,21 +11,28 @@ import structlog
 from cdc.delayed.setup import create_delayed_tables
 from cdc.errors import CdcError, ExitCode, RequirementMissing, exit_code
 from cdc.relay.lock import key_of
+from cdc.settings.redacted import secrets_of
 from cdc.setup.init import create_missing_objects
 from cdc.source_names import SourceName
 from cdc.sources.polling.queries import poll_table
 from cdc.sources.polling.verification.requirements import has_slot
 from cdc.sources.polling.verification.state import open_connection
 from cdc.sources.registry import source_named
+from cdc.wiring import sink_of
 from slots.errors import SlotError
+from slots.redaction import redacted
+from slots.text import printable
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from cdc.relay.leadership import RelayConfig
     from cdc.settings import Settings
     from slots.postgres.pooled import PooledConnection
 
 _LOCK_WAIT_S: Final = 120.0
 _RETRY_S: Final = 0.1
+_OUTAGE_RETRY_S: Final = 1.0
 # The lock belongs to a transaction, so that it also works through a pooler. Waiting for
 # it, or passing a parameter, would hold a snapshot, which blocks the holder's CREATE
 # INDEX CONCURRENTLY.
@@ -71,6 +78,32 @@ async def existing_source(settings: Settings) -> SourceName | None:
         # A failover or an upgrade may lose the slot, but keeps the publication.
         published = await connection.rows(_PUBLICATION, [settings.slot.publication])
         return SourceName.SLOT if published else None
+
+
+async def wait_for_servers(settings: Settings, tell: Callable[[str], None]) -> None:
+    """Wait for Postgres as ``cdc run`` does, and before a first start for the sink.
+
+    Whatever is still wrong afterwards is left for the next step to report.
+    """
+    deadline, told = time.monotonic() + settings.startup_timeout_s, None
+    while (outage := await _outage(settings)) and time.monotonic() < deadline:
+        if type(outage) is not told:
+            told, reason = type(outage), redacted(str(outage), secrets_of(settings))
+            tell(f"Waiting up to {settings.startup_timeout_s:g} s: {printable(reason)}")
+        await asyncio.sleep(_OUTAGE_RETRY_S)
+
+
+async def _outage(settings: Settings) -> CdcError | SlotError | None:
+    try:
+        if await existing_source(settings) is None:
+            # These are the steps of `cdc init` that need the broker.
+            sink = sink_of(settings)
+            await sink.make()
+            async with sink.positions:
+                pass
+    except (CdcError, SlotError) as exc:
+        return exc if exc.retryable else None
+    return None
 
 
 def _config(settings: Settings) -> RelayConfig:

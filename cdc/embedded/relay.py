@@ -22,15 +22,17 @@ from cdc.app.logs import masked
 from cdc.app.service import Service
 from cdc.embedded.first_start import set_up_once
 from cdc.embedded.logs import log_to_application, logger
-from cdc.errors import SettingsError
+from cdc.errors import CdcError, ExitCode, SettingsError
 from cdc.relay.retry import delays
 from cdc.relay_states import State
-from cdc.runtime_state import RuntimeState
+from cdc.runtime_state import BEHIND_S, RuntimeState
 from cdc.settings.loading import no_such_setting, read_raw_settings, validated
 from cdc.settings.models import all_names
 from cdc.settings.redacted import secrets_of
 from cdc.sinks.custom import SinkObject
 from cdc.wiring import relay_name, sink_of
+from slots.errors import SlotError
+from slots.lsn import ZERO, Lsn
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -105,8 +107,9 @@ class EmbeddedRelay:
     def start(self) -> None:
         """Start the relay's thread.
 
-        This waits only for ``init``, and raises its errors. The relay connects in the
-        background, so that a broker's outage does not keep the application down.
+        This waits only for one attempt at ``init``, and raises what is wrong with the
+        setup. An outage is waited for in the background, so that it does not keep the
+        application down.
         """
         try:
             self._begin().result()
@@ -191,6 +194,8 @@ class _Run(threading.Thread):
         self._settings, self._has_started, self._inits = settings, started, inits
         self._new_service()
         self._last_failure: BaseException | None = None
+        self._stopped_at: Lsn | None = None
+        """The position of the event that the last service could not deliver."""
         self._stopping = asyncio.Event()
         self._context_of_log: Context | None = None
         # Not the application's loop policy, which may be set for its main thread only.
@@ -212,9 +217,21 @@ class _Run(threading.Thread):
     @property
     def failure(self) -> BaseException | None:
         supervisor = self._service.supervisor
-        if supervisor.state in (State.STREAMING, State.STANDBY):
-            return None
-        return supervisor.failure or self._last_failure
+        if supervisor.state not in (State.STREAMING, State.STANDBY):
+            return supervisor.failure or self._last_failure
+        return None if self._is_past_last_stop() else self._last_failure
+
+    def _is_past_last_stop(self) -> bool:
+        """Return whether the event that ended the last service is out of the way.
+
+        Streaming does not show that: each attempt streams until it meets the event.
+        """
+        runtime, stopped_at = self._runtime, self._stopped_at
+        if stopped_at is None or runtime.confirmed_lsn > stopped_at:
+            return True
+        # Another worker may have delivered it, or its row may have been deleted.
+        has_settled = time.monotonic() - self._began_at > BEHIND_S
+        return has_settled and runtime.oldest_event_age_s() < BEHIND_S
 
     def status(self) -> dict[str, object]:
         status = self._service.status()
@@ -253,20 +270,20 @@ class _Run(threading.Thread):
 
     def _new_service(self) -> None:
         sink = sink_of(self._settings)
-        self._service = Service(self._settings, sink, RuntimeState(), parks=True)
+        self._runtime, self._began_at = RuntimeState(), time.monotonic()
+        self._service = Service(self._settings, sink, self._runtime, parks=True)
         self.metrics = self._service.metrics
 
     async def _serve(self) -> None:
         if self._inits:
-            await set_up_once(self._settings)
-        self._has_started.set_result(None)
+            await self._set_up()
+        self._let_application_start()
         pauses = delays(*_RESTART_S, chance=random.random)
         while not self._stopping.is_set():
-            began_at = time.monotonic()
             await self._run_service()
             if self._stopping.is_set():
                 return
-            if time.monotonic() - began_at > _RESTART_S[1]:
+            if time.monotonic() - self._began_at > _RESTART_S[1]:
                 pauses = delays(*_RESTART_S, chance=random.random)
             pause_s = next(pauses)
             _log.warning("restarting", retry_in_s=round(pause_s, 2))
@@ -274,6 +291,37 @@ class _Run(threading.Thread):
                 await asyncio.wait_for(self._stopping.wait(), pause_s)
                 return
             self._new_service()
+
+    async def _set_up(self) -> None:
+        """Try ``init`` until it succeeds, or until the relay is stopped."""
+        while not self._stopping.is_set():
+            try:
+                await set_up_once(self._settings)
+            except (CdcError, SlotError) as exc:
+                if not (self._has_started.done() or self._may_wait_for(exc)):
+                    raise
+                if type(exc) is not type(self._last_failure):
+                    _log.warning("set_up_postponed", reason=str(exc), remedy=exc.hint)
+                self._last_failure = exc
+            else:
+                self._last_failure = None
+                return
+            self._let_application_start()
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._stopping.wait(), _RESTART_S[0])
+
+    def _may_wait_for(self, exc: CdcError | SlotError) -> bool:
+        """Return whether the application may start although ``init`` has failed.
+
+        If only the broker is down, the application would write events before the first
+        setup, and only a snapshot publishes those.
+        """
+        is_postgres = isinstance(exc, SlotError)
+        return exc.retryable and (is_postgres or self._settings.snapshot == "outbox")
+
+    def _let_application_start(self) -> None:
+        if not self._has_started.done():
+            self._has_started.set_result(None)
 
     async def _run_service(self) -> None:
         try:
@@ -284,10 +332,32 @@ class _Run(threading.Thread):
             self._last_failure = exc
         else:
             self._last_failure = self._service.supervisor.failure
+        failure, self._stopped_at = self._last_failure, None
+        if (
+            isinstance(failure, CdcError)
+            and failure.exit_code is ExitCode.UNACKNOWLEDGED
+            and self._runtime.has_streamed
+        ):
+            self._stopped_at = max(
+                failure.commit_lsn or ZERO, self._runtime.confirmed_lsn
+            )
+
+
+def _url_as_text(value: Any) -> Any:
+    """Convert a URL object of SQLAlchemy or pydantic; return other values unchanged."""
+    if hasattr(value, "render_as_string"):
+        # str() would mask the password. SQLAlchemy leaves the spaces in a password, and
+        # writes those in an option as +.
+        place, mark, query = value.render_as_string(hide_password=False).partition("?")
+        return place.replace(" ", "%20") + mark + query.replace("+", "%20")
+    return str(value) if hasattr(value, "unicode_string") else value
 
 
 def _settings_of(given: Mapping[str, Any], sink: object | None) -> Settings:
-    given, known = {name.upper(): value for name, value in given.items()}, all_names()
+    given, known = (
+        {name.upper(): _url_as_text(value) for name, value in given.items()},
+        all_names(),
+    )
     if unknown := [name for name in given if name not in known]:
         raise SettingsError(
             "\n".join(no_such_setting(name, "EmbeddedRelay") for name in unknown)

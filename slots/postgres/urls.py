@@ -23,6 +23,19 @@ _JDBC_ONLY: Final = {
 }
 """Parameters that affect neither the choice of the server nor security."""
 
+_DRIVER_ONLY: Final = {
+    "async_fallback",
+    "command_timeout",
+    "max_cacheable_statement_size",
+    "max_cached_statement_lifetime",
+    "prepare_threshold",
+    "prepared_statement_cache_size",
+    "statement_cache_size",
+}
+"""Likewise, for asyncpg, psycopg and SQLAlchemy."""
+
+_ASYNCPG_SSL: Final = {"true": "require", "false": "disable"}
+
 
 def libpq_form(dsn: str) -> str:
     """Convert a DSN to libpq's format, keeping unknown parameters to be reported."""
@@ -33,9 +46,20 @@ def libpq_form(dsn: str) -> str:
     if found["jdbc"]:
         place, mark, query = rest.partition("?")
         rest = place + mark + _jdbc_query(query)
-    elif found["driver"]:
-        rest = re.sub(r"(?<=[?&])ssl=(?!true)(?=[^@]*$)", "sslmode=", rest)  # asyncpg
+    elif found["driver"] and (query_at := re.search(r"\?[^@]*$", rest)):
+        options = filter(None, map(_driver_option, query_at[0][1:].split("&")))
+        rest = f"{rest[: query_at.start()]}?{'&'.join(options)}".removesuffix("?")
     return f"postgresql://{rest}"
+
+
+def _driver_option(pair: str) -> str:
+    """Translate an option of a Python driver; empty if it means nothing to libpq."""
+    name, _, value = pair.partition("=")
+    if name == "ssl" and value != "true":  # libpq understands ssl=true
+        return f"sslmode={_ASYNCPG_SSL.get(value.lower(), value)}"
+    if name == "timeout":
+        return f"connect_timeout={value.partition('.')[0]}"
+    return "" if name in _DRIVER_ONLY else pair
 
 
 def _jdbc_query(query: str) -> str:

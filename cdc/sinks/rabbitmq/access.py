@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import re
 import shlex
+import ssl
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
@@ -27,8 +28,6 @@ from cdc.sinks.rabbitmq.losses import Losses
 from cdc.sinks.tls import tls_context
 
 if TYPE_CHECKING:
-    import ssl
-
     from cdc.sinks.rabbitmq.address import Address
     from cdc.sinks.rabbitmq.connection import Connection
     from cdc.sinks.rabbitmq.settings import RabbitmqSettings
@@ -110,7 +109,12 @@ class Broker:
             address = replace(address, password=text.rstrip("\r\n"))
         if not address.is_tls:
             return address, None
-        return address, tls_context(self._settings, "CDC_RABBITMQ__", SinkDenied)
+        settings = self._settings
+        context = tls_context(settings, "CDC_RABBITMQ__", SinkDenied)
+        context.check_hostname = settings.tls_verify == "full"
+        if settings.tls_verify == "none":
+            context.verify_mode = ssl.CERT_NONE
+        return replace(address, server_name=settings.tls_server_name or None), context
 
     async def require_exchange(self, connection: Connection) -> None:
         """Raise RequirementMissing unless the exchange exists.

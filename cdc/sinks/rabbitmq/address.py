@@ -31,6 +31,7 @@ class Address:
     Attributes:
         hosts: host and port of each node, in the order in which they are tried.
         vhost: the virtual host.
+        server_name: the name for TLS, if it is not that of the host.
 
     """
 
@@ -39,6 +40,7 @@ class Address:
     vhost: str
     user: str
     password: str = field(repr=False)
+    server_name: str | None = None
 
     @property
     def shown(self) -> str:

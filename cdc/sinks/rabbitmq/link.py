@@ -190,7 +190,9 @@ async def connect_by(
         where = f"{host}:{port}"
         try:
             async with asyncio.timeout(LIMIT_S):
-                reader, writer = await asyncio.open_connection(host, port, ssl=context)
+                reader, writer = await asyncio.open_connection(
+                    host, port, ssl=context, server_hostname=address.server_name
+                )
         except (OSError, TimeoutError) as exc:
             failure = _unreachable(where, exc)
             continue

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, TypeAlias
+from typing import TYPE_CHECKING, Annotated, Literal, TypeAlias
 
 from pydantic import AfterValidator, Field, SecretStr
 
@@ -88,6 +88,16 @@ class RabbitmqSettings(Group):
     )
     key_password: Annotated[SecretStr | None, UNSET] = Field(
         None, description="password of the key"
+    )
+    tls_verify: Literal["full", "certificate", "none"] = Field(
+        "full",
+        description="for `amqps://`: `full` verifies the broker's certificate and host"
+        " name, and `certificate` accepts any name. `none` only encrypts",
+    )
+    tls_server_name: str = Field(
+        "",
+        description="for `amqps://`: the name in the broker's certificate, if it is not"
+        " the URL's host",
     )
     exchange: Annotated[str, _template(check_exchange)] = Field(
         "outbox",

@@ -24,6 +24,7 @@ _PORT: Final = 6379
 _OPTIONS: Final = re.compile(
     r"db|virtual_host|username|password"
     r"|ssl_(cert_reqs|check_hostname|ca_certs|certfile|keyfile)"
+    r"|ssl_(ca_data|ca_path|ciphers|min_version)"
     # These tune the application's client, and mean nothing to the relay.
     r"|socket_\w+|retry_on_\w+|health_check_interval|max_connections|timeout"
     r"|client_name|decode_responses|encoding|protocol"
@@ -39,6 +40,10 @@ class Tls:
     cafile: Path | None = None
     certfile: Path | None = None
     keyfile: Path | None = None
+    ca_data: str | None = None
+    ca_path: str | None = None
+    ciphers: str | None = None
+    min_version: str | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -138,4 +143,8 @@ def _tls(options: dict[str, str]) -> Tls:
         cafile=cafile,
         certfile=certfile,
         keyfile=keyfile,
+        ca_data=options.get("ssl_ca_data"),
+        ca_path=options.get("ssl_ca_path"),
+        ciphers=options.get("ssl_ciphers"),
+        min_version=options.get("ssl_min_version"),
     )

@@ -159,7 +159,24 @@ def _tls_context(settings: RedisSettings, url: Tls) -> ssl.SSLContext:
     context.check_hostname = url.checks_host
     if not url.checks_certificate:
         context.verify_mode = ssl.CERT_NONE
+    _apply_further_options(context, url)
     return context
+
+
+def _apply_further_options(context: ssl.SSLContext, url: Tls) -> None:
+    try:
+        if url.ca_path or url.ca_data:
+            context.load_verify_locations(capath=url.ca_path, cadata=url.ca_data)
+        if url.ciphers:
+            context.set_ciphers(url.ciphers)
+        if url.min_version:
+            context.minimum_version = ssl.TLSVersion(int(url.min_version))
+    except (OSError, TypeError, ValueError) as exc:
+        raise SettingsError(
+            f"CDC_REDIS__URL has an invalid ssl_ option: {exc}",
+            hint="correct or remove ssl_ca_data, ssl_ca_path, ssl_ciphers or"
+            " ssl_min_version",
+        ) from None
 
 
 def _password(settings: RedisSettings) -> str:

@@ -13,11 +13,14 @@ from contextlib import AsyncExitStack
 import pytest
 from prometheus_client import CollectorRegistry
 from psycopg.conninfo import make_conninfo
+from pydantic import PostgresDsn
+from sqlalchemy import make_url
 
 from cdc.embedded import EmbeddedRelay
 from cdc.errors import RecordRefused, SettingsError
 from cdc.testing import FaultScript, MemorySink
 from slots.errors import SlotError
+from slots.postgres.target import parse
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.postgres
@@ -235,3 +238,59 @@ async def test_relay_logs_through_the_application_without_secrets(source_of, tmp
     assert "app cdc walferry" in done.stderr
     assert "RuntimeError: cannot log in" in done.stderr
     assert "hunter22" not in done.stdout + done.stderr
+
+
+async def test_application_starts_while_postgres_is_down(private_postgres):
+    server = private_postgres()
+    settings = {"CDC_POSTGRES__DSN": server.dsn(), "CDC_SOURCE": "polling"}
+    relay = EmbeddedRelay(settings, sink=ListSink(), init=True)
+    await asyncio.to_thread(server.stop)
+
+    async with relay:
+        assert isinstance(relay.failure, SlotError)
+    assert relay.status()["state"] == "stopped"
+    async with relay:
+        assert not relay.status()["healthy"]
+        await asyncio.to_thread(server.start)
+        await eventually(lambda: relay.status()["healthy"], 30)
+
+
+@pytest.mark.parametrize("kind", ["slot", "polling"])
+async def test_relay_is_unhealthy_until_it_is_past_a_rejected_event(source_of, kind):
+    source, statuses = await source_of(), []
+
+    class Rejecting(ListSink):
+        async def publish(self, batch):
+            statuses.append(relay.status()["healthy"])
+            if len(statuses) == 1:
+                raise RecordRefused("far too large")
+            return await super().publish(batch)
+
+    relay = EmbeddedRelay(settings_of(source, kind), sink=Rejecting(), init=True)
+    async with relay:
+        await reaches(relay, "streaming")
+        await source.insert_event()
+        await eventually(lambda: len(statuses) == 2, 30)
+        await eventually(lambda: relay.status()["healthy"])
+
+    assert statuses == [True, False]
+
+
+@pytest.mark.parametrize("url_type", [str, make_url, PostgresDsn])
+def test_url_of_the_application_serves_as_the_dsn(url_type):
+    url = url_type(
+        "postgresql+asyncpg://app:p%40ss%20word@db.example/shop?ssl=require"
+        "&prepared_statement_cache_size=0&timeout=5&application_name=my%20shop"
+    )
+
+    settings = EmbeddedRelay({"CDC_POSTGRES__DSN": url}, sink=ListSink()).settings
+
+    assert parse(settings.postgres.dsn) == {
+        "user": "app",
+        "password": "p@ss word",
+        "host": "db.example",
+        "dbname": "shop",
+        "sslmode": "require",
+        "connect_timeout": "5",
+        "application_name": "my shop",
+    }

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import signal
+import ssl
 import subprocess
 import sys
 from contextlib import contextmanager
@@ -14,7 +15,10 @@ import redis
 from celery import Celery, current_app
 from psycopg.conninfo import conninfo_to_dict
 
-from cdc.local import LocalRedis
+from cdc.local import LocalRedis, PortLease
+from cdc.settings.loading import validated
+from cdc.sinks.redis.connection import connect
+from tests.servers.certificates import make_certificate
 from tests.waiting import eventually
 from walferry.django.management.project import broker_settings
 
@@ -62,9 +66,9 @@ class Project:
         )
 
     @contextmanager
-    def relay(self):
+    def relay(self, errors=None):
         command = [sys.executable, "manage.py", "runrelay"]
-        with subprocess.Popen(command, cwd=self._folder) as process:
+        with subprocess.Popen(command, cwd=self._folder, stderr=errors) as process:
             try:
                 yield
             finally:
@@ -134,7 +138,29 @@ async def test_project_without_an_outbox_broker_is_told_what_to_set(tmp_path):
         ),
         (
             {"broker_url": "amqp://mq/shop", "broker_use_ssl": {"certfile": "/c.pem"}},
-            {"RABBITMQ__URL": "amqps://mq/shop", "RABBITMQ__CERTFILE": "/c.pem"},
+            {
+                "RABBITMQ__URL": "amqps://mq/shop",
+                "RABBITMQ__CERTFILE": "/c.pem",
+                "RABBITMQ__TLS_VERIFY": "certificate",
+            },
+        ),
+        (
+            {
+                "broker_url": "amqps://mq/shop",
+                "broker_use_ssl": {"cert_reqs": ssl.CERT_NONE},
+            },
+            {"RABBITMQ__URL": "amqps://mq/shop", "RABBITMQ__TLS_VERIFY": "none"},
+        ),
+        (
+            {
+                "broker_url": "amqps://mq/shop",
+                "broker_use_ssl": {"server_hostname": "mq.example"},
+            },
+            {
+                "RABBITMQ__URL": "amqps://mq/shop",
+                "RABBITMQ__TLS_VERIFY": "full",
+                "RABBITMQ__TLS_SERVER_NAME": "mq.example",
+            },
         ),
         ({"broker_url": "amqp://guest@mq"}, {"RABBITMQ__URL": "amqp://guest@mq/%2F"}),
     ],
@@ -150,3 +176,48 @@ def test_celery_broker_becomes_the_sink(options, expected):
     sink = found.pop("CDC_SINK")
     assert found == {f"CDC_{name}": value for name, value in expected.items()}
     assert f"CDC_{sink.upper()}__URL" in found
+
+
+@pytest.mark.redis
+async def test_relay_reaches_each_redis_address_that_celery_does(tmp_path):
+    certificate, before = make_certificate(tmp_path), current_app._get_current_object()
+    with PortLease() as lease:
+        server = LocalRedis(
+            {
+                "tls-port": str(lease.port),
+                "tls-cert-file": str(certificate.ca_file),
+                "tls-key-file": str(tmp_path / "server.key"),
+                "tls-auth-clients": "no",
+            }
+        )
+        server.settings["unixsocket"] = socket = str(server.folder / "socket")
+        url = f"rediss://127.0.0.1:{lease.port}/1"
+        trusting = {"ssl_ca_data": certificate.chain}
+        with server:
+            for broker, tls in [
+                (url, {"ssl_cert_reqs": ssl.CERT_NONE}),
+                (f"{url}?ssl_cert_reqs=CERT_NONE", None),
+                (url, trusting | {"ssl_min_version": ssl.TLSVersion.TLSv1_3}),
+                (f"redis+socket://{socket}?virtual_host=1", None),
+            ]:
+                app = Celery(broker=broker, amqp="walferry.celery:OutboxAMQP")
+                app.conf.broker_use_ssl = tls
+                try:
+                    settings = validated(broker_settings()).redis
+                finally:
+                    before.set_current()
+                async with connect(settings):
+                    assert settings.address.database == 1
+
+
+@pytest.mark.postgres
+async def test_runrelay_waits_for_postgres(private_postgres, tmp_path):
+    server, log = private_postgres(), tmp_path / "log"
+    project = Project(tmp_path, server.dsn(), "redis://127.0.0.1:1")
+    (tmp_path / ".env").write_text("CDC_SINK=jsonl\nCDC_JSONL__PATH=events.jsonl\n")
+    await asyncio.to_thread(server.stop)
+
+    with log.open("w") as errors, project.relay(errors):
+        await eventually(lambda: str(server.port) in log.read_text(), 60)
+        await asyncio.to_thread(server.start)
+        await eventually(lambda: '"state": "streaming"' in log.read_text(), 60)

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import os
+import ssl
 import sys
 from typing import Any, Final
-from urllib.parse import quote
+from urllib.parse import quote, urlencode
 
 from django.apps import apps
 from django.db import DEFAULT_DB_ALIAS, connections
@@ -27,7 +29,15 @@ _TLS_FILES: Final = {
     "ca_certs": "CAFILE",
     "certfile": "CERTFILE",
     "keyfile": "KEYFILE",
+    "password": "KEY_PASSWORD",
 }
+_REDIS_TLS_OPTIONS: Final = (
+    "ssl_ca_data",
+    "ssl_ca_path",
+    "ssl_check_hostname",
+    "ssl_ciphers",
+    "ssl_min_version",
+)
 _BROKERS: Final = {
     "amqp": ("rabbitmq", "amqp"),
     "amqps": ("rabbitmq", "amqp"),
@@ -73,6 +83,8 @@ def broker_settings() -> dict[str, str]:
     broker = amqp.app.connection_for_write()
     if str(broker.transport_cls).lower() == "sqs":
         return _sqs_settings(broker)
+    if broker.uri_prefix == "redis":  # a Unix socket, whose URL kombu leaves whole
+        return {"CDC_SINK": "redis", "CDC_REDIS__URL": f"redis+{broker.hostname}"}
     # Celery's other URLs are failover addresses.
     nodes = [amqp.app.connection_for_write(url) for url in broker.alt] or [broker]
     if broker.transport_cls not in _BROKERS or broker.uri_prefix:
@@ -91,11 +103,34 @@ def broker_settings() -> dict[str, str]:
     group = f"CDC_{sink.upper()}__"
     tls = broker.ssl if isinstance(broker.ssl, dict) else {}
     files = {
-        group + ours: str(file)
+        group + ours: os.fsdecode(file)
         for name, ours in _TLS_FILES.items()
         if (file := tls.get(name) or tls.get(f"ssl_{name}"))
     }
-    return {"CDC_SINK": sink, f"{group}URL": url, **files}
+    if sink == "redis":
+        url += _redis_tls_query(tls)
+    checks = _amqp_verification(tls) if sink == "rabbitmq" and is_tls else {}
+    return {"CDC_SINK": sink, f"{group}URL": url, **files, **checks}
+
+
+def _redis_tls_query(tls: dict[str, Any]) -> str:
+    """Return redis-py's TLS options, other than files, as a URL's query."""
+    options = {
+        name: tls[name] for name in _REDIS_TLS_OPTIONS if tls.get(name) is not None
+    }
+    if tls.get("ssl_cert_reqs", "required") in (None, "none", ssl.CERT_NONE):
+        options["ssl_cert_reqs"] = "none"
+    return f"?{urlencode(options)}" if options else ""
+
+
+def _amqp_verification(tls: dict[str, Any]) -> dict[str, str]:
+    """Return the settings that verify as much as py-amqp does with these options."""
+    if tls.get("cert_reqs") == ssl.CERT_NONE:
+        level = "none"
+    else:
+        level = "full" if "server_hostname" in tls else "certificate"
+    found = {"TLS_VERIFY": level, "TLS_SERVER_NAME": tls.get("server_hostname")}
+    return {f"CDC_RABBITMQ__{name}": value for name, value in found.items() if value}
 
 
 def _sqs_settings(broker: Any) -> dict[str, str]:

@@ -172,6 +172,11 @@ async def test_tls_trusts_only_the_configured_ca(
     with pytest.raises(SinkUnavailable, match="certificate is not trusted") as no:
         await sink_to(url, topic).__aenter__()
     assert "CDC_RABBITMQ__CAFILE" in no.value.hint
+    assert await sink_to(url, topic, tls_verify="none").make() == []
+    renamed = {"cafile": certificate.ca_file, "tls_server_name": "mq.example"}
+    with pytest.raises(SinkUnavailable, match="certificate is not trusted"):
+        await sink_to(url, topic, **renamed).make()
+    assert await sink_to(url, topic, tls_verify="certificate", **renamed).make() == []
     plain = url.replace(str(tls_port), str(broker.port))
     with pytest.raises(SinkUnavailable, match="does not speak TLS"):
         await sink_to(plain, topic).__aenter__()

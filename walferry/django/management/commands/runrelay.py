@@ -46,20 +46,21 @@ class Command(BaseCommand):
         )
 
     def handle(self, *_args: str, **options: Any) -> None:
-        is_set_up = self.export_settings(options)
+        is_set_up = self.export_settings(options, waits=True)
         code = run_cdc("init", "--yes")
         # A relay that has run before waits for its broker, and may recover by itself.
         if is_set_up or not code:
             code = run_cdc("run")
         sys.exit(code)
 
-    def export_settings(self, options: dict[str, Any]) -> bool:
+    def export_settings(self, options: dict[str, Any], *, waits: bool = False) -> bool:
         """Put the settings that the user has not made into the environment.
 
-        Returns whether the relay has been set up before.
+        Returns whether the relay has been set up before. With ``waits``, servers that
+        are down get ``CDC_STARTUP_TIMEOUT_S`` to come up.
         """
         from cdc.cli import main  # noqa: F401 - exits if the relay is not installed
-        from cdc.embedded.first_start import existing_source
+        from cdc.embedded.first_start import existing_source, wait_for_servers
         from cdc.errors import CdcError, exit_code
         from cdc.settings.loading import read_raw_settings, validated
         from slots.errors import SlotError
@@ -67,7 +68,10 @@ class Command(BaseCommand):
         try:
             given = read_raw_settings().values
             values = _defaults(options, given) | given
-            source = asyncio.run(existing_source(validated(values)))
+            settings = validated(values)
+            if waits:
+                asyncio.run(wait_for_servers(settings, self.stderr.write))
+            source = asyncio.run(existing_source(settings))
         except (CdcError, SlotError) as exc:
             code = exit_code(exc, has_streamed=False)
             text = "; ".join(filter(None, [str(exc), exc.hint]))
