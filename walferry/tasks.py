@@ -10,6 +10,7 @@ import inspect
 import sys
 from contextlib import contextmanager
 from contextvars import ContextVar
+from threading import get_ident
 from typing import TYPE_CHECKING, Any, Final
 
 from walferry.callers import is_entered_by_thread_pool
@@ -34,6 +35,7 @@ from walferry.session_hooks import (
     session_in_hook,
     sync_session,
 )
+from walferry.sync_thread import in_sync_thread
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -145,7 +147,10 @@ def task_connection(
         warn_of_test_transaction(connection)
         return connection
     in_django = _django_connections(using)
-    if (connection := _with_own_transaction(in_django)) is not None:
+    connection = _with_own_transaction(in_django) or in_sync_thread(
+        lambda: _with_own_transaction(_django_connections(using))
+    )
+    if connection is not None:
         return connection
     # Production sends this task directly. A TestCase finds it in the outbox instead.
     connection = _with_test_transaction(in_django)
@@ -226,6 +231,16 @@ def write_task(
         UsageError: the connection is asynchronous and not an ``AsyncSession``.
 
     """
+    # Django's connection may be used only by the thread that has created it.
+    if getattr(connection, "_thread_ident", None) in {None, get_ident()}:
+        _write(connection, row, table, schedule)
+    else:
+        in_sync_thread(lambda: _write(connection, row, table, schedule))
+
+
+def _write(
+    connection: Any, row: OutboxRow, table: str, schedule: Schedule | None
+) -> None:
     if hasattr(connection, "registry"):  # a scoped session
         connection = connection()
     # SQLAlchemy would begin a transaction implicitly, and nobody would commit it.

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any, cast
+from uuid import uuid4
 
 import pytest
+from asgiref.sync import async_to_sync, sync_to_async
 from celery import chain, group
 from celery._state import _task_stack
 from celery.exceptions import Ignore, Retry
+from django.db import transaction
 from kombu import Connection
 from sqlalchemy import Column, Integer, MetaData, Table, create_engine, text
 from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session
@@ -18,7 +22,7 @@ from sqlalchemy.pool import NullPool
 
 from docs.lists import ROOT
 from tests.services.shop import OUTBOX, make_app
-from tests.services.transactions import opened, uri
+from tests.services.transactions import known_to_django, opened, uri
 from walferry import NoTransaction, UsageError
 from walferry.celery import tasks_in
 from walferry.tasks import task_connection
@@ -336,3 +340,32 @@ async def test_task_outside_a_transaction_goes_to_the_broker(
     assert message.headers["id"] == sent.id
     assert await database.value("SELECT count(*) FROM outbox") == 0
     shop.close()
+
+
+@pytest.mark.parametrize("commits", [True, False])
+async def test_task_of_an_async_receiver_joins_the_transaction(database, shop, commits):
+    async def receiver():
+        shop.send_task("mail")
+
+    def view():
+        with known_to_django(database.dsn) as alias, transaction.atomic(alias):
+            async_to_sync(receiver)()  # as Signal.send() calls it
+            transaction.set_rollback(not commits, alias)
+
+    await asyncio.to_thread(view)  # under WSGI
+    await sync_to_async(view, thread_sensitive=False)()  # under ASGI
+
+    assert await database.value("SELECT count(*) FROM outbox") == 2 * commits
+
+
+@pytest.mark.parametrize("broker", [NO_BROKER, "redis://127.0.0.1:1"])
+async def test_task_id_may_be_a_uuid(database, broker):
+    task_id = uuid4()
+    async with opened("psycopg", database.dsn) as connection:
+        with make_app(broker, amqp=OUTBOX, backend="cache+memory://") as app:
+            app.send_task("mail", task_id=task_id, outbox=connection)
+
+    [row] = await database.fetch("SELECT * FROM outbox")
+    properties = row["headers"]["amqp.message"]["properties"]
+    assert row["aggregateid"] == str(task_id)
+    assert properties["correlation_id"] == properties["headers"]["id"] == str(task_id)
