@@ -7,11 +7,13 @@ driver, so the package has no dependencies and never imports the relay.
 It ships with the relay, because both must agree on the table, the headers and the ids.
 """
 
+from walferry.bulk import Event, emit_many
 from walferry.errors import NoTransaction, PermanentError, TransientError, UsageError
 from walferry.inbox import Inbox, Message
 from walferry.outbox import cancel, emit
 
 __all__ = [
+    "Event",
     "Inbox",
     "Message",
     "NoTransaction",
@@ -20,4 +22,5 @@ __all__ = [
     "UsageError",
     "cancel",
     "emit",
+    "emit_many",
 ]

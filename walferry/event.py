@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import json
-import os
 import re
-import time
+import sys
 from dataclasses import asdict, is_dataclass
-from datetime import date, datetime
+from datetime import date, datetime, timedelta
 from datetime import time as time_of_day
 from decimal import Decimal
 from enum import Enum
@@ -15,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from uuid import UUID
 
 from walferry.errors import UsageError
+from walferry.event_ids import use_id
 from walferry.storable import (
     check_json,
     check_raw_json,
@@ -66,7 +66,7 @@ def outbox_row(
         )
     carried = trace_headers() | dict(headers or {})
     return OutboxRow(
-        _event_id(event_id),
+        use_id(event_id),
         about,
         _name(key, "key"),
         _name(type_, "type"),
@@ -100,13 +100,6 @@ def is_serialized(payload: object) -> bool:
     return True
 
 
-def _event_id(given: UUID | str | None) -> str:
-    try:
-        return str(UUID(str(given)) if given else new_id())
-    except ValueError:
-        raise UsageError(f"event_id must be a UUID, not {given!r:.80}") from None
-
-
 def _jsonb(value: object, what: str) -> str | None:
     """Serialize a value, and check that jsonb can store it."""
     text = json_text(value, what)
@@ -124,18 +117,6 @@ def _name(value: object, what: str) -> str:
     text = str(value.value if isinstance(value, Enum) else value)
     check_text(text, f"the {what}")
     return text
-
-
-def new_id() -> UUID:
-    """Return a UUIDv7, which increases with the system clock.
-
-    Increasing ids keep new rows adjacent in the index. With random ids, nearly every
-    insert after a checkpoint would write a full page to the WAL.
-    """
-    milliseconds, rest = divmod(time.time_ns(), 1_000_000)
-    fraction = rest * 4096 // 1_000_000
-    random = int.from_bytes(os.urandom(8), "big") >> 2
-    return UUID(int=milliseconds << 80 | 7 << 76 | fraction << 64 | 2 << 62 | random)
 
 
 def json_text(value: object, what: str) -> str | None:
@@ -168,6 +149,23 @@ def _plain(value: Any) -> object:
         return value.isoformat()
     if isinstance(value, Enum):
         return value.value
-    if isinstance(value, (UUID, Decimal)):
+    if isinstance(value, timedelta):
+        return _iso_duration(value)
+    is_url = hasattr(value, "unicode_string")  # pydantic
+    if isinstance(value, (UUID, Decimal)) or is_url or _is_lazy_string(value):
         return str(value)
     raise TypeError(f"{type(value).__name__} is not JSON serializable")
+
+
+def _iso_duration(duration: timedelta) -> str:
+    """Write a duration in ISO 8601, as Django's JSON encoder does."""
+    sign, length = "-" if duration.days < 0 else "", abs(duration)
+    minutes, seconds = divmod(length.seconds, 60)
+    hours, minutes = divmod(minutes, 60)
+    fraction = f".{length.microseconds:06d}" if length.microseconds else ""
+    return f"{sign}P{length.days}DT{hours:02d}H{minutes:02d}M{seconds:02d}{fraction}S"
+
+
+def _is_lazy_string(value: object) -> bool:
+    django = sys.modules.get("django.utils.functional")
+    return django is not None and isinstance(value, django.Promise)

@@ -34,6 +34,7 @@ _COLUMNS: Final = {
 }
 # Cast through text, because a driver may be configured to encode jsonb itself.
 _JSONB: Final = "CAST(CAST(${} AS text) AS jsonb)"
+JSONB_PAYLOAD: Final = _JSONB.format(5)
 _BYTEA: Final = "CAST($5 AS bytea)"
 # No cast from text suits both jsonb and bytea. jsonb_populate_record() converts to the
 # type that the column has when the statement runs, which saves a query for each event.
@@ -151,20 +152,10 @@ def emit(  # noqa: PLR0913 - one argument per part of an event
         The event's id.
 
     """
-    if is_serialized(payload):
-        warn(
-            UserWarning(
-                f"the payload of {event_type} is a string that holds JSON, so it is"
-                " encoded twice and consumers receive a string: pass the object itself,"
-                " or the text as bytes with .encode()"
-            )
-        )
-    raw = bytes(payload) if isinstance(payload, BINARY) else None
-    value = payload if raw is None else None
-    row = outbox_row(aggregate_type, key, event_type, value, headers, event_id)
+    row, raw = checked_row(aggregate_type, key, event_type, payload, headers, event_id)
     schedule = schedule_of(row.id, at=at, delay=delay, name=name)
     table = table_for(table, schedule)
-    steps = _insert_event(row, raw, table, schedule, needs_headers=bool(headers))
+    steps = insert_event(row, raw, table, schedule, needs_headers=bool(headers))
     result = run(connection, steps, autocommit=autocommit)
     watch_row(connection, quoted(table))
     return result
@@ -209,12 +200,38 @@ def cancel(
     return result
 
 
+def checked_row(
+    aggregate_type: str,
+    key: object,
+    event_type: str,
+    payload: object,
+    headers: Mapping[str, object] | None,
+    event_id: UUID | str | None,
+) -> tuple[OutboxRow, bytes | None]:
+    """Return an event's row, and separately its payload if that is bytes.
+
+    How bytes are stored depends on the type of the payload column.
+    """
+    if is_serialized(payload):
+        warn(
+            UserWarning(
+                f"the payload of {event_type} is a string that holds JSON, so it is"
+                " encoded twice and consumers receive a string: pass the object itself,"
+                " or the text as bytes with .encode()"
+            )
+        )
+    raw = bytes(payload) if isinstance(payload, BINARY) else None
+    value = payload if raw is None else None
+    row = outbox_row(aggregate_type, key, event_type, value, headers, event_id)
+    return row, raw
+
+
 def table_for(outbox: str, schedule: Schedule | None) -> str:
     """Return the table that an event is written to."""
     return outbox if schedule is None else delayed.table_of(quoted(outbox))
 
 
-def _insert_event(
+def insert_event(
     row: OutboxRow,
     raw: bytes | None,
     table: str,
@@ -236,18 +253,43 @@ def _insert_event(
     if raw is not None:
         is_bytea = yield from has_bytea_payload(table, is_cached=True)
         row = row._replace(payload=raw_payload(raw, is_bytea=is_bytea))
-        payload = _BYTEA if is_bytea else _JSONB.format(5)
-    elif (yield Query(_HAS_DOMAINS, (name,), is_cached=True)) == [(False,)]:
-        payload = _COLUMN_TYPE.format(table=name)
-    elif (yield from has_bytea_payload(table)):
-        payload = "convert_to(CAST($5 AS text), 'UTF8')"
+        payload = _BYTEA if is_bytea else JSONB_PAYLOAD
     else:
-        payload = _JSONB.format(5)
+        payload = yield from json_payload_sql(table)
     return (
         yield from insert(
             row, table, schedule, needs_headers=needs_headers, payload=payload
         )
     )
+
+
+def json_payload_sql(table: str) -> Steps[str]:
+    """Return the SQL that converts JSON text in ``$5`` for the payload column."""
+    name = quoted(table)
+    if (yield Query(_HAS_DOMAINS, (name,), is_cached=True)) == [(False,)]:
+        return _COLUMN_TYPE.format(table=name)
+    if (yield from has_bytea_payload(table)):
+        return "convert_to(CAST($5 AS text), 'UTF8')"
+    return JSONB_PAYLOAD
+
+
+def columns_for(
+    table: str, payload: str, *, sets_headers: bool, needs_headers: bool
+) -> Steps[dict[str, str]]:
+    """Return the columns of an INSERT, each with the SQL for its value.
+
+    Debezium's table has no headers column. Trace headers, which the caller did not ask
+    for, are omitted there.
+    """
+    name, columns = quoted(table), _COLUMNS | {"payload": payload}
+    if sets_headers and (yield Query(_HAS_HEADERS, (name,), is_cached=True)):
+        columns["headers"] = _JSONB.format(6)
+    elif needs_headers:
+        raise UsageError(
+            f"{table} has no headers column, which headers and tasks need. Run:"
+            f" ALTER TABLE {name} ADD headers jsonb;"
+        )
+    return columns
 
 
 def has_bytea_payload(table: str, *, is_cached: bool = False) -> Steps[bool]:
@@ -261,12 +303,11 @@ def insert(
     schedule: Schedule | None = None,
     *,
     needs_headers: bool = True,
-    payload: str = _JSONB.format(5),
+    payload: str = JSONB_PAYLOAD,
 ) -> Steps[UUID]:
     """Insert a row and return its id; ``payload`` is the SQL that converts ``$5``.
 
-    Debezium's table has no headers column. Trace headers, which the caller did not ask
-    for, are omitted there. With a schedule, ``table`` is the table of delayed events.
+    With a schedule, ``table`` is the table of delayed events.
     """
     name = quoted(table)
     if schedule:
@@ -275,16 +316,13 @@ def insert(
         if schedule:
             return (yield from sqlite.upsert_delayed(row, name, schedule))
         return (yield from sqlite.insert(row, name))
-    columns = _COLUMNS | {"payload": payload}
-    # A delayed event must overwrite the headers of the one that it replaces.
-    sets_headers = row.headers or schedule
-    if sets_headers and (yield Query(_HAS_HEADERS, (name,), is_cached=True)):
-        columns["headers"] = _JSONB.format(6)
-    elif row.headers and needs_headers:
-        raise UsageError(
-            f"{table} has no headers column, which headers and tasks need. Run:"
-            f" ALTER TABLE {name} ADD headers jsonb;"
-        )
+    columns = yield from columns_for(
+        table,
+        payload,
+        # A delayed event must overwrite the headers of the one that it replaces.
+        sets_headers=bool(row.headers or schedule),
+        needs_headers=bool(row.headers) and needs_headers,
+    )
     values = row[: len(columns)]
     if schedule:
         yield delayed.upsert(name, columns, values, schedule)

@@ -7,10 +7,11 @@ from __future__ import annotations
 
 import sys
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 import pytest
 
+from walferry.event_ids import Moment
 from walferry.testing import (
     assert_cancelled,
     assert_emitted,
@@ -19,6 +20,8 @@ from walferry.testing import (
     make_due,
     scheduled,
 )
+
+_TEST_START: Final = pytest.StashKey[Moment]()
 
 
 class Outbox:
@@ -31,13 +34,27 @@ class Outbox:
 
     """
 
-    def __init__(self, connection: Any) -> None:
-        self.events = partial(emitted, connection)
-        self.assert_emitted = partial(assert_emitted, connection)
-        self.scheduled = partial(scheduled, connection)
-        self.assert_scheduled = partial(assert_scheduled, connection)
+    def __init__(self, connection: Any, since: Moment | None = None) -> None:
+        self._connection = connection
+        self._show_events(since)
+        self.scheduled = partial(scheduled, connection, since=since)
+        self.assert_scheduled = partial(assert_scheduled, connection, since=since)
         self.assert_cancelled = partial(assert_cancelled, connection)
-        self.make_due = partial(make_due, connection)
+        self.make_due = partial(make_due, connection, since=since)
+
+    def clear(self) -> None:
+        """Hide the events emitted so far. No row is deleted, and none is cancelled."""
+        self._show_events(Moment())
+
+    def _show_events(self, since: Moment | None) -> None:
+        self.events = partial(emitted, self._connection, since=since)
+        self.assert_emitted = partial(assert_emitted, self._connection, since=since)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Note when a test begins, before any of its fixtures can emit an event."""
+    item.stash[_TEST_START] = Moment()
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
@@ -76,6 +93,6 @@ def outbox_connection(request: pytest.FixtureRequest) -> Any:
 
 
 @pytest.fixture
-def outbox(outbox_connection: Any) -> Outbox:
-    """Return the outbox as the test's transaction sees it."""
-    return Outbox(outbox_connection)
+def outbox(outbox_connection: Any, request: pytest.FixtureRequest) -> Outbox:
+    """Return the events of this test and its fixtures, committed or not."""
+    return Outbox(outbox_connection, request.node.stash.get(_TEST_START, None))

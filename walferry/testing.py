@@ -13,6 +13,7 @@ from walferry import delayed, sqlite
 from walferry.amqp import PREBUILT_HEADER
 from walferry.close_guard import run_after_pending_rows, unwatch
 from walferry.connections import Query, is_sqlite
+from walferry.event_ids import Moment, note_use
 from walferry.outbox import TABLE, has_bytea_payload, quoted
 from walferry.schedule import event_name
 
@@ -75,13 +76,14 @@ class Scheduled(Emitted):
 _Event = TypeVar("_Event", bound=Emitted)
 
 
-def emitted(connection: Any, *, table: str = TABLE) -> Any:
+def emitted(connection: Any, *, table: str = TABLE, since: Moment | None = None) -> Any:
     """Return the events that are visible to the connection, oldest first.
 
     They include those of its open transaction, so a test need not commit. Await the
-    call if the connection is asynchronous.
+    call if the connection is asynchronous. The pytest fixture passes ``since``, which
+    hides earlier events.
     """
-    return _inspect(connection, _read(table))
+    return _inspect(connection, _read(table, since))
 
 
 def assert_emitted(
@@ -91,6 +93,7 @@ def assert_emitted(
     key: object = _ANY,
     payload: object = _ANY,
     table: str = TABLE,
+    since: Moment | None = None,
 ) -> Any:
     """Assert that exactly one event matches, and return it.
 
@@ -99,16 +102,18 @@ def assert_emitted(
     """
     wanted = {"key": key, "payload": payload}
     return _inspect(
-        connection, _only(_read(table), "In the outbox", event_type, wanted)
+        connection, _only(_read(table, since), "In the outbox", event_type, wanted)
     )
 
 
-def scheduled(connection: Any, *, table: str = TABLE) -> Any:
+def scheduled(
+    connection: Any, *, table: str = TABLE, since: Moment | None = None
+) -> Any:
     """Return the delayed events and tasks that are waiting, the earliest first."""
-    return _inspect(connection, _read_delayed(table))
+    return _inspect(connection, _read_delayed(table, since))
 
 
-def assert_scheduled(
+def assert_scheduled(  # noqa: PLR0913 - one argument per field to match
     connection: Any,
     event_type: str,
     *,
@@ -116,11 +121,12 @@ def assert_scheduled(
     payload: object = _ANY,
     name: object = _ANY,
     table: str = TABLE,
+    since: Moment | None = None,
 ) -> Any:
     """Assert that exactly one waiting event matches, and return it."""
     wanted = {"key": key, "payload": payload, "name": name}
     return _inspect(
-        connection, _only(_read_delayed(table), "Scheduled", event_type, wanted)
+        connection, _only(_read_delayed(table, since), "Scheduled", event_type, wanted)
     )
 
 
@@ -136,13 +142,17 @@ def assert_cancelled(connection: Any, event: Scheduled, *, table: str = TABLE) -
 
 
 def make_due(
-    connection: Any, name: str | UUID | None = None, *, table: str = TABLE
+    connection: Any,
+    name: str | UUID | None = None,
+    *,
+    table: str = TABLE,
+    since: Moment | None = None,
 ) -> Any:
     """Move the named event, or all that wait, into the outbox now; return those moved.
 
     It does the relay's work in the connection's own transaction, and does not commit.
     """
-    return _inspect(connection, _move(name, table))
+    return _inspect(connection, _move(name, table, since))
 
 
 def _inspect(connection: Any, steps: Steps[Any]) -> Any:
@@ -150,17 +160,29 @@ def _inspect(connection: Any, steps: Steps[Any]) -> Any:
     return run_after_pending_rows(connection, steps, autocommit=True)
 
 
-def _read(table: str) -> Steps[list[Emitted]]:
+def _read(table: str, since: Moment | None = None) -> Steps[list[Emitted]]:
     if (yield from is_sqlite()):
         rows = _with_dashed_ids((yield from sqlite.read(quoted(table))))
     else:
+        created_at = "CAST(to_jsonb(o) ->> 'created_at' AS timestamptz)"
         # Within a transaction, the ids from emit() increase.
-        order = "CAST(to_jsonb(o) ->> 'created_at' AS timestamptz), id"
-        rows = yield from _postgres_rows(table, order)
-    return [Emitted(**_fields(row)) for row in rows]
+        order, as_unix_time = f"{created_at}, id", f", date_part('epoch', {created_at})"
+        rows = yield from _postgres_rows(table, order, as_unix_time)
+    events = (
+        Emitted(**_fields(row))
+        for row in rows
+        if since is None or since.precedes(row[0], *row[6:])
+    )
+    return [event for event in events if not _is_monitoring_event(event)]
 
 
-def _read_delayed(outbox: str) -> Steps[list[Scheduled]]:
+def _is_monitoring_event(event: Emitted) -> bool:
+    """Return whether this is the ``task-sent`` event that Celery adds to a task."""
+    is_prebuilt = event.aggregate_type == PREBUILT_HEADER
+    return is_prebuilt and event.headers[PREBUILT_HEADER].get("mandatory") is False
+
+
+def _read_delayed(outbox: str, since: Moment | None = None) -> Steps[list[Scheduled]]:
     table = delayed.table_of(quoted(outbox))
     yield from delayed.require(table)
     if (yield from is_sqlite()):
@@ -175,6 +197,7 @@ def _read_delayed(outbox: str) -> Steps[list[Scheduled]]:
             due_at=datetime.fromisoformat(row[7]).replace(tzinfo=UTC),
         )
         for row in rows
+        if since is None or since.precedes(row[0])
     ]
 
 
@@ -244,8 +267,10 @@ def _is_gone(event: Scheduled, table: str) -> Steps[None]:
             raise AssertionError(f"already in the outbox: {published}")
 
 
-def _move(name: str | UUID | None, outbox: str) -> Steps[list[Scheduled]]:
-    events = waiting = yield from _read_delayed(outbox)
+def _move(
+    name: str | UUID | None, outbox: str, since: Moment | None
+) -> Steps[list[Scheduled]]:
+    events = waiting = yield from _read_delayed(outbox, since)
     if name is not None:
         events = [event for event in waiting if event.name == event_name(name)]
         if not events:
@@ -254,6 +279,7 @@ def _move(name: str | UUID | None, outbox: str) -> Steps[list[Scheduled]]:
     move = sqlite.move_delayed if (yield from is_sqlite()) else _move_on_postgres
     for event in events:
         yield from move(delayed.table_of(quoted(outbox)), quoted(outbox), event.name)
+        note_use(event.id)
     return events
 
 

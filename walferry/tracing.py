@@ -16,6 +16,13 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
 
 
+class _Carrier(dict[str, str]):
+    """Headers by lower-case name. A propagator may ask for ``X-Amzn-Trace-Id``."""
+
+    def get(self, name: str, default: Any = None) -> Any:
+        return super().get(name.lower(), default)
+
+
 def trace_headers() -> dict[str, object]:
     """Return the headers of the current trace, if there is one."""
     carrier: dict[str, object] = {}
@@ -35,11 +42,11 @@ def consumer_span(
         yield
         return
     context, trace = _api("context"), _api("trace")
-    carrier = {
-        header.lower(): value.decode("utf-8", "replace")
+    carrier = _Carrier(
+        (header.lower(), value.decode("utf-8", "replace"))
         for header, value in headers
         if value is not None
-    }
+    )
     parent = _api("propagate").extract(carrier, context.get_current())
     current, links = trace.get_current_span(), []
     ambient = current.get_span_context()

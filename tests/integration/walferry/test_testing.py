@@ -70,6 +70,19 @@ def test_an_order(outbox, outbox_connection):
     emit(outbox_connection, "order", 1, "OrderPlaced", {{"total": 5}})
     assert outbox.assert_emitted("OrderPlaced").payload == {{"total": 5}}
 
+@pytest.fixture
+def order(outbox_connection):
+    emit(outbox_connection, "order", 2, "OrderPlaced", None)
+    outbox_connection.execute("INSERT INTO outbox VALUES (DEFAULT, 'a', '3', 'BySql')")
+    outbox_connection.commit()
+
+@pytest.mark.parametrize("repeat", range(2))
+def test_that_commits(order, outbox, outbox_connection, repeat):
+    assert sorted(event.key for event in outbox.events()) == ["2", "3"]
+    outbox.clear()
+    emit(outbox_connection, "order", 4, "OrderPlaced", None)
+    assert [event.key for event in outbox.events()] == ["4"]
+
 def test_nothing_is_left_of_the_test_before(outbox):
     assert outbox.events() == []
 """)
@@ -82,7 +95,7 @@ def test_nothing_is_left_of_the_test_before(outbox):
         timeout=60,
         check=False,
     )
-    assert "2 passed" in done.stdout, done.stdout + done.stderr
+    assert "4 passed" in done.stdout, done.stdout + done.stderr
 
 
 async def test_tasks_that_an_async_session_has_not_flushed_are_found(database):
@@ -151,3 +164,13 @@ async def test_json_text_warns_and_the_remedy_stores_an_object(database):
     assert [warning.filename for warning in warned] == [__file__]
     rows = await database.fetch("SELECT payload FROM outbox ORDER BY aggregateid")
     assert [row["payload"] for row in rows] == ['{"total": 12}', {"total": 12}]
+
+
+async def test_sent_event_does_not_count_as_a_second_task(database):
+    async with opened("psycopg", database.dsn) as connection:
+        with make_app("memory://", amqp=OUTBOX) as app:
+            app.conf.task_send_sent_event = True
+            app.send_task("mail", [1], outbox=connection)
+
+        assert assert_emitted(connection, "mail").args == [1]
+    assert await database.value("SELECT count(*) FROM outbox") == 2

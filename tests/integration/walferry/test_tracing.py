@@ -5,10 +5,11 @@ import subprocess
 import sys
 
 import pytest
-from opentelemetry import baggage, context, trace
+from opentelemetry import baggage, context, propagate, trace
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 from tests.services.transactions import opened, result
 from walferry import Inbox, Message, emit
@@ -117,3 +118,17 @@ print(sum(ThreadPoolExecutor(8).map(is_traced, range(8))))
         timeout=60,
     )
     assert int(printed) == found
+
+
+async def test_propagator_may_ask_for_a_header_in_upper_case(
+    database, spans, message, monkeypatch
+):
+    class Capitalized(TraceContextTextMapPropagator):
+        _TRACEPARENT_HEADER_NAME = "TraceParent"
+
+    monkeypatch.setattr(propagate, "get_global_textmap", Capitalized)
+    async with opened("psycopg", database.dsn, begin=False) as connection:
+        Inbox("billing").process(connection, message, lambda *_: None)
+
+    producer, attempt = spans()
+    assert attempt.parent.span_id == producer.context.span_id

@@ -7,18 +7,21 @@ import subprocess
 import sys
 import time
 from dataclasses import dataclass
-from datetime import UTC, date, datetime
+from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from enum import Enum
 from uuid import UUID
 
 import pytest
+from django.core.serializers.json import DjangoJSONEncoder
+from django.utils.functional import lazystr
 from hypothesis import given
 from hypothesis import strategies as st
-from pydantic import BaseModel
+from pydantic import BaseModel, HttpUrl
 
 from walferry import UsageError, emit
-from walferry.event import is_serialized, json_text, new_id, outbox_row, raw_payload
+from walferry.event import is_serialized, json_text, outbox_row, raw_payload
+from walferry.event_ids import new_id
 from walferry.outbox import quoted
 from walferry.storable import MAX_BYTES
 
@@ -173,3 +176,14 @@ def test_only_strings_that_hold_an_object_or_array_count_as_serialized() -> None
     assert not any(
         map(is_serialized, ["12", "[draft] a", "{a}", b"{}", {}, "[" * 10**5])
     )
+
+
+@given(st.timedeltas(timedelta(days=-(10**5)), timedelta(days=10**5)))
+def test_duration_is_written_as_django_writes_it(duration):
+    assert json_text(duration, "") == json.dumps(duration, cls=DjangoJSONEncoder)
+
+
+def test_lazy_string_and_url_are_written_as_text():
+    payload = [lazystr("paid"), HttpUrl("https://shop.example/a")]
+
+    assert json_text(payload, "") == '["paid","https://shop.example/a"]'
