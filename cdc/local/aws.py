@@ -28,6 +28,8 @@ ELASTICMQ_VERSION: Final = "1.7.1"
 
 _DEADLINE_S: Final = 120.0
 _JVM: Final = ("-Xmx512m", "-XX:+UseSerialGC", "-XX:-UsePerfData")
+# moto's queues are not thread-safe, so its threads may take turns only when one waits.
+_MOTO: Final = "import sys, moto.server; sys.setswitchinterval(60); moto.server.main()"
 _ELASTICMQ: Final = """\
 include classpath("application.conf")
 node-address {{ host = "{host}", port = {port} }}
@@ -126,4 +128,4 @@ class LocalSns(LocalAws):
 
     def _command(self) -> list[str]:
         address = ["-H", LOOPBACK, "-p", str(self.port)]
-        return [sys.executable, "-m", "moto.server", *address]
+        return [sys.executable, "-c", _MOTO, *address]
