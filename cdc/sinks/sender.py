@@ -20,14 +20,8 @@ import structlog
 
 from cdc.errors import RecordRefused, SinkUnavailable, SinkUncertain
 from cdc.outbox.event import position_of, reference_of
-from cdc.sinks.failures import (
-    Busy,
-    Throttled,
-    TimedOut,
-    counts_against_event,
-    is_rejected,
-    stays_parked,
-)
+from cdc.sinks.blame import counts_against_event, is_rejected, stays_parked
+from cdc.sinks.failures import Busy, Throttled, TimedOut
 from cdc.sinks.interface import PartialDelivery, Sink, Taken, Trouble, Withdrawn
 from cdc.sinks.key_queues import MAX_TOPICS, OUTAGE_KEYS, KeyQueue, KeyQueues, Topic
 from slots.text import counted

@@ -1,6 +1,6 @@
 """Turns an HTTP response into the error that the sender acts on. Does no I/O.
 
-Whether a failure is the event's fault is not decided here: see ``cdc.sinks.failures``.
+Whether a failure is the event's fault is not decided here: see ``cdc.sinks.blame``.
 """
 
 from __future__ import annotations
