@@ -272,8 +272,8 @@ class Supervisor:
         if self._recovering is not None:
             # A recovery may run for hours, so the startup timeout no longer applies.
             self._unconnected_since = None
-            self._latest_error.pop("remedy", None)  # the operator has nothing to do
-            self._latest_error.pop("choices", None)
+            # The operator has nothing to do, but programs may read these fields.
+            self._latest_error |= {"remedy": "", "choices": []}
             _log.warning("recovering", **self._latest_error)
             self.reason = self._blocked_reason or str(exc)
             return None

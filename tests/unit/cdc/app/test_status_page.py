@@ -48,6 +48,7 @@ def page(
     taken: Mapping[str, Taken] | None = None,
     view: View | None = None,
     limits: Limits | None = None,
+    postgres_fails: bool = False,
     **status: Any,
 ) -> Page:
     status = WELL | status
@@ -56,6 +57,7 @@ def page(
     evidence = Evidence(
         state=found.state,
         obstacles=found.obstacles("the relay"),
+        postgres_fails=postgres_fails,
         parked=status.get("parked_events", 0),
         alarms=[Finding(one.kind, one.level, one.text, one.remedy) for one in alarms],
     )
@@ -159,7 +161,13 @@ def test_unreadable_slot_shows_no_stale_figures() -> None:
     view = View(error=ServerUnavailable(refused), history=History(), alarms=alarms.up)
 
     shown = page(view=view)
-    away = page(view=view, state="retrying", ready=False, reason=f"retrying: {refused}")
+    away = page(
+        view=view,
+        state="retrying",
+        ready=False,
+        reason=f"retrying: {refused}",
+        postgres_fails=True,
+    )
 
     assert shown.sections[1].note == f"cannot be read: {refused}"
     assert shown.sections[1].figures == []
