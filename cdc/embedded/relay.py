@@ -26,7 +26,8 @@ from cdc.errors import CdcError, ExitCode, SettingsError
 from cdc.relay.retry import delays
 from cdc.relay_states import State
 from cdc.runtime_state import BEHIND_S, RuntimeState
-from cdc.settings.loading import no_such_setting, read_raw_settings, validated
+from cdc.settings.loading import read_raw_settings, validated
+from cdc.settings.messages import no_such_setting
 from cdc.settings.models import all_names
 from cdc.settings.redacted import secrets_of
 from cdc.sinks.custom import SinkObject

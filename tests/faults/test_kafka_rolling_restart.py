@@ -5,7 +5,8 @@ import asyncio
 import pytest
 
 from cdc.sinks.kafka.client.cluster import KafkaClient
-from cdc.sinks.kafka.sink import KafkaSink, check_replicas
+from cdc.sinks.kafka.replica_check import check_replicas
+from cdc.sinks.kafka.sink import KafkaSink
 from tests.conftest import KAFKA_VERSION
 from tests.faults.once import scene_on
 from tests.integration.sinks.kafka.events import batch, event, options

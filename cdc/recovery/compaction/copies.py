@@ -10,9 +10,17 @@ message in the topic.
 from __future__ import annotations
 
 from enum import Enum, auto
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from cdc.position.record.coverage import COPIED
+from cdc.recovery.compaction.uncertain_order import (
+    is_doubted_by_restart,
+    is_order_uncertain,
+    looks_older,
+    may_follow,
+    may_precede,
+    sort_keys,
+)
 from cdc.table.snapshot.inserts import Insert
 from cdc.wal import xids
 
@@ -223,108 +231,3 @@ class Copies:
             return Origin.UNDATED_GAP
         is_passed = self._selects_gaps or row.xid < self._horizon
         return Origin.REWRITTEN if is_passed else Origin.OTHER
-
-
-# Tells whether a copied ``txid`` or ``seq`` may have put a key's rows out of order.
-#
-# Recovery sorts rows by the highest ``seq`` among the rows with their ``txid``, and
-# takes the last row of a key for its newest. A row that was inserted with the ``txid``
-# of an older transaction upsets that in two ways:
-#
-# * With a new ``seq``, it moves all rows of that transaction behind later ones.
-# * With an old ``seq``, it sorts before rows that were inserted earlier.
-#
-# A row from a savepoint, or an updated row, can look the same. So the ``seq`` of a
-# transaction's last insert is only known to lie in a range. The order of two rows of a
-# key is uncertain if their transactions' ranges overlap.
-
-SortKeys: TypeAlias = list[list[int]]
-"""A row's sort key with and without the rows whose ``txid`` may have been copied."""
-
-
-def sort_keys(row: Insert) -> SortKeys:
-    """Return a row's sort key with and without the rows whose txid may be copied."""
-    return [[row.last_seq, row.seq], [row.last_own_seq, row.seq]]
-
-
-def is_order_uncertain(one: SortKeys, other: SortKeys) -> bool:
-    """Return whether two rows' order depends on rows whose txid may be copied."""
-    (highest, lowest), (other_highest, other_lowest) = one, other
-    if highest[0] == other_highest[0]:  # one transaction, which is ordered by seq
-        return (highest < other_highest) != (lowest < other_lowest)
-    return lowest < other_highest and other_lowest < highest
-
-
-def is_doubted_by_restart(row: Insert, last: Insert, committed_ms: int) -> bool:
-    """Return whether ``txid``, which sorts rows after a restart, may misorder these.
-
-    It does so if the transaction that began first committed last. Its row then has the
-    higher ``seq``, or, if it was open across the restart, a low one. ``committed_ms``
-    is the timestamp of the record that was streamed for ``last``, or 0.
-    """
-    if not (row.drawn and last.drawn) or row.xid == last.xid:
-        return False
-    first, second = (row, last) if row.seq < last.seq else (last, row)
-    if first is last and _is_dated_after_commit(row, last, committed_ms):
-        return False
-    if first.is_inherited != second.is_inherited:
-        return bool(second.is_inherited)
-    return first.drawn >= second.drawn or first.is_low > second.is_low
-
-
-def looks_older(row: Insert, other: Insert, timestamp_ms: int) -> bool:
-    """Return whether a row's ``seq`` and timestamp both place it before ``other``.
-
-    ``timestamp_ms`` is the timestamp of the record that was streamed for ``other``, or
-    0. It is a better limit than the creation time of ``other``, whose transaction may
-    have begun first and then waited for a lock on the key.
-    """
-    if row.seq >= other.seq or not row.created_ms:
-        return False
-    sorts_first = row.xid == other.xid or row.last_seq < other.last_own_seq
-    return row.created_ms <= max(timestamp_ms, other.created_ms if sorts_first else 0)
-
-
-def may_precede(row: Insert, other: Insert, timestamp_ms: int) -> bool:
-    """Return whether ``row`` may have committed first, although its ``seq`` is higher.
-
-    That is possible only if the transaction of ``other`` inserted a further row later.
-    ``timestamp_ms`` is the timestamp of the record that was streamed for ``other``, or
-    0.
-    """
-    if (
-        row.xid == other.xid
-        or row.last_own_seq > other.last_seq
-        or row.seq <= other.seq
-    ):
-        return False
-    return not _is_dated_after_commit(row, other, timestamp_ms)
-
-
-def may_follow(
-    row: Insert, other: Insert, *, is_passed: bool, committed_ms: int = 0
-) -> bool:
-    """Return whether ``row`` may be newer than ``other``, although its seq is lower.
-
-    A later timestamp is necessary but not enough, because transactions overlap. The row
-    must also be dated after ``other`` committed, or else show signs of a copied
-    ``txid``. The signs are an ``xmin`` that differs from the ``txid``, together with
-    either another row that has the same ``txid`` and ``seq``, or a ``txid`` whose
-    transaction the relay has already published (``is_passed``).
-    """
-    if row.seq >= other.seq or not 0 < other.created_ms < row.created_ms:
-        return False
-    if _is_dated_after_commit(row, other, committed_ms):
-        return True
-    if not row.may_be_copy:
-        return False
-    if row.has_twin or not is_passed:
-        return row.has_twin
-    if committed_ms:
-        return row.created_ms > committed_ms
-    return row.written_by > other.written_by
-
-
-def _is_dated_after_commit(row: Insert, other: Insert, timestamp_ms: int) -> bool:
-    # A record's timestamp is a commit time only if it is not its row's creation time.
-    return 0 < other.created_ms < timestamp_ms < row.created_ms

@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import json
-import secrets
-import zlib
 from collections import defaultdict
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final
 
 from cdc.errors import (
     CdcError,
@@ -20,10 +17,11 @@ from cdc.sinks.interface import ParkedRecords
 from cdc.sinks.kafka.client.cluster import BEGINNING, KafkaClient
 from cdc.sinks.kafka.client.errors import TOO_LARGE
 from cdc.sinks.kafka.client.topics import MAX_MESSAGE_BYTES, TopicDirectory, grant
+from cdc.sinks.kafka.stores.chunks import Manifest, manifest_in, owner_of, split
 from cdc.sinks.kafka.stores.compacted_topic import PARTITION, CompactedTopic
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+    from collections.abc import AsyncIterator, Callable, Sequence
     from typing import Self
 
     from cdc.sinks.kafka.client.producer import Producer
@@ -242,67 +240,3 @@ class KafkaParking(CompactedTopic):
         while stale:
             stale = stale[await producer.append(topic, stale, limit) :]
         return count
-
-
-# Splits a document that is too large for one record into several records.
-#
-# A *document* is the stored form of a parked event. Its chunks are written first, under
-# the keys ``{key}NUL{token}-{index}``. They take effect when a manifest that names them
-# is written under the document's own key. Each write uses a new random token, so an
-# interrupted write cannot damage an earlier version.
-
-VERSION: Final = "chunks-1"
-_MANIFEST: Final = b'{"version": "%s"' % VERSION.encode()
-_SEPARATOR: Final = b"\0"
-
-
-class Manifest(NamedTuple):
-    """Names the chunks of a document."""
-
-    token: str
-    chunks: int
-    crc32: int
-
-    def keys_for(self, key: bytes) -> list[bytes]:
-        """Return the keys of the chunks, in order."""
-        prefix = key + _SEPARATOR + self.token.encode()
-        return [b"%s-%d" % (prefix, index) for index in range(self.chunks)]
-
-    def join(self, key: bytes, chunks: Mapping[bytes, bytes]) -> bytes | None:
-        """Return the document; None if a chunk is missing or damaged."""
-        document = b"".join(chunks.get(one, b"") for one in self.keys_for(key))
-        return document if zlib.crc32(document) == self.crc32 else None
-
-
-def split(key: bytes, document: bytes, size: int) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the key and value of each chunk of a document, then of its manifest.
-
-    Only one chunk is copied at a time.
-    """
-    starts = range(0, len(document), size)
-    manifest = Manifest(secrets.token_hex(8), len(starts), zlib.crc32(document))
-    for chunk_key, start in zip(manifest.keys_for(key), starts, strict=True):
-        yield chunk_key, document[start : start + size]
-    members = {"version": VERSION, **manifest._asdict()}
-    yield key, json.dumps(members).encode()
-
-
-def owner_of(key: bytes) -> bytes:
-    """Return the key of the document that a chunk is part of; empty for other keys."""
-    return key.rpartition(_SEPARATOR)[0]
-
-
-def manifest_in(value: bytes | None) -> Manifest | None:
-    """Parse a record's value as a manifest; return None if it is not one.
-
-    A manifest of an unknown version also gives None. The record is then treated as a
-    document of unknown version, which stops only the relay that owns it. Other relays
-    that share the topic continue.
-    """
-    if value is None or not value.startswith(_MANIFEST):
-        return None
-    try:
-        found = json.loads(value)
-        return Manifest(str(found["token"]), int(found["chunks"]), int(found["crc32"]))
-    except (ValueError, KeyError, TypeError):
-        return None

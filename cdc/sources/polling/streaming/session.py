@@ -13,36 +13,25 @@ from cdc.position import (
     FailedTransaction,
     Position,
     acknowledged,
-    covering,
     sampled,
-    with_attachments,
 )
-from cdc.recovery.progress import ProgressLog
-from cdc.recovery.publisher import RowPublisher, suggesting_park
-from cdc.recovery.triage import StreamState
 from cdc.relay.assembler import Assembler
 from cdc.relay.attempt import Attempt
 from cdc.relay.batching import ReplicationSource
 from cdc.relay.checkpoint import Checkpointer
-from cdc.relay.leadership import PREPARED
 from cdc.relay_states import State
 from cdc.sinks import PositionStore, WriteInterval, remedies_of
+from cdc.sources.polling.streaming.first_snapshot import publish_existing_rows
 from cdc.sources.polling.streaming.missed_rows import MissedRows
 from cdc.sources.polling.streaming.requeued import has_requeued, recover_requeued
 from cdc.sources.polling.streaming.stream import PollStream
 from cdc.sources.polling.verification.lease import PollLease, lead
-from cdc.sources.polling.verification.restored_rows import refuse_restored_rows
-from cdc.table.catalog.partition_trees import read_partition_trees
-from cdc.table.snapshot.bounds import Bounds
-from cdc.table.snapshot.reader import open_snapshot
 from cdc.wal import pgoutput
 
 if TYPE_CHECKING:
     from cdc.position import Position, TransactionSample
-    from cdc.relay.attempt import StartRecovery
     from cdc.relay.source import LiveSource
     from cdc.runtime_state import RuntimeState
-    from cdc.sinks import Sink
     from cdc.sources.polling.queries.poll import Poll
     from cdc.sources.polling.verification.lease import PollLease
     from cdc.wal.changes import Relation
@@ -211,52 +200,3 @@ class _Checkpointer(Checkpointer):
         position = self._stream.missed.annotate(position)
         self._runtime.losses = position.losses
         return position
-
-
-# ``CDC_SNAPSHOT=outbox`` with polling: publishes the rows that predate the relay.
-
-
-async def publish_existing_rows(
-    lease: PollLease, sink: Sink, on_start: StartRecovery
-) -> PollLease:
-    """On a first start, publish the rows that are already in the outbox.
-
-    They are read in one snapshot, and polling starts from that same snapshot. Returns
-    the lease, updated with the newly stored position.
-    """
-    state = lease.state
-    if state.stored is not None or await state.polls.ends() is not None:
-        return lease
-    await refuse_restored_rows(state.connection, state.config.source.tables)
-    run = RowPublisher(
-        config=state.config,
-        sink=sink,
-        on_progress=ProgressLog(),
-        lease=lease,
-        before_send=lease.lock.check,
-    )
-    oids = state.outbox.oids.values()
-    with suggesting_park():
-        async with run, open_snapshot(state.connection, None) as snapshot:
-            present = await state.present()
-            trees = await read_partition_trees(state.connection, oids)
-            start = state.position_at(present.first, present)
-            await on_start(lease, _placeholder(start), "publishing the existing rows")
-            await run.publish(snapshot, Bounds(), StreamState(start, start.end_lsn))
-    await lease.confirm()
-    first = await state.polls.insert(present)
-    position = covering(
-        state.position_at(first.first, first), oids, whole=oids, next_xid=snapshot.xmax
-    )
-    stored = await lease.write(run.annotate(with_attachments(position, trees)))
-    return replace(lease, state=replace(state, stored=stored))
-
-
-def _placeholder(start: Position) -> Position:
-    """Return a position that only serves to record why the relay has stopped.
-
-    Its leader term, PREPARED, means that the relay has never run; with any other, the
-    next start would skip the snapshot. It names no slot, because a relay with
-    CDC_SOURCE=slot would take that as a claim to the slot.
-    """
-    return replace(start, term=PREPARED).with_identity(slot="")

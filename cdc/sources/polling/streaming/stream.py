@@ -7,8 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import struct
-import tempfile
 import time
 from contextlib import aclosing, closing, suppress
 from typing import TYPE_CHECKING, Final
@@ -17,7 +15,6 @@ from psycopg import sql
 
 from cdc.errors import CdcError, PollMismatch, StreamLost
 from cdc.sources.polling.queries.messages import (
-    ROW_HEAD,
     Framer,
     Rows,
     relation_message,
@@ -28,6 +25,7 @@ from cdc.sources.polling.queries.outbox import CURRENT_SNAPSHOT, rows_between
 from cdc.sources.polling.queries.pages import Page, Pages
 from cdc.sources.polling.queries.partitions import selections
 from cdc.sources.polling.streaming.reader import PollReader
+from cdc.sources.polling.streaming.spool import spooled
 from cdc.sources.polling.verification.receipt_upkeep import raise_unless_locked
 from cdc.table.catalog.partition_trees import read_partition_trees
 from cdc.wal.frames import Frame, Keepalive
@@ -36,7 +34,7 @@ from slots.postgres.connection import SCAN_LIMIT_S, client_limit, configured
 from slots.postgres.steps import SHORT_TRANSACTIONS, is_timeout
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
+    from collections.abc import AsyncIterator, Callable, Sequence
 
     from cdc.position import PartitionTrees
     from cdc.position.record import WriteCounters
@@ -405,45 +403,3 @@ class PollStream:
         if (confirmed := self.confirmed) > self._recorded:
             await self._state.polls.confirm(confirmed)
             self._recorded, self._recorded_at = confirmed, time.monotonic()
-
-
-# Buffers a poll's rows on disk, so that a slow sink does not keep the query open.
-
-LIMIT_BYTES: Final = 256 << 20
-LIMIT_S: Final = 2.0
-"""Spooling stops at either limit, and a new query reads the remaining rows."""
-
-_LENGTH: Final = struct.Struct("!I")
-
-
-async def spooled(
-    pieces: AsyncGenerator[Rows, None],
-) -> AsyncGenerator[Rows, None]:
-    """Buffer ``pieces`` on disk and close that generator, then yield the rows.
-
-    If the disk is full, stop without an error: a new query reads the rest.
-    """
-    deadline, counts = time.monotonic() + LIMIT_S, []
-    try:
-        with tempfile.TemporaryFile() as file:
-            async for rows in pieces:
-                file.write(rows.heads)
-                for row in rows.inserts:
-                    file.write(_LENGTH.pack(len(row)))
-                    file.write(row)
-                counts.append(len(rows.inserts))
-                if file.tell() > LIMIT_BYTES or time.monotonic() > deadline:
-                    break
-                await asyncio.sleep(0)
-            await pieces.aclose()
-            file.seek(0)
-            for count in counts:
-                yield Rows(
-                    bytearray(file.read(count * ROW_HEAD.size)),
-                    [
-                        file.read(*_LENGTH.unpack(file.read(_LENGTH.size)))
-                        for _ in range(count)
-                    ],
-                )
-    except OSError:
-        await pieces.aclose()

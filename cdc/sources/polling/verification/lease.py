@@ -5,10 +5,9 @@ from __future__ import annotations
 import time
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 import structlog
-from psycopg import sql
 
 from cdc.errors import PollMismatch
 from cdc.outbox.event_position import EventPosition
@@ -21,11 +20,10 @@ from cdc.sources.polling.queries.outbox import (
     count_between,
     has_rows_in,
     oids_by_name,
-    rows_between,
-    snapshot,
 )
-from cdc.sources.polling.queries.poll import BEFORE_ALL, Poll, Visibility
+from cdc.sources.polling.queries.poll import BEFORE_ALL, Poll
 from cdc.sources.polling.verification.lock import TransactionLock
+from cdc.sources.polling.verification.restarted_sequence import split_at_new_sequence
 from cdc.sources.polling.verification.restored_rows import refuse_restored_rows
 from cdc.sources.polling.verification.state import (
     LOST_HISTORY,
@@ -33,9 +31,7 @@ from cdc.sources.polling.verification.state import (
     load_state,
     open_connection,
 )
-from cdc.table.catalog.sequences import read_changes
 from cdc.table.published.coverage import cover
-from slots.postgres import SCAN_LIMIT_S, statement_limit
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -219,53 +215,3 @@ async def lead(
         yield PollLease(
             await load_state(connection, config, positions), lock, positions
         )
-
-
-# Keeps the order of waiting rows when ``seq`` was restarted or got a new sequence.
-#
-# Rows are ordered by ``seq`` only within a poll. So the rows from before such a change
-# get a poll of their own.
-
-_NUMBERS_REPEAT: Final = sql.SQL("""
-SELECT min(seq) FILTER (WHERE txid >= {change}) <= {max_seq}
-       OR count(DISTINCT seq) < count(*)
-  FROM ({rows}) AS polled
-""")
-
-
-async def split_at_new_sequence(state: PollState, last: Poll) -> Poll:
-    """Record a separate poll for the rows from before a change of the sequence.
-
-    Returns the newest poll, which is ``last`` if no split was needed.
-    """
-    connection, tables = state.connection, state.outbox.tables
-    oids = [table.oid for table in tables]
-    changes = await read_changes(connection, oids, state.outbox.sequences)
-    ((text,),) = await connection.rows("SELECT pg_current_snapshot()::text")
-    now = Visibility.parse(text)
-    for change in changes:
-        if change < last.now.xmax:
-            continue
-        query = _NUMBERS_REPEAT.format(
-            change=str(change),
-            max_seq=last.max_seq,
-            rows=rows_between(tables, last.now, snapshot(now)),
-        )
-        async with statement_limit(connection, SCAN_LIMIT_S):
-            if await connection.row(query) != (True,):
-                continue
-        running = tuple(xid for xid in now.running if xid < change)
-        before = Visibility(min(running, default=change), change, running)
-        events, max_seq = await count_between(connection, tables, last.now, before)
-        if events:
-            poll = replace(
-                last,
-                first=last.next_number(state.server.timeline),
-                timeline=state.server.timeline,
-                events=events,
-                prev=last.now,
-                now=before,
-                max_seq=max(max_seq, last.max_seq),
-            )
-            last = await state.polls.insert(poll)
-    return last

@@ -2,41 +2,33 @@
 
 from __future__ import annotations
 
-from contextlib import aclosing, asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
 import structlog
 
-from cdc.errors import OperatorNeeded, RequirementMissing, SinkDenied
+from cdc.errors import OperatorNeeded, RequirementMissing
 from cdc.parking.store import ParkingLost
 from cdc.position import verify
-from cdc.position.resume import UntilFilter
-from cdc.recovery.disk_set import DiskSet
 from cdc.recovery.unproven import publish_unproven
-from cdc.sources.slot.queries.backlog import pending_inserts, read_backlog
+from cdc.sources.slot.queries.backlog import read_backlog
+from cdc.sources.slot.recovery.cutoff import CutoffAfter, last_older_commit
 from cdc.sources.slot.streaming.drain import SlotDrain
 from cdc.sources.slot.verification.history_check import START_TO_VERIFY, check_history
 from cdc.sources.slot.verification.lease import lead
 from cdc.sources.slot.verification.requirements import require
-from cdc.table.published.rows import unpublished_in
-from cdc.table.snapshot.bounds import Bounds, Unproven
-from cdc.table.snapshot.reader import open_snapshot
-from cdc.wal import xids
-from slots.lsn import Lsn
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Iterable, Mapping
+    from collections.abc import AsyncIterator
 
-    from cdc.position import Gap, Position
+    from cdc.position import Position
     from cdc.recovery.progress import Progress
     from cdc.recovery.publisher import RowPublisher
-    from cdc.sinks import Sink
     from cdc.sources.slot.verification.lease import Lease
     from cdc.table.catalog.source_config import SourceInfo
-    from cdc.table.snapshot.reader import Snapshot
-    from slots.postgres import Connection
+    from slots.lsn import Lsn
 
 _log = structlog.get_logger("cdc.recovery")
 
@@ -105,122 +97,3 @@ async def _verified(lease: Lease) -> Position:
     if doubt:
         raise OperatorNeeded(f"{doubt}; nothing is published", hint=START_TO_VERIFY)
     return position
-
-
-# Finds the events in a slot that must be published before a replay.
-#
-# ``cdc replay --unproven`` publishes the rows in gaps, which are ranges of transactions
-# that the relay may never have seen. A gap can lie in the middle of the slot's backlog,
-# for example if a table left the publication while the relay was stopped. Publishing
-# the gap's rows first would put them ahead of older events with the same key. A row has
-# no commit LSN, so transaction ids are compared.
-
-
-class CutoffAfter:
-    """A cutoff just after the transaction that commits at an LSN."""
-
-    filter: UntilFilter
-
-    def __init__(self, commit_lsn: Lsn) -> None:
-        self._until = Lsn(commit_lsn + 1)
-
-    async def choose(self, lease: Lease) -> None:
-        """Do nothing, because the cutoff is fixed."""
-
-    def filter_for(
-        self, lease: Lease, position: Position, info: SourceInfo
-    ) -> UntilFilter:
-        """Return the filter that passes that transaction and the earlier ones."""
-        self.filter = UntilFilter(
-            position,
-            self._until,
-            start=lease.start,
-            has_new_tables=lease.has_new_tables(position, info.tables.values()),
-        )
-        return self.filter
-
-
-async def last_older_commit(
-    run: RowPublisher, connection: Connection, info: SourceInfo, position: Position
-) -> Lsn | None:
-    """Return how far the slot must be streamed before the rows in gaps are replayed.
-
-    To keep each key in order, an event that is waiting in the slot must be published
-    before any newer row with the same key is replayed. Returns the commit LSN of the
-    last such event, or None if there is none.
-    """
-    gaps = await unpublished_in(connection, position, info.tables.values())
-    if not gaps:
-        return None
-    end = max(gap.end for ranges in gaps.values() for gap in ranges)
-    covered = position.coverage.by_table
-    since = {table: covered[oid].since for table, oid in info.tables.items()}
-    backlog = partial(pending_inserts, connection, run.config, info, position)
-    last, has_older, has_replaced = None, False, False
-    with DiskSet() as known:
-        async with open_snapshot(connection, None) as snapshot:
-            async with aclosing(backlog()) as inserts:
-                async for begun, mapper, insert in inserts:
-                    known.add([(str(mapper.table), *mapper.id_and_key(insert.values))])
-                    has_older = has_older or xids.precedes(begun.xid, end)
-                    has_replaced |= xids.precedes(begun.xid, since[mapper.table])
-            if not has_older:
-                return None
-            topics = await _note_newest_rows(run, snapshot, gaps, known)
-            compacted = await _compacted(run.sink, topics) if has_replaced else set()
-            async with aclosing(backlog()) as inserts:
-                async for begun, mapper, insert in inserts:
-                    # If the outbox table was replaced, this event's row may have been
-                    # copied from the old table into the new one. The replay reliably
-                    # recognizes that row as a duplicate only while the event is still
-                    # in the slot. So such an event is streamed first only if its topic
-                    # is compacted, where it would otherwise overwrite a newer value.
-                    is_replaced = xids.precedes(begun.xid, since[mapper.table])
-                    _, key = mapper.id_and_key(insert.values)
-                    for topic, newest in known.get(("newest", key)):
-                        is_older = xids.precedes(begun.xid, newest)
-                        if is_older and (topic in compacted or not is_replaced):
-                            last = begun.commit_lsn
-    return last
-
-
-async def _note_newest_rows(
-    run: RowPublisher,
-    snapshot: Snapshot,
-    gaps: Mapping[int, tuple[Gap, ...]],
-    known: DiskSet,
-) -> set[str]:
-    """For each key and topic, store the highest xid of its rows in gaps in ``known``.
-
-    On entry, ``known`` holds the rows that the slot has yet to deliver; those are
-    ignored. Returns the topics for which an xid was stored.
-    """
-    topics = set()
-    ranges = set().union(*gaps.values())
-    skipped = {entry.event_id for entry in run.store.log.skipped.values()}
-    bounds = Bounds(unproven=Unproven(gaps=gaps))
-    async with aclosing(run.pieces(snapshot, bounds)) as pieces:
-        async for piece in pieces:
-            for event, xid in zip(piece, piece.xids, strict=True):
-                is_pending = known.take((piece.table, event.event_id, event.key))
-                if is_pending or event.key is None or event.event_id in skipped:
-                    continue
-                # A row outside the gaps was updated, so its xid does not show its age.
-                if any(gap.first <= xid < gap.end for gap in ranges):
-                    by_topic = dict(known.get(("newest", event.key)))
-                    by_topic[event.topic] = max(xid, by_topic.get(event.topic, 0))
-                    known.put(("newest", event.key), [*by_topic.items()])
-                    topics.add(event.topic)
-    return topics
-
-
-async def _compacted(sink: Sink, topics: Iterable[str]) -> set[str]:
-    """Return the topics that are known to be compacted."""
-    compacted: set[str] = set()
-    if (reader := sink.record_reader) is not None:
-        async with reader:
-            for topic in filter(None, topics):  # an invalid row has no topic
-                with suppress(SinkDenied):
-                    if (await reader.retained(topic)).is_compacted:
-                        compacted.add(topic)
-    return compacted

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from cdc.check_result import Status, failure, ok, warning
-from cdc.errors import CdcError, RequirementMissing
+from cdc.errors import CdcError
 from cdc.position import MismatchCause, SlotGone, verify
 from cdc.position.verification import verify_database
 from cdc.relay.leadership import (
@@ -19,8 +19,8 @@ from cdc.retention import REMEDY
 from cdc.sources.slot.setup.checks import (
     PUBLICATION_AGE,
     check_replication,
-    publication_age,
 )
+from cdc.sources.slot.setup.early_slot import skip_undecodable
 from cdc.sources.slot.setup.init import init, plan
 from cdc.sources.slot.verification.added_tables import record_additions
 from cdc.sources.slot.verification.lease import inspect, prepare
@@ -31,15 +31,11 @@ from cdc.sources.slot.verification.server_checks import (
     missing_slot,
     requirements,
 )
-from cdc.table.catalog.history import has_rows
-from cdc.table.catalog.open_transactions import await_open_transactions
-from cdc.table.catalog.server import read_server
-from cdc.table.catalog.statements import ensure_replication, statement
+from cdc.table.catalog.statements import ensure_replication
 from cdc.table.catalog.tables import read_tables
 from cdc.table.requirements.plan import Step
-from slots.catalog import advance_slot, get_slot, read_standbys
-from slots.errors import ServerRefused, SlotError, SlotMissing
-from slots.lsn import Lsn
+from slots.catalog import get_slot, read_standbys
+from slots.errors import SlotError
 from slots.postgres import connect
 from slots.state.failover import failover_risk
 
@@ -52,9 +48,8 @@ if TYPE_CHECKING:
     from cdc.sinks import PositionStore
     from cdc.sources.slot.verification.lease import RelayState
     from cdc.table.catalog.server import ServerInfo
-    from cdc.table.catalog.source_config import SourceConfig
     from cdc.table.requirements.plan import Catalog, Plan
-    from slots.postgres import Connection, Target
+    from slots.postgres import Connection
     from slots.state import Slot
     from slots.state.failover import Standbys
 
@@ -266,97 +261,4 @@ async def _first_start(state: RelayState, name: str) -> CheckResult:
         name,
         f"relay {state.config.name} has no stored position yet: this is its first"
         " start",
-    )
-
-
-# Handles a slot that Patroni or an operator created before its publication.
-#
-# pgoutput decodes each change with the catalog of its time, and fails on a change from
-# before the publication existed. Such a slot is advanced to where a new one would
-# begin, or refused if that could discard changes that somebody needs.
-
-_PEEK_MESSAGES: Final = 10_000
-_OTHER_PUBLICATIONS: Final = """
-SELECT pg_catalog.string_agg(pg_catalog.quote_ident(pubname), ',')
-  FROM pg_catalog.pg_publication WHERE pubname <> %s
-"""
-# Postgres 14 also sends empty transactions, as a Begin and a Commit message.
-_HAS_BACKLOG: Final = """
-SELECT count(*) >= %(limit)s
-       OR count(*) FILTER (WHERE substring(data FOR 1) NOT IN ('B', 'C')) > 0
-  FROM pg_catalog.pg_logical_slot_peek_binary_changes(
-           %(slot)s, %(end)s::pg_lsn, %(limit)s,
-           'proto_version', '1', 'publication_names', %(publications)s)
-"""
-
-
-async def skip_undecodable(
-    target: Target, config: SourceConfig, *, is_publication_new: bool
-) -> list[str]:
-    """Advance an unused slot past a new publication; return what was done.
-
-    Raises RequirementMissing if the slot cannot be decoded, but may hold the backlog of
-    another publication, or events that were written since ours was created.
-    """
-    async with await connect(target) as connection:
-        slot = await get_slot(connection, config.slot)
-        if slot is None or slot.active or slot.is_lost:
-            return []
-        if not is_publication_new:
-            if not (await read_server(connection)).is_standby:
-                age = await publication_age(connection, config, slot)
-                if age.status is Status.FAILURE:
-                    raise _refusal(config, age.detail)
-            return []
-        # Wait, because a transaction that commits later may contain older changes.
-        await await_open_transactions(connection)
-        ((end,),) = await connection.rows(
-            "SELECT pg_catalog.pg_current_wal_flush_lsn()::text"
-        )
-        if await _may_hold_backlog(connection, config, end):
-            raise _refusal(
-                config,
-                f"slot {config.slot} is older than publication {config.publication},"
-                " and may hold changes for the consumer of another publication",
-            )
-        await advance_slot(connection, config.slot, Lsn.parse(end))
-        older = [table for table in config.tables if await has_rows(connection, table)]
-    return [
-        f"slot {config.slot} is older than its publication: advanced to {end}",
-        *(
-            f"{table} has earlier rows: `cdc run` skips them, `cdc recover`"
-            " publishes them after its first start"
-            for table in older
-        ),
-    ]
-
-
-async def _may_hold_backlog(
-    connection: Connection, config: SourceConfig, end: str
-) -> bool:
-    """Return False only if no other publication has a change in the slot."""
-    ((others,),) = await connection.rows(_OTHER_PUBLICATIONS, [config.publication])
-    if others is None:
-        return False
-    peek = {
-        "slot": config.slot,
-        "end": end,
-        "limit": _PEEK_MESSAGES,
-        "publications": others,
-    }
-    try:
-        ((has_backlog,),) = await connection.rows(_HAS_BACKLOG, peek)
-    except (ServerRefused, SlotMissing):
-        # The peek timed out, or another publication is younger than the slot too.
-        return True
-    return bool(has_backlog)
-
-
-def _refusal(config: SourceConfig, reason: str) -> RequirementMissing:
-    drop = statement("SELECT pg_drop_replication_slot({});", config.slot)
-    return RequirementMissing(
-        reason,
-        hint="if the slot belongs to another consumer, set CDC_SLOT__NAME to a new"
-        " name. If it was created for this relay, as Patroni does, drop it and run"
-        f" `cdc init` again: {drop}",
     )

@@ -11,7 +11,8 @@ from cdc.parking.outcomes import Outcomes
 from cdc.parking.policy import ParkingSettings
 from cdc.parking.store import ParkingStore
 from cdc.position import Covered
-from cdc.recovery.triage import Exclusions, StreamState, Triage, UnreadEvents
+from cdc.recovery.triage import Exclusions, StreamState, Triage
+from cdc.recovery.unread_parked import UnreadEvents
 from cdc.testing import MemorySink
 from slots.lsn import Lsn
 from tests.unit.cdc.recovery.test_delivery import piece_of

@@ -1,0 +1,128 @@
+"""Finds the rows of parked events that were updated after they were parked."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import orjson
+from psycopg import sql
+
+from cdc.errors import MappingError
+from cdc.outbox.json_values import from_json
+from cdc.parking.entry import parked_entry
+from cdc.parking.log import document_of, headers_in, refuse_row
+from cdc.parking.outcomes import is_unique
+from cdc.table.snapshot.bounds import Bounds
+from cdc.table.snapshot.query import selected_rows
+from cdc.table.snapshot.reader import open_snapshot
+from cdc.table.snapshot.row_cursor import pieces
+from slots.postgres import connect
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Sequence
+    from typing import Any
+
+    from cdc.outbox import RowMapper
+    from cdc.relay.leadership import RelayConfig
+    from cdc.table.snapshot.row_cursor import Values
+
+
+async def corrections_of(
+    config: RelayConfig, documents: Sequence[bytes], epoch: int
+) -> tuple[dict[str, bytes], dict[str, str]]:
+    """Compare parked events with their rows.
+
+    Returns:
+        Documents for the rows that have changed, by position; and for the events
+        whose row cannot be used, the reason.
+
+    """
+    parked = [orjson.loads(document) for document in documents]
+    rows: dict[str, list[tuple[RowMapper, Values]]] = {}
+    async for mapper, row in _rows(config, {one["id"] for one in parked if one["id"]}):
+        rows.setdefault(mapper.id_and_key(row[:-1])[0], []).append((mapper, row))
+    corrected, unknown = {}, {}
+    for members in parked:
+        entry = parked_entry(members)
+        found = [
+            one
+            for one in rows.get(entry.event_id, ())
+            if entry.table in ("", str(one[0].table))
+        ]
+        # A numeric id may belong to another event in another table, or after a restore.
+        has_table = bool(entry.table) or len(config.source.tables) == 1
+        is_certain = is_unique(entry.event_id) or (has_table and entry.is_from(epoch))
+        if len(found) != 1 or not is_certain:
+            unknown[entry.position] = "no single row of the outbox has its id"
+            continue
+        ((mapper, (*values, xmin)),) = found
+        ours = [pair for pair in headers_in(members) if pair[0].startswith("cdc.")]
+        if _is_erased(members, mapper, values, config.mapping.columns.payload):
+            unknown[entry.position] = "the payload of its row was set to NULL"
+        elif int(xmin or 0) != entry.xid and _differs(members, mapper, values):
+            rejected = refuse_row(mapper, values, ours, entry.at_ms, entry.reason)
+            corrected[entry.position] = document_of(rejected)
+    return corrected, unknown
+
+
+def _is_erased(
+    members: dict[str, Any],
+    mapper: RowMapper,
+    values: Sequence[bytes | None],
+    payload: Sequence[str],
+) -> bool:
+    """Return whether the row's payload was set to NULL after its event was parked.
+
+    That is taken for a cleanup, not a correction: a retry would publish a tombstone.
+    """
+    before = [value for name, _, value in members.get("row", ()) if name in payload]
+    now = zip(mapper.columns, values, strict=True)
+    return any(one is not None for one in (*before, members.get("value"))) and all(
+        value is None for column, value in now if column.name in payload
+    )
+
+
+def _differs(
+    members: dict[str, Any], mapper: RowMapper, values: Sequence[bytes | None]
+) -> bool:
+    if "row" in members:
+        before = {name: from_json(value) for name, _, value in members["row"]}
+        now = zip(mapper.columns, values, strict=True)
+        return any(before.get(column.name) != value for column, value in now)
+    try:
+        event = mapper.restored(values, (), now_ms=0)
+    except MappingError:
+        return True
+    return (
+        event.topic != members["topic"]
+        or event.headers
+        != [one for one in headers_in(members) if not one[0].startswith("cdc.")]
+        or any(
+            getattr(event, name) != from_json(members[name])
+            for name in ("key", "value", "partition_key")
+        )
+    )
+
+
+async def _rows(
+    config: RelayConfig, ids: set[str]
+) -> AsyncIterator[tuple[RowMapper, Values]]:
+    """Yield the rows with these ids; the last value is ``xmin``."""
+    async with (
+        await connect(config.target) as connection,
+        open_snapshot(connection, None) as snapshot,
+    ):
+        selection = await snapshot.select(
+            config.source, config.mapping, Bounds(ids=ids)
+        )
+        for table in selection.tables:
+            mapper = config.mapping.bind(table.relation, table.name)
+            columns = sql.SQL(", ").join(
+                sql.Identifier(one.name) for one in mapper.columns
+            )
+            query = sql.SQL("SELECT {}, xmin FROM {}").format(
+                columns, selected_rows(table, selection)
+            )
+            async for piece in pieces(connection, query.as_bytes(connection)):
+                for row in piece:
+                    yield mapper, row

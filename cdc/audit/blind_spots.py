@@ -1,0 +1,115 @@
+"""Detects when the rows that an audit could not check may hide a loss."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import TYPE_CHECKING, Final
+
+from cdc.audit.compare import (
+    UNCHECKED,
+    WITHHELD,
+    Verdict,
+)
+from cdc.audit.problems import Problem
+from slots.text import counted
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from cdc.audit.compare import Row
+
+
+RECENT_MS: Final = 3_600_000
+"""Rows are recent if they were written within this time before the newest one."""
+
+IDLE_MS: Final = 25 * 3_600_000
+"""Rows older than this are never recent. It is just over a day, because audits often
+run daily.
+"""
+
+OVERDUE_MS: Final = 300_000
+
+_CHECK_STATUS: Final = (
+    "run `cdc status`; if the relay is healthy, end the write transaction that has been"
+    " open longest in the cluster"
+)
+_REMEDIES: Final = {
+    Verdict.PENDING: _CHECK_STATUS,
+    Verdict.UNPROVEN: "see `cdc recover --dry-run`",
+    Verdict.INHERITED: "audit again once the relay has published events of its own",
+    Verdict.EXPIRED: "audit more often, or keep records in the sink for longer",
+    Verdict.COMPACTED: "audit before the topic is compacted",
+}
+_CHECK_SETTINGS: Final = "audit with the relay's settings, before rows are updated"
+
+
+def recent_since_ms(newest_ms: int | None, now_ms: int) -> int:
+    """Return the time from which rows count as recent, given the newest row's time."""
+    return max((newest_ms or 0) - RECENT_MS, now_ms - IDLE_MS)
+
+
+class BlindSpots:
+    """Counts the rows that the audit could not check, to tell if it is inconclusive.
+
+    ``recent`` is the number of rows written since ``since_ms`` or at an unknown time.
+    """
+
+    def __init__(self, *, recent: int, since_ms: int, now_ms: int) -> None:
+        self._recent = recent
+        self._since_ms = since_ms
+        self._now_ms = now_ms
+        self._unchecked = Counter[Verdict]()
+        self._undated = Counter[int]()  # by table
+        self._overdue = 0
+
+    def add(self, verdict: Verdict, row: Row, *, is_in_doubt: bool) -> None:
+        """Count a row's verdict.
+
+        ``is_in_doubt`` means that the row's event is lost, unless the row is old and
+        only looks new because it was updated.
+        """
+        if row.time_ms is None or row.time_ms >= self._since_ms:
+            self._recent -= verdict in WITHHELD
+            self._unchecked[verdict] += verdict in UNCHECKED
+        if verdict is Verdict.PENDING and row.time_ms is not None:
+            self._overdue += row.time_ms < self._now_ms - OVERDUE_MS
+        elif verdict in (Verdict.UNPROVEN, Verdict.EXPIRED, Verdict.COMPACTED):
+            self._undated[row.table] += row.may_be_updated or is_in_doubt
+
+    @property
+    def in_doubt(self) -> int:
+        """The number of rows without a record that may be lost or merely old."""
+        return self._undated.total()
+
+    def problems(self, tables: Sequence[str], column: str) -> Iterator[Problem]:
+        """Yield each reason why the audit is inconclusive; names are quoted for SQL."""
+        unchecked = +self._unchecked
+        if 0 < self._recent == unchecked.total():
+            common = unchecked.most_common()
+            counts = ", ".join(f"{count:,} {verdict}" for verdict, count in common)
+            yield Problem(
+                f"none of the recent rows could be verified ({counts})",
+                _REMEDIES.get(common[0][0], _CHECK_SETTINGS),
+            )
+        if self._overdue:
+            yield Problem(
+                f"{counted(self._overdue, 'row has', 'rows have')} been pending for"
+                f" more than {OVERDUE_MS // 60_000} minutes",
+                _CHECK_STATUS,
+            )
+        if undated := +self._undated:
+            # With ADD ... DEFAULT now(), the existing rows would pass for new ones.
+            statements = "; ".join(
+                f"ALTER TABLE {tables[number]} ADD IF NOT EXISTS {column} timestamptz,"
+                f" ALTER {column} SET DEFAULT now()"
+                for number in sorted(undated)
+            )
+            yield Problem(
+                f"{counted(undated.total(), 'row')} without a record may be lost or"
+                " merely old: the table may have been updated, and does not record when"
+                " a row was inserted",
+                f"record it for new rows with `{statements}`, or name a time column"
+                " with CDC_RETENTION__AGE_COLUMN; `cdc recover --dry-run`"
+                " counts the rows that may predate the relay; to accept them in an"
+                " incremental audit, run it once with --since and a later event's id",
+            )

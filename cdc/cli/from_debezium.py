@@ -1,0 +1,87 @@
+"""The interactive part of ``cdc init --from-debezium``."""
+
+from __future__ import annotations
+
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from cdc.cli.startup import (
+    choose,
+    run_to_end,
+)
+from cdc.errors import SettingsError
+from slots.errors import SlotError
+from slots.program import echo
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from pathlib import Path
+
+    from cdc.settings.loading import RawSettings
+    from cdc.setup.debezium import Translation
+
+
+def import_connector(
+    file: Path,
+    worker: Path | None,
+    given: RawSettings,
+    converters: dict[str, str | None],
+    *,
+    plain_headers: bool,
+    may_ask: bool,
+    err: bool,
+) -> dict[str, Any]:
+    """Print what becomes of each of a connector's options; return the settings."""
+    from cdc.setup.debezium import ConverterUnknown, Unsupported, translate
+    from slots.settings_files import BadSettingsFile, read_text
+
+    try:
+        text, worker_text = read_text(file), read_text(worker) if worker else None
+    except BadSettingsFile as exc:
+        raise SettingsError(str(exc), hint=exc.hint) from None
+    while True:
+        translator = partial(
+            translate,
+            text,
+            worker_text=worker_text,
+            key_converter=converters["key"],
+            value_converter=converters["value"],
+            plain_headers=plain_headers,
+        )
+        try:
+            translation = run_to_end(_with_catalog(translator, given))
+        except ConverterUnknown as exc:
+            if not may_ask or converters[exc.side]:
+                raise
+            converters[exc.side] = choose(
+                f"The worker's {exc.side} converter", exc.choices
+            )
+        except Unsupported as exc:
+            echo(*exc.lines, err=err)
+            raise
+        else:
+            echo(*translation.lines, err=err)
+            return dict(translation.settings)
+
+
+async def _with_catalog(
+    translate: Callable[..., Translation], given: RawSettings
+) -> Translation:
+    """Translate once to find the server, and again with its tables and their types."""
+    from cdc.settings.loading import DSN, validated
+    from cdc.setup.debezium import read_catalog
+    from cdc.wiring import target_of
+    from slots.postgres import connect
+
+    target = target_of(validated(translate().settings | given.values))
+    try:
+        async with await connect(target) as connection:
+            return translate(tables=await read_catalog(connection))
+    except SlotError as exc:
+        if DSN not in given.values:
+            exc.hint = (
+                "that is the connector's address, without its password: set PGPASSWORD,"
+                f" CDC_POSTGRES__PASSWORD_FILE or {DSN}"
+            )
+        raise

@@ -1,0 +1,111 @@
+"""Lists the columns that are not published, and the settings that would add them."""
+
+from __future__ import annotations
+
+import json
+import re
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from cdc.table.catalog.tables import TIME_TYPES
+from cdc.table.requirements.proposal import (
+    HEADER_NAMES,
+    JSON_TYPES,
+    TEXT_TYPES,
+    normalized_name,
+)
+from slots.text import shell_command
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from cdc.outbox import EventMapping
+
+
+_SCHEDULE: Final = re.compile(
+    r"(scheduled?|available|deliver|delivery|visible|due|run|execute|delay(ed)?)"
+    r"(at|on|for|after|until|time|date|from)?(utc)?"
+    r"|(send|publish|process)(at|after)(utc)?|notbefore|eta"
+)
+_DESTINATION: Final = re.compile(
+    r"(queue|channel|subject|stream|topic|destination)(name)?|routingkey"
+)
+_PARTITION: Final = re.compile(r"(kafka)?partition(id|no|num|number)?")
+_INTEGERS: Final = frozenset({"smallint", "integer", "bigint"})
+_ORDERING: Final = {"txid": "xid8", "seq": "bigint"}
+
+
+class Unmapped(NamedTuple):
+    """Columns that are not published.
+
+    Attributes:
+        columns: their names.
+        setting: the assignment that would publish them, quoted for a shell.
+        schedules: the columns that probably hold a scheduled send time.
+
+    """
+
+    columns: list[str]
+    setting: str
+    schedules: list[str]
+
+
+def unmapped_columns(
+    types: Mapping[str, str], mapping: EventMapping, topic_setting: str
+) -> list[Unmapped]:
+    """Return the columns that the mapping does not read, except txid and seq.
+
+    No setting occurs twice, so all of them can be used together.
+    """
+    used = {column.name for column in mapping.layout(types)}
+    if _ORDERING.items() <= types.items():
+        used |= _ORDERING.keys()
+    found: dict[str, Unmapped] = {}
+    rest = []
+    for name in (one for one in types if one not in used):
+        setting, value = _own_setting(name, types[name], mapping, topic_setting)
+        if setting and setting not in found:
+            found[setting] = Unmapped([name], f"{setting}={shell_command(value)}", [])
+        else:
+            rest.append(name)
+    if not rest:
+        return list(found.values())
+    schedules = [
+        name
+        for name in rest
+        if types[name] in TIME_TYPES and _SCHEDULE.fullmatch(normalized_name(name))
+    ]
+    return [*found.values(), Unmapped(rest, _as_headers(rest, mapping), schedules)]
+
+
+def _own_setting(
+    name: str, kind: str, mapping: EventMapping, topic_setting: str
+) -> tuple[str, str]:
+    """Return the setting and value that map a partition, topic or headers column.
+
+    Both are empty for any other column.
+    """
+    plain = normalized_name(name)
+    if _PARTITION.fullmatch(plain) and kind in _INTEGERS:
+        return "CDC_OUTBOX__COLUMNS__PARTITION", name
+    if _DESTINATION.fullmatch(plain):
+        return topic_setting, f"{{{name}}}"
+    if (
+        (re.fullmatch(HEADER_NAMES, plain) or plain.endswith("headers"))
+        and kind in JSON_TYPES | TEXT_TYPES
+        and mapping.detects_headers
+    ):
+        return "CDC_OUTBOX__COLUMNS__HEADERS", name
+    return "", ""
+
+
+def _as_headers(names: list[str], mapping: EventMapping) -> str:
+    headers = {one: template.text for one, template in mapping.record_headers}
+    for name in names:
+        # W3C trace context has lower-case names, and id and type are reserved.
+        plain = normalized_name(name)
+        header = plain if plain in {"traceparent", "tracestate"} else name
+        while header in {"id", "type", *headers}:
+            header = f"row_{header}"
+        headers[header] = f"{{{name}}}"
+    value = json.dumps(headers, ensure_ascii=False)
+    return f"CDC_RECORD__HEADERS={shell_command(value)}"

@@ -1,0 +1,73 @@
+"""Keeps the order of waiting rows when ``seq`` was restarted or got a new sequence.
+
+Rows are ordered by ``seq`` only within a poll. So the rows from before such a change
+get a poll of their own.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final
+
+from psycopg import sql
+
+from cdc.sources.polling.queries.outbox import (
+    count_between,
+    rows_between,
+    snapshot,
+)
+from cdc.sources.polling.queries.poll import Poll, Visibility
+from cdc.sources.polling.verification.state import (
+    PollState,
+)
+from cdc.table.catalog.sequences import read_changes
+from slots.postgres import SCAN_LIMIT_S, statement_limit
+
+if TYPE_CHECKING:
+    from cdc.sources.polling.queries.poll import Poll
+    from cdc.sources.polling.verification.state import PollState
+
+
+_NUMBERS_REPEAT: Final = sql.SQL("""
+SELECT min(seq) FILTER (WHERE txid >= {change}) <= {max_seq}
+       OR count(DISTINCT seq) < count(*)
+  FROM ({rows}) AS polled
+""")
+
+
+async def split_at_new_sequence(state: PollState, last: Poll) -> Poll:
+    """Record a separate poll for the rows from before a change of the sequence.
+
+    Returns the newest poll, which is ``last`` if no split was needed.
+    """
+    connection, tables = state.connection, state.outbox.tables
+    oids = [table.oid for table in tables]
+    changes = await read_changes(connection, oids, state.outbox.sequences)
+    ((text,),) = await connection.rows("SELECT pg_current_snapshot()::text")
+    now = Visibility.parse(text)
+    for change in changes:
+        if change < last.now.xmax:
+            continue
+        query = _NUMBERS_REPEAT.format(
+            change=str(change),
+            max_seq=last.max_seq,
+            rows=rows_between(tables, last.now, snapshot(now)),
+        )
+        async with statement_limit(connection, SCAN_LIMIT_S):
+            if await connection.row(query) != (True,):
+                continue
+        running = tuple(xid for xid in now.running if xid < change)
+        before = Visibility(min(running, default=change), change, running)
+        events, max_seq = await count_between(connection, tables, last.now, before)
+        if events:
+            poll = replace(
+                last,
+                first=last.next_number(state.server.timeline),
+                timeline=state.server.timeline,
+                events=events,
+                prev=last.now,
+                now=before,
+                max_seq=max(max_seq, last.max_seq),
+            )
+            last = await state.polls.insert(poll)
+    return last
