@@ -9,8 +9,8 @@ from cdc import outbox
 from cdc.errors import SettingsError
 from cdc.outbox import Columns, EventMapping, Template, parse_tables
 from cdc.outbox.mapping import Encoding
+from cdc.relay.config import RelayConfig
 from cdc.relay.destination import Destination
-from cdc.relay.leadership import RelayConfig
 from cdc.relay.retry import RetryPolicy
 from cdc.retention import Retention
 from cdc.settings import column_names

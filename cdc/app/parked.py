@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from typing import Any
 
     from cdc.parking.entry import Entry
-    from cdc.relay.leadership import RelayConfig
+    from cdc.relay.config import RelayConfig
     from cdc.sinks import Sink
 
 _POSITIONS_PER_REQUEST: Final = 1000

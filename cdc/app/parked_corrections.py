@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from typing import Any
 
     from cdc.outbox import RowMapper
-    from cdc.relay.leadership import RelayConfig
+    from cdc.relay.config import RelayConfig
     from cdc.table.snapshot.row_cursor import Values
 
 

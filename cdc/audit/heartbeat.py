@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
     from typing import NoReturn
 
-    from cdc.relay.leadership import RelayConfig
+    from cdc.relay.config import RelayConfig
     from slots.postgres import Connection
 
 INTERVAL_S: Final = 2.0

@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from cdc.audit.report import Report
     from cdc.parking.outcomes import Outcomes
     from cdc.position import TransactionSample
-    from cdc.relay.leadership import RelayConfig
+    from cdc.relay.config import RelayConfig
     from cdc.sinks import RecordReader
     from cdc.table.snapshot.bounds import Bounds
 

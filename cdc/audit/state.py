@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from cdc.position import Position
-    from cdc.relay.leadership import RelayConfig
+    from cdc.relay.config import RelayConfig
     from cdc.table.snapshot.query import OutboxTable
 
 _VERSION: Final = 1

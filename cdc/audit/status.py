@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from cdc.delayed.waiting import Waiting
     from cdc.position import Position
     from cdc.position.record import LastStop
-    from cdc.relay.leadership import RelayConfig
+    from cdc.relay.config import RelayConfig
     from cdc.relay.lock import LockHolder
     from cdc.relay.source_probe import SourceProbe
     from cdc.sinks import Sink

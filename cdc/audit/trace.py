@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from cdc.audit.search import Scan
     from cdc.position import Position
     from cdc.position.record import LastStop
-    from cdc.relay.leadership import RelayConfig
+    from cdc.relay.config import RelayConfig
     from cdc.relay.source_probe import SourceProbe
     from cdc.sinks import Record, RecordReader, Sink
     from cdc.table.snapshot.query import OutboxTable

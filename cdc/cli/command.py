@@ -13,15 +13,18 @@ from typing import NoReturn
 import typer
 
 from cdc.cli import (
+    audit,
     delayed,
     destroy,
-    diagnose,
     parked,
+    prune,
     recover,
     repair,
     run,
     runbook,
+    status,
     switch,
+    trace,
 )
 from cdc.errors import CdcError, ExitCode, exit_code
 from slots.errors import SlotError
@@ -43,10 +46,13 @@ app = program(
     "Settings come from CDC_ variables, .env and cdc.toml; `cdc config` shows them.",
 )
 app.add_typer(run.commands)
-app.add_typer(diagnose.commands)
+app.add_typer(status.commands)
+app.add_typer(audit.commands)
+app.add_typer(trace.commands)
 app.add_typer(runbook.commands)
 app.add_typer(recover.commands)
 app.add_typer(repair.commands)
+app.add_typer(prune.commands)
 app.add_typer(parked.commands)
 app.add_typer(delayed.commands)
 app.add_typer(switch.commands)

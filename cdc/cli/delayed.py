@@ -22,7 +22,7 @@ from slots.program import echo
 from slots.text import counted
 
 if TYPE_CHECKING:
-    from cdc.relay.leadership import RelayConfig
+    from cdc.relay.config import RelayConfig
 
 commands = typer.Typer()
 

@@ -1,13 +1,12 @@
-"""``cdc resnapshot``, ``adopt``, ``replay`` and ``prune``."""
+"""``cdc resnapshot``, ``adopt`` and ``replay``."""
 
 from __future__ import annotations
 
 import codecs
-import re
 import sys
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Annotated, TypeAlias, TypeVar
 
 import typer
 
@@ -24,7 +23,7 @@ from cdc.cli.startup import (
     run_to_end,
     tune_garbage_collector,
 )
-from cdc.cli.unattended import ask_or_warn, warn
+from cdc.cli.unattended import ask_or_warn
 from cdc.errors import ExitCode, SettingsError
 from slots.lsn import Lsn
 from slots.program import echo
@@ -52,8 +51,6 @@ Park: TypeAlias = Annotated[
 Wait: TypeAlias = Annotated[
     str, typer.Option(metavar="TIME", help="How long to wait for open transactions.")
 ]
-
-_BARE: Final = re.compile(r"\d+(\.\d+)?")
 
 
 @commands.command(
@@ -321,59 +318,6 @@ def settings_with(*, park: bool) -> Settings:
     """Load the settings, and apply ``--park``."""
     settings = load_settings_and_warn()
     return settings.model_copy(update={"on_refused": "park"}) if park else settings
-
-
-@commands.command(
-    epilog="Example: cdc prune --keep 7d --dry-run\n\n"
-    "Keep rows for longer than the longest outage you want to survive: a resnapshot can"
-    " only publish what is in the table."
-)
-def prune(
-    keep: Annotated[
-        str | None,
-        typer.Option(
-            metavar="TIME",
-            help="12h or 7d, for example. Default: CDC_RETENTION__KEEP_S.",
-        ),
-    ] = None,
-    dry_run: DryRun = False,
-    yes: Yes = False,
-    as_json: Json = False,
-) -> None:
-    """Delete outbox rows that are published and older than --keep."""
-    from cdc.app.operations import prune_once
-    from slots.state.limits import show_seconds
-
-    settings = load_settings_and_warn()
-    keep_s = settings.retention.keep_s if keep is None else _age(keep)
-    if keep_s is None:
-        raise SettingsError(
-            "no retention period is set",
-            hint="cdc prune --keep 7d, or CDC_RETENTION__KEEP_S",
-        )
-    if not dry_run:
-        age = show_seconds(keep_s)
-        ask_or_warn(f"Delete published rows older than {age}?", yes=yes)
-    configure_logging(settings, only_errors=True)
-    done = run_to_end(prune_once(settings, keep_s, dry_run=dry_run))
-    if as_json:
-        print_json([one.facts() for one in done])
-        return
-    for one in done:
-        for line in one.lines(dry_run=dry_run):
-            echo(line)
-
-
-def _age(text: str) -> float:
-    from cdc.setting_types import parse_age
-
-    try:
-        seconds = parse_age(text)
-    except ValueError as exc:
-        raise SettingsError(f"--keep: {exc}") from None
-    if seconds and _BARE.fullmatch(text.strip()):
-        warn(f"--keep {text} has no unit, and means seconds; write {text}s or {text}d")
-    return seconds
 
 
 def _lsn(text: str) -> Lsn:

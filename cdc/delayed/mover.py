@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
     from cdc.delayed.catalog import DelayedTable
     from cdc.outbox import TableName
-    from cdc.relay.leadership import RelayConfig
+    from cdc.relay.config import RelayConfig
     from cdc.runtime_state import RuntimeState
     from slots.postgres.pooled import PooledConnection
 

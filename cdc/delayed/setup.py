@@ -21,7 +21,7 @@ from walferry.outbox import create_delayed_table
 if TYPE_CHECKING:
     from cdc.check_result import CheckResult
     from cdc.outbox import TableName
-    from cdc.relay.leadership import RelayConfig
+    from cdc.relay.config import RelayConfig
     from cdc.table.catalog.source_config import SourceConfig
     from cdc.table.requirements.plan import Catalog
     from slots.postgres import Connection

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from typing import NoReturn
 
     from cdc.delayed.waiting import Waiting
-    from cdc.relay.leadership import RelayConfig
+    from cdc.relay.config import RelayConfig
     from cdc.runtime_state import RuntimeState
 
 _UNUSED_S: Final = 60.0

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 import psycopg
 from rich.console import Console
 
-from cdc.app.diagnostics import AuditRequest, audit_outbox
+from cdc.app.audit import AuditRequest, audit_outbox
 from cdc.app.logs import set_up_logs
 from cdc.app.service import Service
 from cdc.demo.picture import Picture

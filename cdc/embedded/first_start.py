@@ -26,7 +26,7 @@ from slots.text import printable
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from cdc.relay.leadership import RelayConfig
+    from cdc.relay.config import RelayConfig
     from cdc.settings import Settings
     from slots.postgres.pooled import PooledConnection
 

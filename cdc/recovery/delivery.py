@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from cdc.recovery.progress import Progress
     from cdc.recovery.sink_connection import SinkConnection
     from cdc.recovery.triage import Triage
-    from cdc.relay.leadership import RelayConfig
+    from cdc.relay.config import RelayConfig
     from cdc.table.snapshot.reader import Piece
 
 _SINK_ERRORS: Final = SinkUncertain, SinkUnavailable, SinkDenied, Interrupted

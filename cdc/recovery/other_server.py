@@ -12,7 +12,7 @@ from cdc.table.snapshot.reader import open_snapshot
 
 if TYPE_CHECKING:
     from cdc.position import Position
-    from cdc.relay.leadership import RelayConfig
+    from cdc.relay.config import RelayConfig
     from slots.lsn import Lsn
     from slots.postgres import Connection
 

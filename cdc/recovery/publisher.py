@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 
     from cdc.position import Position
     from cdc.recovery.triage import StreamState
-    from cdc.relay.leadership import RelayConfig
+    from cdc.relay.config import RelayConfig
     from cdc.relay.lease import LeaderLease
     from cdc.sinks import Sink
     from cdc.table.snapshot.bounds import Bounds

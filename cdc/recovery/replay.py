@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
     from cdc.position import Position
     from cdc.recovery.progress import Progress
-    from cdc.relay.leadership import RelayConfig
+    from cdc.relay.config import RelayConfig
     from cdc.sinks import Sink
     from cdc.table.snapshot.reader import Snapshot
 

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from cdc.parking.log import ParkedLog
     from cdc.recovery.disk_set import DiskSet
     from cdc.recovery.triage import StreamState
-    from cdc.relay.leadership import RelayConfig
+    from cdc.relay.config import RelayConfig
     from cdc.sinks import PublishedIdReader
     from cdc.table.snapshot.bounds import Bounds
     from cdc.table.snapshot.inserts import Insert

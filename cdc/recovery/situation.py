@@ -17,7 +17,7 @@ from slots.postgres import connect
 
 if TYPE_CHECKING:
     from cdc.position import Position
-    from cdc.relay.leadership import RelayConfig
+    from cdc.relay.config import RelayConfig
     from cdc.sinks import Sink
     from slots.lsn import Lsn
 

@@ -32,7 +32,8 @@ if TYPE_CHECKING:
 
     from cdc.position import Position
     from cdc.relay.checkpoint import Checkpointer
-    from cdc.relay.leadership import RelayConfig, StandBy
+    from cdc.relay.config import RelayConfig
+    from cdc.relay.leadership import StandBy
     from cdc.relay.lease import LeaderLease
     from cdc.relay.source import LiveSource
     from cdc.runtime_state import RuntimeState

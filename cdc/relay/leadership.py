@@ -11,28 +11,21 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 from cdc.errors import OperatorNeeded
-from cdc.parking.policy import ParkingSettings
 from cdc.position import (
     Position,
     parse,
 )
 from cdc.relay.lock import lock_holder
-from cdc.relay.retry import RetryPolicy
-from cdc.settings.polling import PollingSettings
 from cdc.sinks import StoredPosition
 from slots.errors import SlotBusy
 
 if TYPE_CHECKING:
-    from cdc.outbox import EventMapping
-    from cdc.parking.policy import Policy
-    from cdc.relay.destination import Destination
     from cdc.sinks import PositionStore
-    from cdc.table.catalog.source_config import SourceConfig
-    from slots.postgres import Connection, Target
+    from slots.postgres import Connection
 
 TakeLock: TypeAlias = Callable[[float], Awaitable[bool]]
 """Tries a relay's lock for the given number of seconds; returns True on success."""
@@ -55,58 +48,6 @@ STOP_ALL: Final = (
 
 PREPARED: Final = 0
 """The term of a position that no relay has run with yet."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RelayConfig:
-    """A relay's identity, source and limits.
-
-    Attributes:
-        name: identifies the relay across restarts and clusters.
-        target: the source's connection parameters.
-        source: slot, plugin, publication, tables and columns.
-        mapping: how rows become events.
-        first_snapshot: the first start publishes the existing rows.
-        status_interval_s: the longest time between status updates.
-        window_bytes: the limit on the size of events in flight.
-        grace_s: how long a shutdown waits for acknowledgements.
-        on_refused: the policy for an event that cannot be delivered.
-        parks_key: later events with the key of a parked one are parked, too.
-        destination: where events go, which the leader shows to its standbys.
-        handover_s: how long to stand by for a leader with another destination.
-        keep_s: the age at which the relay deletes published rows; None if it does not.
-        retry: the backoff and the startup timeout of a recovery.
-        accepts_older_timeline: an operator has confirmed that a server on an older
-            timeline is a restored backup, and not the old primary.
-
-    """
-
-    name: str
-    target: Target
-    source: SourceConfig
-    mapping: EventMapping
-    first_snapshot: bool = False
-    status_interval_s: float = 10.0
-    window_bytes: int = 32 << 20
-    grace_s: float = 10.0
-    on_refused: Policy = "stop"
-    parks_key: bool = True
-    polling: PollingSettings = field(default_factory=PollingSettings)
-    destination: Destination | None = None
-    handover_s: float | None = None
-    keep_s: float | None = None
-    retry: RetryPolicy = field(default_factory=RetryPolicy)
-    accepts_older_timeline: bool = False
-
-    @property
-    def parking(self) -> ParkingSettings:
-        """The settings that concern rejected events."""
-        return ParkingSettings(
-            self.name,
-            self.mapping,
-            self.on_refused,
-            self.parks_key,
-        )
 
 
 class UnreadablePosition(OperatorNeeded):

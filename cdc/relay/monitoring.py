@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
     from prometheus_client import CollectorRegistry
 
-    from cdc.relay.leadership import RelayConfig
+    from cdc.relay.config import RelayConfig
     from cdc.runtime_state import RuntimeState
     from slots.notify import AlarmSink
     from slots.page import Section

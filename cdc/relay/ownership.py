@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from cdc.position import Position
     from cdc.position.identity import Comparison
     from cdc.position.record import TableIdentity
-    from cdc.relay.leadership import RelayConfig
+    from cdc.relay.config import RelayConfig
     from cdc.sinks import PositionStore
     from slots.postgres import Connection
 

@@ -29,7 +29,8 @@ from slots.errors import SlotBusy
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from cdc.relay.leadership import RelayConfig, TakeLock
+    from cdc.relay.config import RelayConfig
+    from cdc.relay.leadership import TakeLock
     from cdc.relay.lock import LockHolder
     from cdc.sinks import PositionStore, Sink
     from slots.postgres import Connection

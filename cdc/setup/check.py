@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
     from cdc.check_result import CheckResult
     from cdc.position import Position
-    from cdc.relay.leadership import RelayConfig
+    from cdc.relay.config import RelayConfig
     from cdc.settings import Settings
     from cdc.sinks import Sink
 

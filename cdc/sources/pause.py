@@ -17,7 +17,7 @@ from slots.postgres import connect
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
-    from cdc.relay.leadership import RelayConfig
+    from cdc.relay.config import RelayConfig
 
 _CHECK_S: Final = 0.2
 

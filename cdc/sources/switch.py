@@ -17,7 +17,7 @@ from cdc.errors import CdcError, RequirementMissing, SettingsError
 from cdc.position import Position, first_position
 from cdc.position.losses import inherit_losses
 from cdc.position.record import Overlap
-from cdc.relay.leadership import STOP_ALL, RelayConfig, stored_position
+from cdc.relay.leadership import STOP_ALL, stored_position
 from cdc.relay.ownership import NameTaken, name_taken, other_tables, unused_names
 from cdc.sinks import remedies_of
 from cdc.sinks.stores.no_positions import NoPositions
@@ -51,6 +51,7 @@ from slots.postgres import SCAN_LIMIT_S, Connection, connect, statement_limit
 
 if TYPE_CHECKING:
     from cdc.outbox import TableName
+    from cdc.relay.config import RelayConfig
     from cdc.settings import Settings
     from cdc.sinks import Sink
     from cdc.table.catalog.source_config import SourceInfo

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, cast
 from pydantic import SecretStr
 
 from cdc.outbox import DEFAULT_TOPIC, Columns, EventMapping, TableName, Template
-from cdc.relay.leadership import RelayConfig
+from cdc.relay.config import RelayConfig
 from cdc.relay_states import State
 from cdc.runtime_state import RuntimeState
 from cdc.sources.slot.streaming.session import Session

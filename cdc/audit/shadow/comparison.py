@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable
 
     from cdc.audit.rows import TableRow
-    from cdc.relay.leadership import RelayConfig
+    from cdc.relay.config import RelayConfig
     from cdc.sinks import Record, RecordReader, Sink
     from cdc.table.snapshot.bounds import Since
 

@@ -13,7 +13,7 @@ from slots.errors import PermissionDenied, SlotError
 from slots.text import counted
 
 if TYPE_CHECKING:
-    from cdc.relay.leadership import RelayConfig
+    from cdc.relay.config import RelayConfig
     from cdc.relay.teardown import StoppedRelay, Teardown
     from slots.postgres.pooled import PooledConnection
 

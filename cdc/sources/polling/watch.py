@@ -32,7 +32,7 @@ from slots.watch import View
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from cdc.relay.leadership import RelayConfig
+    from cdc.relay.config import RelayConfig
     from cdc.relay.monitoring import Monitoring
 
 

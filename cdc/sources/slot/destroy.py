@@ -29,7 +29,7 @@ from slots.text import counted
 
 if TYPE_CHECKING:
     from cdc.position import Position
-    from cdc.relay.leadership import RelayConfig
+    from cdc.relay.config import RelayConfig
     from cdc.relay.teardown import StoppedRelay, Teardown
     from slots.postgres import Connection
 

@@ -20,7 +20,7 @@ from slots.state import Finding, Kind
 from slots.watch import View, Watch
 
 if TYPE_CHECKING:
-    from cdc.relay.leadership import RelayConfig
+    from cdc.relay.config import RelayConfig
     from cdc.relay.monitoring import Monitoring
     from slots.lsn import Lsn
     from slots.state import Limits

@@ -40,7 +40,7 @@ from slots.postgres.steps import is_timeout
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 
-    from cdc.relay.leadership import RelayConfig
+    from cdc.relay.config import RelayConfig
     from cdc.sources.polling.queries.outbox import PolledTable
     from slots.postgres.pooled import PooledConnection
 

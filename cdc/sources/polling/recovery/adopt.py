@@ -17,12 +17,7 @@ from cdc.position import Position, interrupted
 from cdc.position.gaps import carried_over, without_horizon
 from cdc.position.identity import Change
 from cdc.position.record import TIMELINE_STEP, Receipts
-from cdc.relay.leadership import (
-    RelayConfig,
-    UnreadablePosition,
-    store_position,
-    stored_position,
-)
+from cdc.relay.leadership import UnreadablePosition, store_position, stored_position
 from cdc.relay.ownership import confirmed_move, other_tables, require_stopped
 from cdc.sources.polling.queries.outbox import count_between, snapshot
 from cdc.sources.polling.queries.poll import (
@@ -48,6 +43,7 @@ from slots.text import counted
 
 if TYPE_CHECKING:
     from cdc.position import Covered
+    from cdc.relay.config import RelayConfig
     from cdc.sinks import PositionStore
     from slots.lsn import Lsn
     from slots.postgres.pooled import PooledConnection

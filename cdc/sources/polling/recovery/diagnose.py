@@ -18,7 +18,7 @@ from slots.postgres import connect
 
 if TYPE_CHECKING:
     from cdc.position import Position
-    from cdc.relay.leadership import RelayConfig
+    from cdc.relay.config import RelayConfig
     from cdc.sinks import PositionStore
     from cdc.sources.polling.verification.state import PollState
 

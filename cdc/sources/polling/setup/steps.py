@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 from cdc.check_result import CheckResult, Status, failure, ok, warning
 from cdc.errors import CdcError
 from cdc.outbox import TableName
-from cdc.relay.leadership import RelayConfig, stored_position
+from cdc.relay.leadership import stored_position
 from cdc.relay.ownership import own_names
 from cdc.sources.polling.queries import poll_table
 from cdc.sources.polling.verification.lease import lead
@@ -43,6 +43,7 @@ from slots.postgres import SCAN_LIMIT_S, Connection, statement_limit
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Sequence
 
+    from cdc.relay.config import RelayConfig
     from cdc.sinks import PositionStore
     from slots.postgres.pooled import PooledConnection
 

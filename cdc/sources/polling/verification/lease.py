@@ -13,7 +13,7 @@ from cdc.errors import PollMismatch
 from cdc.outbox.event_position import EventPosition
 from cdc.position.identity import Change
 from cdc.position.record import Covered, DeletedRows
-from cdc.relay.leadership import RelayConfig, acquire, store_position
+from cdc.relay.leadership import acquire, store_position
 from cdc.relay.lease import LeaderLease
 from cdc.relay.lock import alongside
 from cdc.sources.polling.queries.outbox import (
@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
     from cdc.position import Position
+    from cdc.relay.config import RelayConfig
     from cdc.relay.leadership import StandBy
     from cdc.sinks import PositionStore
     from cdc.sources.polling.queries.poll import Poll

@@ -19,7 +19,7 @@ from slots.errors import PermissionDenied, ServerRefused
 if TYPE_CHECKING:
     from cdc.position import Position
     from cdc.position.identity import Comparison
-    from cdc.relay.leadership import RelayConfig
+    from cdc.relay.config import RelayConfig
     from slots.postgres.pooled import PooledConnection
 
 

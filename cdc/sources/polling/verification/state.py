@@ -21,7 +21,7 @@ from cdc.position.identity import (
     recorded_tables,
 )
 from cdc.position.record import Receipts, TableIdentity
-from cdc.relay.leadership import RelayConfig, WrongSource, stored_position
+from cdc.relay.leadership import WrongSource, stored_position
 from cdc.relay.ownership import require_own_tables, unused_names
 from cdc.sources.polling.queries import poll_table
 from cdc.sources.polling.queries.messages import rows_changed
@@ -63,6 +63,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
     from cdc.outbox import TableName
+    from cdc.relay.config import RelayConfig
     from cdc.sinks import PositionStore
     from slots.postgres.pooled import PooledConnection
 

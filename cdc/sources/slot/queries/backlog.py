@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from cdc.outbox import RowMapper
     from cdc.position import Position
     from cdc.recovery.disk_set import DiskSet
-    from cdc.relay.leadership import RelayConfig
+    from cdc.relay.config import RelayConfig
     from cdc.table.catalog.source_config import SourceInfo
     from cdc.wal.changes import Change, Relation
     from slots.postgres import Connection

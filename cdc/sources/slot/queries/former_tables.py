@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
     from cdc.position import Position
     from cdc.position.record import TableIdentity
-    from cdc.relay.leadership import RelayConfig
+    from cdc.relay.config import RelayConfig
     from cdc.table.catalog.source_config import SourceConfig, SourceInfo
     from cdc.wal.changes import Begin, Relation
     from cdc.wal.frames import Frame

@@ -19,7 +19,7 @@ from slots.lsn import Lsn
 from slots.postgres import connect
 
 if TYPE_CHECKING:
-    from cdc.relay.leadership import RelayConfig
+    from cdc.relay.config import RelayConfig
     from slots.postgres import Connection
 
 _SEARCH_S: Final = 2.0

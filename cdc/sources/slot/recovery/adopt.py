@@ -40,9 +40,9 @@ from slots.lsn import Lsn
 
 if TYPE_CHECKING:
     from cdc.position import FailedTransaction, Position
-    from cdc.relay.leadership import RelayConfig
+    from cdc.relay.config import RelayConfig
     from cdc.sinks import PositionStore
-    from cdc.sources.slot.verification.lease import Lease, RelayState
+    from cdc.sources.slot.verification.lease import Lease, SlotState
 
 _SLOT_TIMEOUT_S: Final = 60.0
 
@@ -131,7 +131,7 @@ async def _claim(lease: Lease) -> tuple[Position, list[str]]:
     return first, [f"slot {first.identity.slot} now belongs to relay {first.name}"]
 
 
-async def mismatch_of(state: RelayState, known: Position) -> SourceMismatch | None:
+async def mismatch_of(state: SlotState, known: Position) -> SourceMismatch | None:
     """Return how the server disagrees with the stored position, if it does.
 
     A restored backup that has since been written to looks like a server whose slot was

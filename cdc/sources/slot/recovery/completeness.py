@@ -23,8 +23,8 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from cdc.position import Position
-    from cdc.relay.leadership import RelayConfig
-    from cdc.sources.slot.verification.lease import RelayState
+    from cdc.relay.config import RelayConfig
+    from cdc.sources.slot.verification.lease import SlotState
     from cdc.table.snapshot.survey import FullSurvey, TableSummary
     from slots.postgres import Connection
 
@@ -64,7 +64,7 @@ async def deletes_rows(
     return await has_last_row(connection, config, known) is False
 
 
-async def is_foreign_deletion(state: RelayState, planned: Position) -> bool:
+async def is_foreign_deletion(state: SlotState, planned: Position) -> bool:
     """Return whether neither pruning nor a rewind explains what ``deletes_rows`` found.
 
     ``planned`` is the position that the recovery starts from. It has a new epoch if the

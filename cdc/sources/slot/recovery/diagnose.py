@@ -21,9 +21,9 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from cdc.position import Position
-    from cdc.relay.leadership import RelayConfig
+    from cdc.relay.config import RelayConfig
     from cdc.sinks import PositionStore
-    from cdc.sources.slot.verification.lease import RelayState
+    from cdc.sources.slot.verification.lease import SlotState
 
 
 async def diagnose(
@@ -56,7 +56,7 @@ async def diagnose(
     )
 
 
-async def _compared(state: RelayState, known: Position) -> Situation:
+async def _compared(state: SlotState, known: Position) -> Situation:
     connection, config = state.connection, state.config
     mismatch = await mismatch_of(state, known)
     if mismatch is None:
@@ -78,7 +78,7 @@ async def _compared(state: RelayState, known: Position) -> Situation:
     )
 
 
-async def _with_matching_slot(state: RelayState, known: Position) -> Situation:
+async def _with_matching_slot(state: SlotState, known: Position) -> Situation:
     failed = known.recovery.failed
     if failed and not failed.is_decodable and known.end_lsn <= failed.commit_lsn:
         return Situation(

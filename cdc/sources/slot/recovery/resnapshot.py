@@ -61,7 +61,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
     from cdc.recovery.progress import Progress
-    from cdc.relay.leadership import RelayConfig
+    from cdc.relay.config import RelayConfig
     from cdc.sinks import Sink
     from cdc.sources.slot.verification.lease import Lease
     from cdc.table.snapshot.reader import Snapshot

@@ -27,7 +27,7 @@ from slots.text import shell_command
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from cdc.sources.slot.verification.lease import RelayState
+    from cdc.sources.slot.verification.lease import SlotState
     from slots.state import Slot
 
 FIRST: Final = "first"
@@ -115,7 +115,7 @@ class Plan:
 
 
 async def plan_resnapshot(
-    state: RelayState, bounds_given: Mapping[str, str], *, is_automatic: bool = False
+    state: SlotState, bounds_given: Mapping[str, str], *, is_automatic: bool = False
 ) -> Plan:
     """Plan a resnapshot. An automatic one needs proof of the same WAL history.
 
@@ -170,7 +170,7 @@ async def plan_resnapshot(
 
 
 async def with_published_rows(
-    state: RelayState, known: Position, fresh: Position
+    state: SlotState, known: Position, fresh: Position
 ) -> tuple[Position, Bounds]:
     """Add what the relay published elsewhere to its first position on this server.
 
@@ -191,7 +191,7 @@ async def with_published_rows(
 
 
 def _on_another_history(
-    state: RelayState, known: Position, bounds_given: Mapping[str, str], doubt: str
+    state: SlotState, known: Position, bounds_given: Mapping[str, str], doubt: str
 ) -> Position:
     """Return the first position of a new epoch, if the operator has asked for one."""
     if not bounds_given:

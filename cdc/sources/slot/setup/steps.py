@@ -44,9 +44,9 @@ if TYPE_CHECKING:
 
     from cdc.check_result import CheckResult
     from cdc.position import Position
-    from cdc.relay.leadership import RelayConfig
+    from cdc.relay.config import RelayConfig
     from cdc.sinks import PositionStore
-    from cdc.sources.slot.verification.lease import RelayState
+    from cdc.sources.slot.verification.lease import SlotState
     from cdc.table.catalog.server import ServerInfo
     from cdc.table.requirements.plan import Catalog, Plan
     from slots.postgres import Connection
@@ -251,7 +251,7 @@ async def _check_stored_position(
     return ok(name, f"relay {config.name} is at {known.end_lsn}; the server agrees")
 
 
-async def _first_start(state: RelayState, name: str) -> CheckResult:
+async def _first_start(state: SlotState, name: str) -> CheckResult:
     """Check that a first start will see every row written since slot creation."""
     if state.server.slot_at is not None:
         tables = (await require(state.connection, state.config.source)).tables

@@ -16,7 +16,7 @@ from slots.errors import SlotBusy
 
 if TYPE_CHECKING:
     from cdc.position.resume import UntilFilter
-    from cdc.relay.leadership import RelayConfig
+    from cdc.relay.config import RelayConfig
     from cdc.relay.pump import Relay
     from cdc.sinks import Sink
 

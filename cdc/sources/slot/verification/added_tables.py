@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
     from cdc.outbox import TableName
     from cdc.position import Position
-    from cdc.relay.leadership import RelayConfig
+    from cdc.relay.config import RelayConfig
     from cdc.sinks import PositionStore
 
 _log = structlog.get_logger("cdc.relay")

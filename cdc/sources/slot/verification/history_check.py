@@ -23,8 +23,8 @@ from slots.text import counted
 
 if TYPE_CHECKING:
     from cdc.position import LastTransaction, Position
-    from cdc.relay.leadership import RelayConfig
-    from cdc.sources.slot.verification.lease import RelayState
+    from cdc.relay.config import RelayConfig
+    from cdc.sources.slot.verification.lease import SlotState
     from slots.postgres import Connection
 
 START_TO_VERIFY: Final = (
@@ -39,7 +39,7 @@ SELECT pg_catalog.pg_snapshot_xmax(pg_catalog.pg_current_snapshot())::text::int8
 """
 
 
-async def check_history(state: RelayState, known: Position) -> tuple[Position, str]:
+async def check_history(state: SlotState, known: Position) -> tuple[Position, str]:
     """Check that this server has the WAL that the stored position refers to.
 
     Returns:
@@ -67,7 +67,7 @@ async def check_history(state: RelayState, known: Position) -> tuple[Position, s
     return position.with_identity(server_started_us=started_us), doubt
 
 
-async def missing_proof(state: RelayState, known: Position) -> str:
+async def missing_proof(state: SlotState, known: Position) -> str:
     """Return why the server may lack published events; empty if it provably has them.
 
     :func:`check_history` looks for evidence of divergence, which a restored backup need

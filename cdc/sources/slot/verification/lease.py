@@ -35,7 +35,6 @@ from cdc.relay.leadership import (
     LOCK_WAIT_S,
     PREPARED,
     QUERY_TIMEOUT_S,
-    RelayConfig,
     UnreadablePosition,
     WrongSource,
     acquire,
@@ -71,18 +70,19 @@ if TYPE_CHECKING:
 
     from cdc.outbox import TableName
     from cdc.position import ServerState, TransactionSample
+    from cdc.relay.config import RelayConfig
     from cdc.relay.leadership import StandBy
     from cdc.sinks import PositionStore, StoredPosition
     from slots.postgres import Connection, Target
     from slots.state import Slot
 
-Kind = TypeVar("Kind", bound="RelayState")
+Kind = TypeVar("Kind", bound="SlotState")
 
 _log = structlog.get_logger("cdc.relay")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class RelayState:
+class SlotState:
     """A relay's stored position, and the current state of its server.
 
     Attributes:
@@ -224,7 +224,7 @@ class RelayState:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Lease(RelayState, LeaderLease):
+class Lease(SlotState, LeaderLease):
     """Leadership: no other relay with this name streams or stores a position."""
 
     keeping: asyncio.Task[None]
@@ -398,7 +398,7 @@ def _readable(stored: StoredPosition | None) -> Position | None:
         return None  # reported when the position is used
 
 
-async def prepare(state: RelayState) -> None:
+async def prepare(state: SlotState) -> None:
     """Record which tables have rows when a slot is created, for the first start.
 
     Otherwise rows written before that start could not be distinguished from rows that
@@ -413,13 +413,13 @@ async def prepare(state: RelayState) -> None:
 @asynccontextmanager
 async def inspect(
     config: RelayConfig, positions: PositionStore
-) -> AsyncIterator[RelayState]:
+) -> AsyncIterator[SlotState]:
     """Read a relay's state without taking its lock; it may be running."""
     async with _connections(config.target) as (connection, replication), positions:
         # A running relay stores a position and then confirms it. If the slot were read
         # after the position, it could be ahead, as if someone else had moved it.
         slot = await get_slot(connection, config.source.slot)
-        state = await _read(RelayState, config, positions, connection, replication)
+        state = await _read(SlotState, config, positions, connection, replication)
         yield replace(state, server=replace(state.server, slot=slot))
 
 
@@ -541,13 +541,13 @@ async def _read(
             server,
             published=await _published(positions, known, server),
             slot_recreated=await recreated_because(
-                connection, config, known, server, is_leader=kind is not RelayState
+                connection, config, known, server, is_leader=kind is not SlotState
             ),
         )
     refusal = None
     try:
         await require_own_slot(
-            connection, config, positions, stored, is_leader=kind is not RelayState
+            connection, config, positions, stored, is_leader=kind is not SlotState
         )
     except NameTaken as exc:
         refusal = exc

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from cdc.position import Position
     from cdc.position.identity import Comparison
     from cdc.position.slot_use import SlotPlace
-    from cdc.relay.leadership import RelayConfig
+    from cdc.relay.config import RelayConfig
     from cdc.sinks import PositionStore, StoredPosition
     from slots.postgres import Connection
 

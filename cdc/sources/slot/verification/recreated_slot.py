@@ -25,7 +25,7 @@ from slots.lsn import ZERO, Lsn
 
 if TYPE_CHECKING:
     from cdc.position import Position, ServerState
-    from cdc.relay.leadership import RelayConfig
+    from cdc.relay.config import RelayConfig
     from slots.postgres import Connection
 
 _log = structlog.get_logger("cdc.relay")

@@ -11,7 +11,7 @@ from slots.text import counted
 
 if TYPE_CHECKING:
     from cdc.position import Position
-    from cdc.relay.leadership import RelayConfig
+    from cdc.relay.config import RelayConfig
     from slots.postgres import Connection
 
 _MS: Final = 1000

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from cdc.local import LocalPostgres
     from cdc.outbox import Event, EventBatch
     from cdc.position import Position
-    from cdc.relay.leadership import RelayConfig
+    from cdc.relay.config import RelayConfig
     from cdc.sinks import Delivery
     from tests.servers.postgres import Source
 

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
     from cdc.outbox import Event
-    from cdc.relay.leadership import RelayConfig
+    from cdc.relay.config import RelayConfig
     from cdc.table.snapshot.reader import Snapshot
 
 OURS = {"cdc.position", "cdc.xid", "cdc.last", "cdc.committed", "cdc.replay"}

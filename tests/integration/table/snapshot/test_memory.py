@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
     from cdc.local import LocalPostgres
-    from cdc.relay.leadership import RelayConfig
+    from cdc.relay.config import RelayConfig
     from slots.postgres import Connection
     from tests.servers.postgres import Source
 

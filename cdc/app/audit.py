@@ -1,23 +1,21 @@
-"""Runs ``cdc status``, ``cdc audit`` and ``cdc trace`` for the configured relay."""
+"""Runs ``cdc audit`` for the configured relay."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from cdc.app.status import probe_of
 from cdc.audit.compare import Verdict
 from cdc.audit.ledger import open_ledger
 from cdc.audit.problems import losses_of
 from cdc.audit.reconcile import Reconciliation
 from cdc.audit.report import Report
 from cdc.audit.state import audited_horizon, next_state, read_state, save_state
-from cdc.audit.status import read_status
-from cdc.audit.trace import Trace
 from cdc.errors import OperatorNeeded, RequirementMissing
 from cdc.parking.load import load_outcomes
 from cdc.recovery.replay import horizon_since
 from cdc.sinks import remedies_of
-from cdc.sources.registry import source_of
 from cdc.table.snapshot.bounds import Bounds
 from cdc.wiring import relay_of, sink_of
 from slots.lsn import Lsn
@@ -26,10 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-    from cdc.audit.status import RelayStatus
-    from cdc.audit.trace import TraceRequest
     from cdc.position import Position
-    from cdc.relay.source_probe import SourceProbe
     from cdc.settings import Settings
     from cdc.table.snapshot.bounds import Since
 
@@ -42,29 +37,6 @@ class AuditRequest:
     state: Path | None = None
     is_strict: bool = False
     limit: int = 1000
-
-
-def probe_of(settings: Settings) -> SourceProbe:
-    """Return the object that reads the configured source's position and lag."""
-    return source_of(settings).probe()
-
-
-async def relay_status(settings: Settings, limit_s: float) -> RelayStatus:
-    """Return the relay's status."""
-    config, sink, probe = relay_of(settings), sink_of(settings), probe_of(settings)
-    return await read_status(config, sink, probe, settings.alarms.limits(), limit_s)
-
-
-async def trace_events(settings: Settings, request: TraceRequest) -> Trace:
-    """Trace events; if any is undelivered, also report the relay's problems."""
-    trace = Trace(relay_of(settings), request)
-    await trace.run(sink_of(settings), probe_of(settings))
-    if trace.has_undelivered and not trace.problems:
-        status = await relay_status(settings, request.limit_s)
-        trace.relay_problems = status.problems
-        if status.current_stop:
-            trace.explain_stop(status.current_stop)
-    return trace
 
 
 async def audit_outbox(

@@ -1,9 +1,9 @@
-"""``cdc status``, ``audit`` and ``trace``."""
+"""``cdc audit``."""
 
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final, TypeAlias
+from typing import TYPE_CHECKING, Annotated, Final
 from urllib.parse import quote
 
 import typer
@@ -13,10 +13,10 @@ from cdc.cli.startup import (
     Json,
     configure_logging,
     load_settings_and_warn,
-    parse_time,
     run_to_end,
     tune_garbage_collector,
 )
+from cdc.cli.time_options import parse_since
 from cdc.errors import ExitCode, SettingsError
 from slots.program import echo
 
@@ -27,34 +27,6 @@ if TYPE_CHECKING:
 commands = typer.Typer()
 
 _STDOUT: Final = Path("-")
-
-Timeout: TypeAlias = Annotated[
-    str, typer.Option(metavar="TIME", help="How long to wait for each server.")
-]
-
-
-@commands.command(
-    epilog="Example: cdc status --json | jq .problems\n\n"
-    f"Exits with 0 only when healthy, otherwise with {ExitCode.UNHEALTHY}."
-)
-def status(timeout: Timeout = "15s", as_json: Json = False) -> None:
-    """Show whether the relay is running and healthy, or why it stopped.
-
-    Read-only; it needs neither a running relay nor its HTTP endpoint.
-    """
-    from cdc.app.diagnostics import relay_status
-    from cdc.audit.status_output import status_document, status_lines
-
-    limit_s = _timeout(timeout)
-    settings = load_settings_and_warn()
-    configure_logging(settings, only_errors=True)
-    found = run_to_end(relay_status(settings, limit_s))
-    if as_json:
-        print_json(status_document(found))
-    else:
-        echo(*status_lines(found))
-    if found.problems:
-        raise typer.Exit(int(ExitCode.UNHEALTHY))
 
 
 @commands.command(
@@ -123,7 +95,7 @@ def audit(
 
     Compares the outbox with the sink's contents. Read-only; the relay may keep running.
     """
-    from cdc.app.diagnostics import AuditRequest, audit_outbox
+    from cdc.app.audit import AuditRequest, audit_outbox
     from cdc.audit.files import require_writable
     from cdc.wiring import relay_name
 
@@ -134,7 +106,7 @@ def audit(
         ignores=bool(ignored_headers),
     )
     if shadow:
-        _shadow(_since(since), ignored_headers or [], limit, as_json=as_json)
+        _shadow(parse_since(since), ignored_headers or [], limit, as_json=as_json)
         return
     prints_metrics = metrics == _STDOUT
     if prints_metrics and as_json:
@@ -149,7 +121,7 @@ def audit(
     if metrics and not prints_metrics:
         require_writable(metrics, "--metrics")
     request = AuditRequest(
-        since=_since(since), state=state, is_strict=strict, limit=limit
+        since=parse_since(since), state=state, is_strict=strict, limit=limit
     )
     configure_logging(settings, only_errors=True)
     tune_garbage_collector()
@@ -158,87 +130,6 @@ def audit(
     _print_report(report, metrics, as_json=as_json)
     if report.violations:
         raise typer.Exit(int(ExitCode.FINDINGS))
-
-
-@commands.command(
-    epilog="Example: cdc trace --key order-17 --inbox postgresql://ops@db/billing\n\n"
-    f"Exits with {ExitCode.NOT_FOUND} if no such event is found."
-)
-def trace(
-    event_id: Annotated[
-        str | None, typer.Argument(metavar="ID", help="The event's id.")
-    ] = None,
-    *,
-    key: Annotated[
-        str | None,
-        typer.Option(
-            "--key", metavar="KEY", help="Trace the events with this key instead."
-        ),
-    ] = None,
-    last: Annotated[
-        int,
-        typer.Option(
-            metavar="N", min=1, help="How many of a key's newest events to trace."
-        ),
-    ] = 50,
-    inbox: Annotated[
-        list[str] | None,
-        typer.Option(metavar="DSN", help="A consumer's database. Can be repeated."),
-    ] = None,
-    since: Annotated[
-        str | None,
-        typer.Option(
-            metavar="TIME",
-            help="Search the sink from this time or age. Default: the event's time.",
-        ),
-    ] = None,
-    max_records: Annotated[
-        int,
-        typer.Option(
-            metavar="N", min=1, help="Records to read per search of the sink."
-        ),
-    ] = 200_000,
-    timeout: Timeout = "60s",
-    as_json: Json = False,
-) -> None:
-    """Follow an event from its commit to the sink and its consumers.
-
-    Read-only; the relay may keep running.
-    """
-    from pydantic import SecretStr
-
-    from cdc.app.diagnostics import trace_events
-    from cdc.audit.trace import TraceRequest
-    from cdc.audit.trace_output import trace_document, trace_lines
-    from slots.postgres import Target
-
-    event_id, start = (event_id or "").strip() or None, _since(since)
-    _check_subject(event_id, key)
-    if start is not None and start.at_ms is None:
-        raise SettingsError(
-            "--since needs a time", hint="write 2026-01-31T12:00Z or 6h"
-        )
-    settings = load_settings_and_warn()
-    request = TraceRequest(
-        event_id=event_id,
-        key=key,
-        last=last,
-        since_ms=start.at_ms if start else None,
-        max_records=max_records,
-        limit_s=_timeout(timeout),
-        inboxes=[Target(dsn=SecretStr(dsn), may_be_pooled=True) for dsn in inbox or ()],
-        topic_prefix=settings.outbox.topic.partition("{")[0],
-    )
-    configure_logging(settings, only_errors=True)
-    found = run_to_end(trace_events(settings, request))
-    if as_json:
-        print_json(trace_document(found))
-    else:
-        echo(*trace_lines(found))
-    if found.problems or not found.is_found:
-        raise typer.Exit(
-            int(ExitCode.REQUIREMENT if found.problems else ExitCode.NOT_FOUND)
-        )
 
 
 def _check_mode(*, shadow: bool, has_other_options: bool, ignores: bool) -> None:
@@ -291,40 +182,3 @@ def _print_report(report: Report, metrics: Path | None, *, as_json: bool) -> Non
         echo(*report.metrics().decode().splitlines())
     elif metrics:
         replace_file(metrics, report.metrics())
-
-
-def _check_subject(event_id: str | None, key: str | None) -> None:
-    if (event_id is None) == (key is None):
-        raise SettingsError(
-            "give either an event id or --key",
-            hint="cdc trace ID, or cdc trace --key KEY",
-        )
-    try:
-        (event_id or key or "").encode()
-    except UnicodeError:
-        raise SettingsError(
-            "the id or key is not valid UTF-8", hint=r"write a bytea key as \x00ff"
-        ) from None
-
-
-def _timeout(text: str) -> float:
-    seconds = parse_time(text, "--timeout")
-    if seconds <= 0:
-        raise SettingsError("--timeout must be more than 0")
-    return seconds
-
-
-def _since(text: str | None) -> Since | None:
-    """Parse a bound. An age needs its unit, since a bare number is an event id."""
-    import re
-    from datetime import UTC, datetime, timedelta
-
-    from cdc.table.snapshot.bounds import Since, parse_since
-
-    if text is None:
-        return None
-    now = datetime.now(UTC)
-    if re.fullmatch(r"\s*[\d.]{1,9} ?(s|m|min|h|d)\s*", text):
-        age_s = min(parse_time(text, "--since"), now.timestamp())
-        return Since(now - timedelta(seconds=age_s))
-    return parse_since(text)

@@ -1,0 +1,25 @@
+"""Runs ``cdc trace`` for the configured relay."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from cdc.app.status import probe_of, relay_status
+from cdc.audit.trace import Trace
+from cdc.wiring import relay_of, sink_of
+
+if TYPE_CHECKING:
+    from cdc.audit.trace import TraceRequest
+    from cdc.settings import Settings
+
+
+async def trace_events(settings: Settings, request: TraceRequest) -> Trace:
+    """Trace events; if any is undelivered, also report the relay's problems."""
+    trace = Trace(relay_of(settings), request)
+    await trace.run(sink_of(settings), probe_of(settings))
+    if trace.has_undelivered and not trace.problems:
+        status = await relay_status(settings, request.limit_s)
+        trace.relay_problems = status.problems
+        if status.current_stop:
+            trace.explain_stop(status.current_stop)
+    return trace

@@ -1,0 +1,78 @@
+"""``cdc prune``."""
+
+from __future__ import annotations
+
+import re
+from typing import Annotated, Final
+
+import typer
+
+from cdc.cli.output import print_json
+from cdc.cli.startup import (
+    DryRun,
+    Json,
+    Yes,
+    configure_logging,
+    load_settings_and_warn,
+    run_to_end,
+)
+from cdc.cli.unattended import ask_or_warn, warn
+from cdc.errors import SettingsError
+from slots.program import echo
+
+commands = typer.Typer()
+
+_BARE: Final = re.compile(r"\d+(\.\d+)?")
+
+
+@commands.command(
+    epilog="Example: cdc prune --keep 7d --dry-run\n\n"
+    "Keep rows for longer than the longest outage you want to survive: a resnapshot can"
+    " only publish what is in the table."
+)
+def prune(
+    keep: Annotated[
+        str | None,
+        typer.Option(
+            metavar="TIME",
+            help="12h or 7d, for example. Default: CDC_RETENTION__KEEP_S.",
+        ),
+    ] = None,
+    dry_run: DryRun = False,
+    yes: Yes = False,
+    as_json: Json = False,
+) -> None:
+    """Delete outbox rows that are published and older than --keep."""
+    from cdc.app.prune import prune_once
+    from slots.state.limits import show_seconds
+
+    settings = load_settings_and_warn()
+    keep_s = settings.retention.keep_s if keep is None else _age(keep)
+    if keep_s is None:
+        raise SettingsError(
+            "no retention period is set",
+            hint="cdc prune --keep 7d, or CDC_RETENTION__KEEP_S",
+        )
+    if not dry_run:
+        age = show_seconds(keep_s)
+        ask_or_warn(f"Delete published rows older than {age}?", yes=yes)
+    configure_logging(settings, only_errors=True)
+    done = run_to_end(prune_once(settings, keep_s, dry_run=dry_run))
+    if as_json:
+        print_json([one.facts() for one in done])
+        return
+    for one in done:
+        for line in one.lines(dry_run=dry_run):
+            echo(line)
+
+
+def _age(text: str) -> float:
+    from cdc.setting_types import parse_age
+
+    try:
+        seconds = parse_age(text)
+    except ValueError as exc:
+        raise SettingsError(f"--keep: {exc}") from None
+    if seconds and _BARE.fullmatch(text.strip()):
+        warn(f"--keep {text} has no unit, and means seconds; write {text}s or {text}d")
+    return seconds
