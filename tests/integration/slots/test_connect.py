@@ -199,7 +199,7 @@ async def test_keepalive_is_set_on_the_socket(server: LocalPostgres) -> None:
             line.detach()
 
 
-async def test_g01_password_works_in_uri_and_key_value_dsn(
+async def test_password_works_in_uri_and_key_value_dsn(
     server: LocalPostgres,
 ) -> None:
     uri = server.dsn(user="scram").replace("scram@", f"scram:{quote(PASSWORD, '')}@")
@@ -318,7 +318,7 @@ REFUSALS = {
 
 
 @pytest.mark.parametrize("case", REFUSALS)
-async def test_g01_connect_error_names_target_and_reason_but_no_secret(
+async def test_connect_error_names_target_and_reason_but_no_secret(
     server: LocalPostgres, case: str
 ) -> None:
     user, database, rest, expected = REFUSALS[case]

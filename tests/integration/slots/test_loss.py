@@ -21,7 +21,7 @@ SMALL = {"max_slot_wal_keep_size": "16MB", "max_wal_size": "6MB"}
 
 
 @pytest.mark.parametrize("major", ["15", "18"])
-async def test_c09_every_wal_status_is_reported(
+async def test_every_wal_status_is_reported(
     stage_of: Callable[..., Awaitable[Stage]], slots: Command, major: str
 ) -> None:
     """Reserved, extended and unreserved are each shown, and unreserved is critical."""
@@ -50,7 +50,7 @@ async def test_c09_every_wal_status_is_reported(
 
 
 @pytest.mark.parametrize("major", ["15", "18"])
-async def test_c09_unreserved_slot_is_critical_and_can_be_saved(
+async def test_unreserved_slot_is_critical_and_can_be_saved(
     stage_of: Callable[..., Awaitable[Stage]], major: str
 ) -> None:
     stage = await stage_of(major, max_slot_wal_keep_size="8MB")
@@ -74,7 +74,7 @@ async def test_c09_unreserved_slot_is_critical_and_can_be_saved(
 
 
 @pytest.mark.parametrize("major", ["15", "18"])
-async def test_c09_loss_between_two_polls_is_reported_at_once(
+async def test_loss_between_two_polls_is_reported_at_once(
     stage_of: Callable[..., Awaitable[Stage]], slots: Command, major: str
 ) -> None:
     stage = await stage_of(major, max_slot_wal_keep_size="8MB")
@@ -97,7 +97,7 @@ async def test_c09_loss_between_two_polls_is_reported_at_once(
     assert shown["confirmed_flush_lsn"] in slots.out
 
 
-async def test_c09_idle_timeout_is_reported_as_the_reason(
+async def test_idle_timeout_is_reported_as_the_reason(
     stage_of: Callable[..., Awaitable[Stage]], slots: Command
 ) -> None:
     stage = await stage_of("18", idle_replication_slot_timeout="1s")

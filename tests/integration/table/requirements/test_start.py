@@ -131,7 +131,7 @@ async def test_renamed_column_works_while_both_names_are_mapped(
         await still_covered(connection, wanted, facts)
 
 
-async def test_a15_partitions_resolve_to_their_root(stage: Stage) -> None:
+async def test_partitions_resolve_to_their_root(stage: Stage) -> None:
     """Includes a subpartition created while the relay runs."""
     await stage.run(
         f"DROP TABLE outbox; {PARTITIONED}; ALTER PUBLICATION walferry ADD TABLE outbox"
@@ -162,7 +162,7 @@ async def test_a15_partitions_resolve_to_their_root(stage: Stage) -> None:
         assert detached[0] == TableName("public", "outbox_b")
 
 
-async def test_a11_unusual_table_names_match_exactly(stage: Stage) -> None:
+async def test_unusual_table_names_match_exactly(stage: Stage) -> None:
     """Dots, commas, spaces, capitals, and a lower-case namesake."""
     await stage.run(
         'CREATE SCHEMA "We.ird Sch"; CREATE SCHEMA "we.ird sch";'
@@ -182,7 +182,7 @@ async def test_a11_unusual_table_names_match_exactly(stage: Stage) -> None:
 
 
 @pytest.mark.parametrize("written", ["public.Outbox", '"PUBLIC".outbox', "app.outbox"])
-async def test_a11_wrong_case_is_rejected_with_near_match(
+async def test_wrong_case_is_rejected_with_near_match(
     stage: Stage, written: str
 ) -> None:
     """Rejected before anything is read from the slot."""

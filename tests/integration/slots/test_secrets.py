@@ -94,7 +94,7 @@ GETS_IN = WAYS[:5]
 
 
 @pytest.mark.parametrize("way", WAYS)
-async def test_g01_no_output_contains_the_password(
+async def test_no_output_contains_the_password(
     server: LocalPostgres, tmp_path: Path, way: str
 ) -> None:
     variables = await asyncio.to_thread(ways, server, tmp_path)

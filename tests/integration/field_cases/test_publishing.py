@@ -65,7 +65,7 @@ async def in_flight(relay: RelayProcess, count: int) -> None:
     await eventually(are_there, 10.0, what=f"{count} events in flight")
 
 
-async def test_d01_broker_outage_causes_no_loss(
+async def test_broker_outage_causes_no_loss(
     outbox: Source, kafka_proxy: Proxy, topics: Topics, topic: str
 ) -> None:
     """The replication connection survives, and there are no duplicates."""
@@ -93,7 +93,7 @@ async def test_d01_broker_outage_causes_no_loss(
 
 
 @pytest.mark.parametrize("trouble", ["gone", "silent"])
-async def test_d01_unresponsive_broker_is_reported(
+async def test_unresponsive_broker_is_reported(
     outbox: Source, kafka_proxy: Proxy, topics: Topics, topic: str, trouble: str
 ) -> None:
     """The report names the broker, the duration and the backlog, until it recovers."""
@@ -134,7 +134,7 @@ async def _resume(proxy: Proxy) -> None:
     proxy.resume()
 
 
-async def test_d01_a_stop_does_not_wait_for_a_broker_that_never_comes_back(
+async def test_a_stop_does_not_wait_for_a_broker_that_never_comes_back(
     outbox: Source, kafka_proxy: Proxy, topics: Topics, topic: str
 ) -> None:
     await topics.create(topic)
@@ -159,7 +159,7 @@ async def test_d01_a_stop_does_not_wait_for_a_broker_that_never_comes_back(
     assert dict(record.headers)["id"].decode() == event_id
 
 
-async def test_d03_oversized_record_stops_the_relay_and_is_named(
+async def test_oversized_record_stops_the_relay_and_is_named(
     outbox: Source, kafka: Any, topics: Topics, topic: str
 ) -> None:
     await topics.create(topic)
@@ -185,7 +185,7 @@ async def test_d03_oversized_record_stops_the_relay_and_is_named(
     assert await confirmed(outbox) <= before
 
 
-async def test_d05_an_unknown_topic_does_not_block_other_topics(
+async def test_an_unknown_topic_does_not_block_other_topics(
     outbox: Source, local_kafka: SharedKafka, topics: Topics, topic: str
 ) -> None:
     """The printed command creates the topic."""
@@ -213,7 +213,7 @@ async def test_d05_an_unknown_topic_does_not_block_other_topics(
         assert await relay.stop() == 0
 
 
-async def test_d05_acknowledged_events_free_the_window_while_others_wait(
+async def test_acknowledged_events_free_the_window_while_others_wait(
     outbox: Source, kafka: Any, topics: Topics, topic: str
 ) -> None:
     """The window is 1 MiB; each transaction has a waiting event, and 4 MB pass."""
@@ -239,7 +239,7 @@ async def test_d05_acknowledged_events_free_the_window_while_others_wait(
         assert await relay.stop() == 0
 
 
-async def test_d05_illegal_topic_name_stops_the_relay_and_the_error_names_the_event(
+async def test_illegal_topic_name_stops_the_relay_and_the_error_names_the_event(
     outbox: Source, kafka: Any, topics: Topics, topic: str
 ) -> None:
     await topics.create(f"{topic}.order")
@@ -257,7 +257,7 @@ async def test_d05_illegal_topic_name_stops_the_relay_and_the_error_names_the_ev
     assert record.key == b"1"
 
 
-async def test_d09_null_empty_and_absent_are_distinct(
+async def test_null_empty_and_absent_are_distinct(
     outbox: Source, kafka: Any, topics: Topics, topic: str
 ) -> None:
     await outbox.execute("ALTER TABLE outbox ALTER aggregateid DROP NOT NULL")
@@ -297,7 +297,7 @@ async def test_d09_null_empty_and_absent_are_distinct(
     assert "neither key nor payload" in relay.stderr
 
 
-async def test_e01_stop_drains_and_confirms_the_last_position(
+async def test_stop_drains_and_confirms_the_last_position(
     outbox: Source, kafka_proxy: Proxy, topics: Topics, topic: str
 ) -> None:
     """The broker is slow; events in flight at the signal are not resent."""
@@ -338,7 +338,7 @@ async def test_e01_stop_drains_and_confirms_the_last_position(
     assert len(records) == 202
 
 
-async def test_e01_second_signal_stops_the_relay_at_once(
+async def test_second_signal_stops_the_relay_at_once(
     outbox: Source, kafka_proxy: Proxy, topics: Topics, topic: str
 ) -> None:
     await topics.create(topic)

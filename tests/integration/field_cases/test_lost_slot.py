@@ -106,7 +106,7 @@ def has_screen(text: str, shop: FileRelay) -> None:
     assert "  cdc recover --skip-missing\n" in text
 
 
-async def test_c09_a_slot_lost_by_the_wal_limit_stops_the_relay_at_once(
+async def test_a_slot_lost_by_the_wal_limit_stops_the_relay_at_once(
     shop: FileRelay,
 ) -> None:
     """It exits with code 4 and a report after one attempt, and leaves the slot."""
@@ -126,7 +126,7 @@ async def test_c09_a_slot_lost_by_the_wal_limit_stops_the_relay_at_once(
     assert row["wal_status"] == "lost"
 
 
-async def test_c09_relay_with_an_endpoint_pauses_and_reports_it(
+async def test_relay_with_an_endpoint_pauses_and_reports_it(
     shop: FileRelay,
 ) -> None:
     """It is live but not ready; /status and the metrics show the state."""
@@ -158,7 +158,7 @@ async def test_c09_relay_with_an_endpoint_pauses_and_reports_it(
     assert shop.events() == before
 
 
-async def test_c09_slot_lost_while_streaming_pauses_the_relay(
+async def test_slot_lost_while_streaming_pauses_the_relay(
     tight_servers: TightServers,
     source_of: Callable[..., Awaitable[Source]],
     tmp_path: Path,
@@ -179,7 +179,7 @@ async def test_c09_slot_lost_while_streaming_pauses_the_relay(
         assert await relay.stop() == 4
 
 
-async def test_c09_dropped_slot_is_a_loss_and_not_a_first_start(
+async def test_dropped_slot_is_a_loss_and_not_a_first_start(
     source: Source, tmp_path: Path
 ) -> None:
     """Neither the relay nor `cdc init` creates a new slot."""
@@ -202,7 +202,7 @@ async def test_c09_dropped_slot_is_a_loss_and_not_a_first_start(
     assert await source.slot_row() is None
 
 
-async def test_c09_paused_relay_resumes_after_the_operator_acts(
+async def test_paused_relay_resumes_after_the_operator_acts(
     source: Source, tmp_path: Path
 ) -> None:
     """No restart is needed."""
@@ -226,7 +226,7 @@ async def test_c09_paused_relay_resumes_after_the_operator_acts(
     assert missed not in shop.ids()
 
 
-async def test_c09_first_start_without_a_slot_suggests_cdc_init(
+async def test_first_start_without_a_slot_suggests_cdc_init(
     source: Source, tmp_path: Path
 ) -> None:
     """It exits with code 3, and creates and stores nothing."""
@@ -241,7 +241,7 @@ async def test_c09_first_start_without_a_slot_suggests_cdc_init(
     assert await source.slot_row() is None
 
 
-async def test_c09_lost_slot_at_a_first_start_needs_an_operator(
+async def test_lost_slot_at_a_first_start_needs_an_operator(
     tight_servers: TightServers,
     source_of: Callable[..., Awaitable[Source]],
     tmp_path: Path,
@@ -256,7 +256,7 @@ async def test_c09_lost_slot_at_a_first_start_needs_an_operator(
     assert not shop.sidecar.exists()
 
 
-async def test_c09_slot_invalidated_for_idleness_counts_as_lost(
+async def test_slot_invalidated_for_idleness_counts_as_lost(
     private_postgres: Callable[..., LocalPostgres],
     source_of: Callable[..., Awaitable[Source]],
     tmp_path: Path,

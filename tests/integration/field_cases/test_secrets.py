@@ -86,7 +86,7 @@ WAYS = ("uri", "pairs", "PGPASSWORD", "file", "command")
 
 
 @pytest.mark.parametrize("way", WAYS)
-async def test_g01_password_authenticates_and_is_never_shown(
+async def test_password_authenticates_and_is_never_shown(
     guarded: Source, tmp_path: Path, way: str
 ) -> None:
     settings = (
@@ -120,7 +120,7 @@ WRONG: dict[str, dict[str, str]] = {
 
 @pytest.mark.parametrize("what", WRONG)
 @pytest.mark.parametrize("debug", [False, True], ids=["plain", "debug"])
-async def test_g01_a_failure_names_the_target_and_no_secret(
+async def test_a_failure_names_the_target_and_no_secret(
     guarded: Source,
     what: str,
     debug: bool,  # noqa: FBT001 - a parameter of the test
@@ -142,7 +142,7 @@ async def test_g01_a_failure_names_the_target_and_no_secret(
     assert_no_secret(out, err, checked, check_err, init_err)
 
 
-async def test_g01_broker_secrets_are_never_shown(guarded: Source, kafka: Any) -> None:
+async def test_broker_secrets_are_never_shown(guarded: Source, kafka: Any) -> None:
     settings = environment(
         guarded,
         CDC_KAFKA__BOOTSTRAP_SERVERS=kafka.bootstrap_servers,
@@ -163,7 +163,7 @@ async def test_g01_broker_secrets_are_never_shown(guarded: Source, kafka: Any) -
     assert_no_secret(*(text for _, out, err in outputs for text in (out, err)))
 
 
-async def test_g01_rotated_password_is_reread(guarded: Source, tmp_path: Path) -> None:
+async def test_rotated_password_is_reread(guarded: Source, tmp_path: Path) -> None:
     way = ways_in(guarded, tmp_path, SECRET)["file"]
     settings = environment(guarded, CDC_SINK="jsonl", CDC_BACKOFF__MAX_S="0.5") | way
 

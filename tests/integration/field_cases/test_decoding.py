@@ -52,7 +52,7 @@ async def reaches_the_end(source: Source) -> None:
     await eventually(is_there, 15.0, what=f"the slot reaches {end}")
 
 
-async def test_a01_update_is_not_an_event_and_large_payload_is_complete(
+async def test_update_is_not_an_event_and_large_payload_is_complete(
     source: Source,
 ) -> None:
     await source.create_outbox()
@@ -74,7 +74,7 @@ async def test_a01_update_is_not_an_event_and_large_payload_is_complete(
     assert skipped(runtime, "update") == 1
 
 
-async def test_a03_nan_and_infinities_are_distinct_from_null(source: Source) -> None:
+async def test_nan_and_infinities_are_distinct_from_null(source: Source) -> None:
     """Limitation: wal2json itself prints them as null."""
     await source.create_outbox()
     await source.execute("ALTER TABLE outbox ADD amount numeric, ADD ratio float8")
@@ -108,7 +108,7 @@ async def test_a03_nan_and_infinities_are_distinct_from_null(source: Source) -> 
         ]
 
 
-async def test_a05_bytea_is_exact_whatever_the_roles_output_format(
+async def test_bytea_is_exact_whatever_the_roles_output_format(
     source: Source,
 ) -> None:
     await source.create_outbox()
@@ -135,7 +135,7 @@ async def test_a05_bytea_is_exact_whatever_the_roles_output_format(
     await source.execute(f"DROP ROLE {role}")
 
 
-async def test_a07_extreme_times_match_the_postgres_text(
+async def test_extreme_times_match_the_postgres_text(
     source: Source,
 ) -> None:
     await source.create_outbox()
@@ -164,7 +164,7 @@ async def test_a07_extreme_times_match_the_postgres_text(
     ]
 
 
-async def test_a09_json_text_passes_through_byte_for_byte(source: Source) -> None:
+async def test_json_text_passes_through_byte_for_byte(source: Source) -> None:
     await source.create_outbox()
     await source.execute("ALTER TABLE outbox ADD j json, ADD t text")
     text = (
@@ -203,7 +203,7 @@ async def _odd_table(source: Source) -> None:
         await source.execute(f"ALTER PUBLICATION walferry ADD TABLE {table}")
 
 
-async def test_a11_only_the_table_that_was_named_is_read(source: Source) -> None:
+async def test_only_the_table_that_was_named_is_read(source: Source) -> None:
     await _odd_table(source)
     sink = MemorySink()
 
@@ -224,7 +224,7 @@ async def test_a11_only_the_table_that_was_named_is_read(source: Source) -> None
     assert [event.key for event in sink.events] == [b"right", b"right again"]
 
 
-async def test_a11_table_name_in_the_wrong_case_is_refused_before_anything_is_read(
+async def test_table_name_in_the_wrong_case_is_refused_before_anything_is_read(
     source: Source,
 ) -> None:
     await _odd_table(source)
@@ -238,7 +238,7 @@ async def test_a11_table_name_in_the_wrong_case_is_refused_before_anything_is_re
     assert await confirmed(source) == before
 
 
-async def test_a13_columns_may_change_but_a_rename_stops_the_relay(
+async def test_columns_may_change_but_a_rename_stops_the_relay(
     source: Source,
 ) -> None:
     await source.create_outbox()
@@ -288,7 +288,7 @@ CREATE TABLE outbox (
 """
 
 
-async def test_a15_rows_of_later_partitions_belong_to_the_parent(
+async def test_rows_of_later_partitions_belong_to_the_parent(
     source: Source,
 ) -> None:
     await source.create_outbox(PARTITIONED)
@@ -319,7 +319,7 @@ async def test_a15_rows_of_later_partitions_belong_to_the_parent(
     assert {event.topic for event in sink.events} == {"public.outbox"}
 
 
-async def test_a15_table_with_rows_may_become_a_partition(
+async def test_table_with_rows_may_become_a_partition(
     source: Source,
 ) -> None:
     """wal2json names it like any other table, before and after."""
@@ -357,7 +357,7 @@ async def test_a15_table_with_rows_may_become_a_partition(
     "leave",
     ["DROP TABLE outbox_rest", "ALTER TABLE outbox DETACH PARTITION outbox_rest"],
 )
-async def test_a15_dropped_partition_stops_wal2json_but_not_pgoutput(
+async def test_dropped_partition_stops_wal2json_but_not_pgoutput(
     source: Source, leave: str
 ) -> None:
     await source.create_outbox(PARTITIONED)
@@ -383,7 +383,7 @@ async def test_a15_dropped_partition_stops_wal2json_but_not_pgoutput(
             await sink.wait_for(1)
 
 
-async def test_a15_lookalike_table_does_not_stop_the_relay(
+async def test_lookalike_table_does_not_stop_the_relay(
     source: Source,
 ) -> None:
     """Whatever happens to it between the inserts and their decoding."""
@@ -406,7 +406,7 @@ async def test_a15_lookalike_table_does_not_stop_the_relay(
     assert [event.key for event in sink.events] == [b"1", b"2"]
 
 
-async def test_a17_truncate_is_counted_and_other_events_are_published(
+async def test_truncate_is_counted_and_other_events_are_published(
     source: Source,
 ) -> None:
     await source.create_outbox()

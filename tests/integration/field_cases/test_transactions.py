@@ -26,7 +26,7 @@ EVENTS = (
 )
 
 
-async def test_b01_only_surviving_savepoint_events_arrive_in_order(
+async def test_only_surviving_savepoint_events_arrive_in_order(
     source: Source,
 ) -> None:
     """Also when the transaction is larger than the server decodes in memory."""
@@ -57,7 +57,7 @@ async def test_b01_only_surviving_savepoint_events_arrive_in_order(
     assert [event.key for event in following] == [b"next"]
 
 
-async def test_b03_events_follow_commit_order(
+async def test_events_follow_commit_order(
     source: Source,
 ) -> None:
     await source.create_outbox()
@@ -78,7 +78,7 @@ async def test_b03_events_follow_commit_order(
     assert [event.value for event in events] == [b"2", b"1"]
 
 
-async def test_b05_a_row_that_is_deleted_at_once_is_published(source: Source) -> None:
+async def test_a_row_that_is_deleted_at_once_is_published(source: Source) -> None:
     await source.create_outbox()
     await source.execute("ALTER PUBLICATION walferry SET (publish = 'insert, delete')")
     sink = MemorySink()
@@ -96,7 +96,7 @@ async def test_b05_a_row_that_is_deleted_at_once_is_published(source: Source) ->
     assert [event.value for event in events] == [b"1", b"2", b"null"]
 
 
-async def test_b05_every_kind_of_insert_is_published(source: Source) -> None:
+async def test_every_kind_of_insert_is_published(source: Source) -> None:
     """COPY and multi-row inserts produce events; an upsert's update does not."""
     await source.create_outbox()
     sink = MemorySink()
@@ -130,7 +130,7 @@ async def test_b05_every_kind_of_insert_is_published(source: Source) -> None:
 @pytest.mark.parametrize(
     ("major", "plugin"), [("15", "wal2json"), ("15", "pgoutput"), ("18", "pgoutput")]
 )
-async def test_b05_a_prepared_transaction_arrives_when_it_is_committed(
+async def test_a_prepared_transaction_arrives_when_it_is_committed(
     private_postgres: Callable[..., LocalPostgres],
     source_of: Callable[..., Awaitable[Source]],
     major: str,

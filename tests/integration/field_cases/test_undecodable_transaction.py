@@ -30,7 +30,7 @@ TOO_LARGE = (
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-async def test_a19_oversized_row_is_reported_and_can_be_skipped(
+async def test_oversized_row_is_reported_and_can_be_skipped(
     source_of: Callable[..., Awaitable[Source]], tmp_path: Path
 ) -> None:
     """Earlier events are delivered once, and later ones follow the skip."""

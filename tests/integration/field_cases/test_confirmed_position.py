@@ -46,7 +46,7 @@ async def wal_end(source: Source) -> Lsn:
     return Lsn.parse(await source.value("SELECT pg_current_wal_lsn()::text"))
 
 
-async def test_c01_a_keepalive_does_not_confirm_what_is_in_flight(
+async def test_a_keepalive_does_not_confirm_what_is_in_flight(
     source: Source,
 ) -> None:
     """The server keeps requesting replies: its timeout is short, and WAL advances."""
@@ -85,7 +85,7 @@ async def test_c01_a_keepalive_does_not_confirm_what_is_in_flight(
     assert [event.event_id] == event_ids
 
 
-async def test_c03_idle_outbox_in_a_busy_cluster_retains_no_wal(
+async def test_idle_outbox_in_a_busy_cluster_retains_no_wal(
     source: Source,
 ) -> None:
     """Writes to other tables or databases do not make the slot lag."""
@@ -114,7 +114,7 @@ async def test_c03_idle_outbox_in_a_busy_cluster_retains_no_wal(
         assert sink.events == []
 
 
-async def test_c03_an_idle_relay_writes_no_wal(
+async def test_an_idle_relay_writes_no_wal(
     private_postgres: Callable[..., LocalPostgres],
     source_of: Callable[..., Awaitable[Source]],
 ) -> None:
@@ -137,7 +137,7 @@ async def test_c03_an_idle_relay_writes_no_wal(
 
 
 @pytest.mark.parametrize(("major", "plugin"), COMBINATIONS)
-async def test_c05_slow_broker_causes_no_disconnect_or_duplicate(
+async def test_slow_broker_causes_no_disconnect_or_duplicate(
     private_postgres: Callable[..., LocalPostgres],
     source_of: Callable[..., Awaitable[Source]],
     major: str,
@@ -180,7 +180,7 @@ async def test_c05_slow_broker_causes_no_disconnect_or_duplicate(
     assert len(sink.events) == len({event.event_id for event in sink.events}) == 1001
 
 
-async def test_c07_a_slot_in_use_is_waited_for_and_taken_over(
+async def test_a_slot_in_use_is_waited_for_and_taken_over(
     source: Source, tmp_path: Path
 ) -> None:
     await source.create_outbox()
@@ -206,7 +206,7 @@ async def test_c07_a_slot_in_use_is_waited_for_and_taken_over(
         assert await waiting.stop() == 0
 
 
-async def test_c07_wait_for_a_busy_slot_ends_with_its_own_exit_code(
+async def test_wait_for_a_busy_slot_ends_with_its_own_exit_code(
     source: Source,
 ) -> None:
     await source.create_outbox()
@@ -224,7 +224,7 @@ async def test_c07_wait_for_a_busy_slot_ends_with_its_own_exit_code(
     assert "Traceback" not in waiting.stderr
 
 
-async def test_c11_clean_stop_does_not_resend_the_last_transaction(
+async def test_clean_stop_does_not_resend_the_last_transaction(
     source: Source,
 ) -> None:
     await source.create_outbox()
@@ -251,7 +251,7 @@ async def test_c11_clean_stop_does_not_resend_the_last_transaction(
     assert keys == [b"once", *(b"marker-%d" % n for n in range(5))]
 
 
-async def test_c05_status_flows_while_a_very_large_message_is_half_received(
+async def test_status_flows_while_a_very_large_message_is_half_received(
     private_postgres: Callable[..., LocalPostgres],
     source_of: Callable[..., Awaitable[Source]],
     proxy: Callable[..., Awaitable[Proxy]],

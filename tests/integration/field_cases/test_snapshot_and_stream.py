@@ -105,7 +105,7 @@ async def write_on(source: Source, stopping: asyncio.Event, writers: int = 6) ->
             group.create_task(write(number))
 
 
-async def test_f01_snapshot_meets_stream_without_gap_or_overlap(
+async def test_snapshot_meets_stream_without_gap_or_overlap(
     source: Source, tmp_path: Path, lines: Lines
 ) -> None:
     await source.create_outbox()
@@ -137,7 +137,7 @@ async def test_f01_snapshot_meets_stream_without_gap_or_overlap(
     assert keys == [str(number) for number in range(1, 1001)], "in insertion order"
 
 
-async def test_f01_first_snapshot_refuses_an_existing_slot(
+async def test_first_snapshot_refuses_an_existing_slot(
     source: Source, tmp_path: Path, lines: Lines
 ) -> None:
     """It is not dropped either: it may hold events whose rows are deleted."""
@@ -167,7 +167,7 @@ async def test_f01_first_snapshot_refuses_an_existing_slot(
     assert keys == ["in the slot only", "before the slot"]
 
 
-async def test_f03_resnapshot_recovers_from_slot_loss(
+async def test_resnapshot_recovers_from_slot_loss(
     private_postgres: Callable[..., LocalPostgres],
     source_of: Callable[..., Awaitable[Source]],
     tmp_path: Path,
@@ -227,7 +227,7 @@ async def lose(source: Source) -> None:
     await eventually(is_lost, 60.0, what="the slot is lost")
 
 
-async def test_f03_second_loss_with_the_same_cause_needs_an_operator(
+async def test_second_loss_with_the_same_cause_needs_an_operator(
     private_postgres: Callable[..., LocalPostgres],
     source_of: Callable[..., Awaitable[Source]],
     tmp_path: Path,

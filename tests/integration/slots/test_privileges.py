@@ -36,7 +36,7 @@ async def staged(stage: Stage) -> Stage:
 
 
 @pytest.mark.parametrize("role", ROLES)
-async def test_g03_any_role_sees_slots_and_their_blockers(
+async def test_any_role_sees_slots_and_their_blockers(
     staged: Stage, slots: Command, role: str
 ) -> None:
     target = staged.as_role(role)
@@ -56,7 +56,7 @@ async def test_g03_any_role_sees_slots_and_their_blockers(
     assert document["causes"][-1]["who"] == "transaction"
 
 
-async def test_g03_hidden_details_are_reported_with_the_grant(
+async def test_hidden_details_are_reported_with_the_grant(
     staged: Stage, slots: Command
 ) -> None:
     assert await slots(staged.as_role("plain"), "why", "orders") == 0
@@ -67,7 +67,7 @@ async def test_g03_hidden_details_are_reported_with_the_grant(
 
 
 @pytest.mark.parametrize("role", ["plain", "monitor"])
-async def test_g03_changing_a_slot_requires_replication(
+async def test_changing_a_slot_requires_replication(
     staged: Stage, slots: Command, role: str
 ) -> None:
     target = staged.as_role(role)
@@ -83,7 +83,7 @@ async def test_g03_changing_a_slot_requires_replication(
     assert "rds_replication" in caught.value.hint
 
 
-async def test_g03_replication_role_can_create_advance_copy_and_drop(
+async def test_replication_role_can_create_advance_copy_and_drop(
     staged: Stage, slots: Command
 ) -> None:
     target = staged.as_role("streamer")
