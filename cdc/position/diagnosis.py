@@ -53,7 +53,7 @@ _EFFECTS: Final = {
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Diagnosis:
+class RecoveryDiagnosis:
     """What is known about a relay that may need recovery.
 
     Attributes:
@@ -83,7 +83,7 @@ class Diagnosis:
     has_unproven: bool = False
 
 
-def steps_for(found: Diagnosis, *, skips: bool = False) -> tuple[Step, ...]:
+def steps_for(found: RecoveryDiagnosis, *, skips: bool = False) -> tuple[Step, ...]:
     """Return the steps that deliver every missing event, or skip them all."""
     replay = () if skips else (Step.REPLAY,)
     if found.cause is None:
@@ -101,7 +101,7 @@ def steps_for(found: Diagnosis, *, skips: bool = False) -> tuple[Step, ...]:
     return (resume,) if skips and found.is_same_history else (Step.RESNAPSHOT,)
 
 
-def needs_operator(found: Diagnosis) -> bool:
+def needs_operator(found: RecoveryDiagnosis) -> bool:
     """Return whether even ``CDC_ON_SLOT_LOSS=resnapshot`` does not allow the steps.
 
     A slot that is ahead of the relay may be another consumer's. After a promotion, it

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from cdc.errors import OperatorNeeded
-from cdc.position.diagnosis import Diagnosis, MismatchCause, steps_for
+from cdc.position.diagnosis import MismatchCause, RecoveryDiagnosis, steps_for
 from cdc.position.identity import (
     OLDER_TIMELINE_REMEDY,
     TO_OLDER_TIMELINE,
@@ -213,7 +213,7 @@ class SourceMismatch(OperatorNeeded):
         return [adopt if choice == _SKIP else choice for choice in self.choices]
 
     @property
-    def diagnosis(self) -> Diagnosis:
+    def diagnosis(self) -> RecoveryDiagnosis:
         """What this mismatch says about the recovery."""
         position, server = self.position, self.server
         is_promoted = has_all = False
@@ -225,7 +225,7 @@ class SourceMismatch(OperatorNeeded):
             )
         # Older servers give no invalidation reason; an empty one matches any.
         earlier = (one.startswith(self.loss) for one in position.recovery.recovered)
-        return Diagnosis(
+        return RecoveryDiagnosis(
             cause=self.cause,
             is_same_history=self.is_same_history,
             has_slot=self.resumes_at is not None,

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from cdc.parking.store import ParkingLost
-from cdc.position.diagnosis import Diagnosis
+from cdc.position.diagnosis import RecoveryDiagnosis
 from cdc.recovery.progress import Progress
 from cdc.recovery.publisher import RowPublisher
 from cdc.recovery.triage import StreamState
@@ -37,7 +37,7 @@ class Situation:
 
     """
 
-    diagnosis: Diagnosis = field(default_factory=Diagnosis)
+    diagnosis: RecoveryDiagnosis = field(default_factory=RecoveryDiagnosis)
     reason: str = ""
     stored: Position | None = None
     position: Position | None = None

@@ -20,7 +20,7 @@ from cdc.parking.delivery import Parking
 from cdc.position.losses import with_lost_topics
 from cdc.relay.last_stop import claim_term, stop_of, summarized
 from cdc.relay.leadership import QUERY_TIMEOUT_S, store_position
-from cdc.relay.pump import Relay
+from cdc.relay.relay import Relay
 from cdc.relay.standby import Standby
 from cdc.relay.supervisor import is_transient, uncancelled
 from cdc.relay_states import State

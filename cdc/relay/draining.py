@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import Coroutine
 
     from cdc.position import Position
-    from cdc.relay.pump import Relay
+    from cdc.relay.relay import Relay
 
 STALL_LIMIT_S: Final = 60.0
 _CHECK_S: Final = 0.05

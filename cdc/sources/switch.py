@@ -36,9 +36,9 @@ from cdc.sources.polling.verification.state import load_state, read_state
 from cdc.sources.registry import source_named
 from cdc.sources.slot.setup.init import init
 from cdc.sources.slot.streaming.drain import SlotDrain
-from cdc.sources.slot.verification.lease import Lease, slot_in_use
 from cdc.sources.slot.verification.ownership import require_unclaimed_slot
 from cdc.sources.slot.verification.requirements import require
+from cdc.sources.slot.verification.state import slot_in_use
 from cdc.table.catalog.history import read_server_state
 from cdc.table.catalog.open_transactions import await_open_transactions
 from cdc.table.catalog.slot_use import read_slot_use
@@ -54,6 +54,7 @@ if TYPE_CHECKING:
     from cdc.relay.config import RelayConfig
     from cdc.settings import Settings
     from cdc.sinks import Sink
+    from cdc.sources.slot.verification.lease import Lease
     from cdc.table.catalog.source_config import SourceInfo
 
 

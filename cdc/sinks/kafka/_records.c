@@ -191,7 +191,7 @@ little_endian(const unsigned char *at, Py_ssize_t size)
     return word;
 }
 
-/* python_murmur2 in encoding.py. */
+/* python_murmur2 in partitioner.py. */
 static uint32_t
 hash_of(PyObject *key)
 {

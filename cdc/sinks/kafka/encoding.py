@@ -1,4 +1,4 @@
-"""Kafka's partitioner and record batch format: compiled if available, else in Python.
+"""Kafka's record batch format: compiled if available, else in Python.
 
 The C and Python versions produce the same bytes. Source: "Message Format" in the Kafka
 documentation.
@@ -7,23 +7,20 @@ documentation.
 from __future__ import annotations
 
 import struct
-import zlib
-from functools import lru_cache, partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aiokafka import codec
 from aiokafka.record.default_records import DefaultRecordBatchBuilder
 from aiokafka.record.util import calc_crc32c
 
 from cdc.outbox.event import ColumnTime
+from cdc.sinks.kafka.partitioner import Partitioner, partition_of
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
+    from collections.abc import Callable, Iterator
 
     from cdc.outbox import Event
-
-Partitioner: TypeAlias = "Callable[[bytes | int, int], int]"
-"""Maps a partition key and a partition count to a partition."""
 
 _MAGIC: Final = 2
 """The format with headers and idempotence; every broker since Kafka 0.11 has it."""
@@ -38,7 +35,6 @@ _COMPRESSORS: Final[dict[int, Callable[[bytes], bytes]]] = {
     3: codec.lz4_encode,
     4: codec.zstd_encode,
 }
-_LONGEST_CACHED_KEY: Final = 128
 
 
 class Clock(NamedTuple):
@@ -103,50 +99,6 @@ def size_alone(event: Event) -> int:
     return _HEADER_BYTES + size
 
 
-def partition_of(partition_key: bytes | int, partitions: int) -> int:
-    """Partition a key as Kafka's Java client does; an int is the partition itself."""
-    if isinstance(partition_key, int):
-        return partition_key
-    return (murmur2(partition_key) & 0x7FFFFFFF) % partitions
-
-
-def crc32_partition_of(partition_key: bytes | int, partitions: int) -> int:
-    """Partition a key as librdkafka's ``consistent`` partitioners do."""
-    if isinstance(partition_key, int):
-        return partition_key
-    return zlib.crc32(partition_key) % partitions
-
-
-PARTITIONERS: Final[Mapping[str, Partitioner]] = {
-    "murmur2": partition_of,
-    "crc32": crc32_partition_of,
-}
-"""The functions by their name in ``CDC_KAFKA__PARTITIONER``."""
-
-
-def python_murmur2(key: bytes, /) -> int:
-    """Return ``murmur2`` of Kafka's ``Utils``, as an unsigned 32-bit number."""
-    return _cached_hash(key) if len(key) <= _LONGEST_CACHED_KEY else _hash(key)
-
-
-def _hash(data: bytes) -> int:
-    # The constants are inlined, because a global lookup per word doubles the cost.
-    length = len(data)
-    words = length >> 2
-    h = 0x9747B28C ^ length
-    for word in struct.unpack_from(f"<{words}I", data):
-        k = word * 0x5BD1E995 & 0xFFFFFFFF
-        h = (h * 0x5BD1E995 ^ (k ^ k >> 24) * 0x5BD1E995) & 0xFFFFFFFF
-    if length & 3:
-        rest = int.from_bytes(data[words << 2 :], "little")
-        h = (h ^ rest) * 0x5BD1E995 & 0xFFFFFFFF
-    h = (h ^ h >> 13) * 0x5BD1E995 & 0xFFFFFFFF
-    return h ^ h >> 15
-
-
-_cached_hash: Final = lru_cache(maxsize=16_384)(_hash)
-
-
 def python_fill(
     events: Iterator[Event],
     batches: dict[int, Any],
@@ -183,7 +135,7 @@ def fill_with(partitioner: Partitioner) -> Callable[..., Event | None]:
 
 
 fill: Callable[..., Event | None]
-murmur2, fill = python_murmur2, python_fill
+fill = python_fill
 
 try:
     from cdc.sinks.kafka import _records
@@ -191,7 +143,7 @@ except ImportError:
     if not TYPE_CHECKING:
         Records = LibraryRecords
 else:
-    murmur2, fill = _records.murmur2, _records.fill
+    fill = _records.fill
 
     class Records(_records.Records):
         """The C version of :class:`LibraryRecords`; :func:`fill` appends to it."""

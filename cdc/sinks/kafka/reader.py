@@ -16,7 +16,7 @@ from cdc.sinks.kafka.client.batches import now_ms
 from cdc.sinks.kafka.client.cluster import BEGINNING, KafkaClient
 from cdc.sinks.kafka.client.errors import named
 from cdc.sinks.kafka.client.topics import CLEANUP, RETENTION, TopicDirectory
-from cdc.sinks.kafka.encoding import PARTITIONERS
+from cdc.sinks.kafka.partitioner import PARTITIONERS
 from cdc.sinks.reader import (
     TOMBSTONE_RETENTION_MS,
     Cleanup,

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 
 from cdc.errors import RecordTooLarge, SinkUncertain
 from cdc.sinks.kafka.client.batches import ANY_TIME, PartitionMissing, now_ms, pack
-from cdc.sinks.kafka.encoding import PARTITIONERS
 from cdc.sinks.kafka.in_flight import InFlight
+from cdc.sinks.kafka.partitioner import PARTITIONERS
 from cdc.sinks.kafka.rejections import larger_records
 
 if TYPE_CHECKING:

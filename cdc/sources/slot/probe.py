@@ -9,8 +9,8 @@ from cdc.errors import OperatorNeeded
 from cdc.position import SourceMismatch, acknowledged, sampled, verify
 from cdc.relay.source_probe import Lag
 from cdc.sources.slot.verification.history_check import START_TO_VERIFY, check_history
-from cdc.sources.slot.verification.lease import inspect
 from cdc.sources.slot.verification.requirements import require
+from cdc.sources.slot.verification.state import inspect
 from slots import catalog
 from slots.state import History, Kind, diagnoses
 

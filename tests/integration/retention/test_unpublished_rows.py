@@ -15,7 +15,7 @@ import pytest
 from cdc.position import parse
 from cdc.recovery.replay import ReplayRequest, replay
 from cdc.sources.slot.recovery.replay import replay_unproven
-from cdc.sources.slot.verification.lease import inspect, prepare
+from cdc.sources.slot.verification.state import inspect, prepare
 from cdc.testing import MemoryPositions, MemorySink
 from slots.errors import ServerUnavailable
 from tests.relays.in_process import relay_source, running

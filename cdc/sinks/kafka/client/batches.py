@@ -14,14 +14,15 @@ from aiokafka.structs import TopicPartition
 
 from cdc.errors import RecordRefused, RecordTooLarge
 from cdc.outbox.event import reference_of, without_detected_headers
-from cdc.sinks.kafka.encoding import Clock, Records, fill_with, partition_of, size_alone
+from cdc.sinks.kafka.encoding import Clock, Records, fill_with, size_alone
+from cdc.sinks.kafka.partitioner import partition_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Generator, Iterator, Sequence
 
     from cdc.outbox import Event
     from cdc.sinks.kafka.client.topics import Topic
-    from cdc.sinks.kafka.encoding import Partitioner
+    from cdc.sinks.kafka.partitioner import Partitioner
 
 ANY_TIME: Final = 1 << 62
 """A value for ``clock_limit_ms`` in :func:`pack` that accepts every timestamp."""

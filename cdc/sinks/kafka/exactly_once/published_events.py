@@ -12,7 +12,7 @@ from array import array
 from typing import TYPE_CHECKING, Final, Protocol
 
 from cdc.outbox.event import position_of
-from cdc.sinks.kafka.encoding import Partitioner, partition_of
+from cdc.sinks.kafka.partitioner import Partitioner, partition_of
 from cdc.sinks.kafka.stores.published_offsets import TRANSACTION, transaction_of
 
 if TYPE_CHECKING:

@@ -30,13 +30,13 @@ from cdc.errors import RequirementMissing, SinkDenied, SinkUnavailable
 from cdc.sinks.kafka.client.errors import COMPRESSION_REMEDY, FenceUnsupported, named
 from cdc.sinks.kafka.client.options import lacks_codec
 from cdc.sinks.kafka.client.topics import grant, missing_acls, without_transactional_id
-from cdc.sinks.kafka.encoding import PARTITIONERS
 from cdc.sinks.kafka.exactly_once.fence import Fence
 from cdc.sinks.kafka.exactly_once.published_events import (
     MAX_TRANSACTIONS,
     PublishedEvents,
 )
 from cdc.sinks.kafka.exactly_once.read_back import ReadBack
+from cdc.sinks.kafka.partitioner import PARTITIONERS
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping, Sequence

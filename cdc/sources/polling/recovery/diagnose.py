@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from cdc.errors import PollMismatch, RowsLeftBehind
 from cdc.outbox.event_position import EventPosition
 from cdc.position import MismatchCause
-from cdc.position.diagnosis import Diagnosis
+from cdc.position.diagnosis import RecoveryDiagnosis
 from cdc.recovery.other_server import can_carry_over, carry_over, has_last_row
 from cdc.recovery.situation import Situation
 from cdc.sources.polling.backlog import measure
@@ -38,7 +38,7 @@ async def diagnose(
             if isinstance(exc, RowsLeftBehind) and not skips:
                 raise
             found = Situation(
-                diagnosis=Diagnosis(cause=MismatchCause.DOUBT, polls=True),
+                diagnosis=RecoveryDiagnosis(cause=MismatchCause.DOUBT, polls=True),
                 reason=str(exc),
                 stored=stored,
             )

@@ -12,7 +12,7 @@ from cdc.sources.polling.streaming.session import PollSession
 
 if TYPE_CHECKING:
     from cdc.position import Position
-    from cdc.relay.pump import Relay
+    from cdc.relay.relay import Relay
     from cdc.sinks import Sink
     from cdc.sources.polling.queries.poll import Poll
     from cdc.sources.polling.verification.lease import PollLease

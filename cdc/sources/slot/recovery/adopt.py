@@ -25,13 +25,14 @@ from cdc.sources.slot.queries.backlog import read_backlog
 from cdc.sources.slot.recovery.rebuilt_table import skip_copies
 from cdc.sources.slot.recovery.resnapshot_plan import with_published_rows
 from cdc.sources.slot.verification.history_check import check_history, find_mismatch
-from cdc.sources.slot.verification.lease import lead, slot_in_use
+from cdc.sources.slot.verification.lease import lead
 from cdc.sources.slot.verification.ownership import (
     SlotTaken,
     epoch_of_slot,
     refuse_successors_slot,
 )
 from cdc.sources.slot.verification.requirements import require, require_tables
+from cdc.sources.slot.verification.state import slot_in_use
 from cdc.table.snapshot.bounds import Bounds
 from cdc.table.snapshot.reader import open_snapshot
 from slots.catalog import advance_slot, create_slot, drop_slot
@@ -42,7 +43,8 @@ if TYPE_CHECKING:
     from cdc.position import FailedTransaction, Position
     from cdc.relay.config import RelayConfig
     from cdc.sinks import PositionStore
-    from cdc.sources.slot.verification.lease import Lease, SlotState
+    from cdc.sources.slot.verification.lease import Lease
+    from cdc.sources.slot.verification.state import SlotState
 
 _SLOT_TIMEOUT_S: Final = 60.0
 

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
     from cdc.position import Position
     from cdc.relay.config import RelayConfig
-    from cdc.sources.slot.verification.lease import SlotState
+    from cdc.sources.slot.verification.state import SlotState
     from cdc.table.snapshot.survey import FullSurvey, TableSummary
     from slots.postgres import Connection
 

@@ -6,15 +6,15 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from cdc.position import MismatchCause
-from cdc.position.diagnosis import Diagnosis
+from cdc.position.diagnosis import RecoveryDiagnosis
 from cdc.recovery.other_server import has_last_row
 from cdc.recovery.situation import Situation
 from cdc.sources.slot.recovery.adopt import mismatch_of
 from cdc.sources.slot.recovery.completeness import deletes_rows, had_deletes
 from cdc.sources.slot.recovery.resnapshot_plan import plan_resnapshot
 from cdc.sources.slot.verification.history_check import check_history
-from cdc.sources.slot.verification.lease import inspect
 from cdc.sources.slot.verification.requirements import require
+from cdc.sources.slot.verification.state import inspect
 from slots.lsn import Lsn
 
 if TYPE_CHECKING:
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from cdc.position import Position
     from cdc.relay.config import RelayConfig
     from cdc.sinks import PositionStore
-    from cdc.sources.slot.verification.lease import SlotState
+    from cdc.sources.slot.verification.state import SlotState
 
 
 async def diagnose(
@@ -35,7 +35,9 @@ async def diagnose(
         if known is None and server.slot_at is None:
             reason = f"there is no usable slot {config.source.slot}, and no position"
             found = Situation(
-                diagnosis=Diagnosis(cause=MismatchCause.DROPPED, is_same_history=False),
+                diagnosis=RecoveryDiagnosis(
+                    cause=MismatchCause.DROPPED, is_same_history=False
+                ),
                 reason=reason,
             )
         elif known is None:
@@ -82,7 +84,7 @@ async def _with_matching_slot(state: SlotState, known: Position) -> Situation:
     failed = known.recovery.failed
     if failed and not failed.is_decodable and known.end_lsn <= failed.commit_lsn:
         return Situation(
-            diagnosis=Diagnosis(cause=MismatchCause.INVALIDATED),
+            diagnosis=RecoveryDiagnosis(cause=MismatchCause.INVALIDATED),
             reason=f"the transaction that commits at {failed.commit_lsn} cannot be"
             " decoded",
             stored=known,

@@ -27,7 +27,7 @@ from slots.text import shell_command
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from cdc.sources.slot.verification.lease import SlotState
+    from cdc.sources.slot.verification.state import SlotState
     from slots.state import Slot
 
 FIRST: Final = "first"

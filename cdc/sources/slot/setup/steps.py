@@ -23,7 +23,6 @@ from cdc.sources.slot.setup.checks import (
 from cdc.sources.slot.setup.early_slot import skip_undecodable
 from cdc.sources.slot.setup.init import init, plan
 from cdc.sources.slot.verification.added_tables import record_additions
-from cdc.sources.slot.verification.lease import inspect, prepare
 from cdc.sources.slot.verification.ownership import require_own_slot
 from cdc.sources.slot.verification.requirements import require
 from cdc.sources.slot.verification.server_checks import (
@@ -31,6 +30,7 @@ from cdc.sources.slot.verification.server_checks import (
     missing_slot,
     requirements,
 )
+from cdc.sources.slot.verification.state import inspect, prepare
 from cdc.table.catalog.statements import ensure_replication
 from cdc.table.catalog.tables import read_tables
 from cdc.table.requirements.plan import Step
@@ -46,7 +46,7 @@ if TYPE_CHECKING:
     from cdc.position import Position
     from cdc.relay.config import RelayConfig
     from cdc.sinks import PositionStore
-    from cdc.sources.slot.verification.lease import SlotState
+    from cdc.sources.slot.verification.state import SlotState
     from cdc.table.catalog.server import ServerInfo
     from cdc.table.requirements.plan import Catalog, Plan
     from slots.postgres import Connection

@@ -17,7 +17,7 @@ from slots.errors import SlotBusy
 if TYPE_CHECKING:
     from cdc.position.resume import UntilFilter
     from cdc.relay.config import RelayConfig
-    from cdc.relay.pump import Relay
+    from cdc.relay.relay import Relay
     from cdc.sinks import Sink
 
 

@@ -37,9 +37,10 @@ from cdc.sources.slot.streaming.publication_monitor import PublicationMonitor
 from cdc.sources.slot.streaming.relations import RelationCache
 from cdc.sources.slot.streaming.stream import ReplicationStream
 from cdc.sources.slot.streaming.whole_transactions import Streaming, WholeTransactions
-from cdc.sources.slot.verification.lease import hold_leadership, slot_in_use
+from cdc.sources.slot.verification.lease import hold_leadership
 from cdc.sources.slot.verification.ownership import SlotTaken
 from cdc.sources.slot.verification.requirements import require
+from cdc.sources.slot.verification.state import slot_in_use
 from cdc.table.catalog.server import own_walsender
 from cdc.wal import in_progress, pgoutput, wal2json
 from slots.catalog import advance_slot
@@ -51,7 +52,7 @@ if TYPE_CHECKING:
     from typing import Any
 
     from cdc.position import Position
-    from cdc.relay.pump import Relay
+    from cdc.relay.relay import Relay
     from cdc.relay.source import FrameStream
     from cdc.sources.slot.verification.lease import Lease
     from cdc.table.catalog.source_config import SourceInfo

@@ -24,7 +24,7 @@ from slots.text import counted
 if TYPE_CHECKING:
     from cdc.position import LastTransaction, Position
     from cdc.relay.config import RelayConfig
-    from cdc.sources.slot.verification.lease import SlotState
+    from cdc.sources.slot.verification.state import SlotState
     from slots.postgres import Connection
 
 START_TO_VERIFY: Final = (

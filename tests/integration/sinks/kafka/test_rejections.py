@@ -12,7 +12,7 @@ import pytest
 from aiokafka.errors import kafka_errors
 
 from cdc.errors import CdcError, RecordRefused, SinkDenied, SinkUncertain
-from cdc.sinks.kafka.encoding import partition_of
+from cdc.sinks.kafka.partitioner import partition_of
 from cdc.sinks.kafka.sink import KafkaSink
 from tests.integration.sinks.kafka.events import (
     batch,

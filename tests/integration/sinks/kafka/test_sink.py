@@ -12,7 +12,7 @@ from aiokafka.structs import TopicPartition
 from cdc.errors import SinkUnavailable
 from cdc.sinks.kafka.client.cluster import KafkaClient
 from cdc.sinks.kafka.client.producer import SEQUENCE_NUMBERS
-from cdc.sinks.kafka.encoding import murmur2
+from cdc.sinks.kafka.partitioner import murmur2
 from cdc.sinks.kafka.sink import KafkaSink
 from tests.integration.sinks.kafka.events import (
     batch,

@@ -5,7 +5,7 @@ import pytest
 from cdc.position import verify
 from cdc.relay.leadership import parse_stored
 from cdc.settings.loading import validated
-from cdc.sources.slot.verification.lease import inspect
+from cdc.sources.slot.verification.state import inspect
 from cdc.wiring import relay_of, sink_of
 from tests.relays.to_file import FileRelay
 from tests.waiting import eventually

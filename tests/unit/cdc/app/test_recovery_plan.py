@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from cdc.app.recovery_plan import plan_facts, plan_lines
 from cdc.position import Outage
-from cdc.position.diagnosis import Diagnosis, MismatchCause, Step
+from cdc.position.diagnosis import MismatchCause, RecoveryDiagnosis, Step
 from cdc.recovery.progress import Progress
 from cdc.recovery.situation import Situation
 from cdc.sources.recover import RecoveryPlan
@@ -18,7 +18,7 @@ def plan(cause: MismatchCause | None, step: Step) -> RecoveryPlan:
     stored = position().with_losses(outage=OUTAGE)
     return RecoveryPlan(
         situation=Situation(
-            diagnosis=Diagnosis(cause=cause), stored=stored, position=stored
+            diagnosis=RecoveryDiagnosis(cause=cause), stored=stored, position=stored
         ),
         steps=(step,),
         missing=Progress(),

@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cdc.position import MismatchCause as Cause
-from cdc.position.diagnosis import Diagnosis, Step, needs_operator, steps_for
+from cdc.position.diagnosis import RecoveryDiagnosis, Step, needs_operator, steps_for
 
 OTHER = {"cause": Cause.CLUSTER, "is_same_history": False}
 DELETES = {"has_slot": True, "deletes_rows": True}
@@ -28,12 +28,12 @@ DELETES = {"has_slot": True, "deletes_rows": True}
     ],
 )
 def test_steps_fit_the_diagnosis(facts, steps):
-    assert steps_for(Diagnosis(**facts)) == steps
+    assert steps_for(RecoveryDiagnosis(**facts)) == steps
 
 
 @given(
     st.builds(
-        Diagnosis,
+        RecoveryDiagnosis,
         cause=st.sampled_from(Cause),
         has_slot=st.booleans(),
         deletes_rows=st.booleans(),
@@ -60,4 +60,4 @@ def test_only_a_request_to_skip_leaves_rows_unpublished(found):
     ],
 )
 def test_only_a_lost_slot_is_recovered_without_an_operator(facts, is_automatic):
-    assert needs_operator(Diagnosis(**facts)) != is_automatic
+    assert needs_operator(RecoveryDiagnosis(**facts)) != is_automatic

@@ -9,7 +9,7 @@ from cdc.outbox import DEFAULT_TOPIC, Columns, EventMapping, TableName, Template
 from cdc.relay.assembler import BATCH_BYTES, Assembler
 from cdc.relay.batching import ReplicationSource
 from cdc.relay.checkpoint import Checkpointer
-from cdc.relay.pump import Relay
+from cdc.relay.relay import Relay
 from cdc.runtime_state import RuntimeState
 from cdc.sources.slot.streaming.relations import RelationCache
 from cdc.table.catalog.source_config import SourceInfo

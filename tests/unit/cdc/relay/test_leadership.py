@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from cdc.outbox import TableName
 from cdc.position import ServerState
-from cdc.sources.slot.verification.lease import history_of
+from cdc.sources.slot.verification.state import history_of
 from slots.lsn import Lsn
 
 SERVER = ServerState(

@@ -34,7 +34,7 @@ from tests.waiting import eventually
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
-    from cdc.relay.pump import Relay
+    from cdc.relay.relay import Relay
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 

@@ -9,7 +9,7 @@ import pytest
 from aiokafka.protocol.metadata import MetadataRequest
 
 from cdc.errors import RecordRefused, SinkUncertain
-from cdc.sinks.kafka.encoding import partition_of
+from cdc.sinks.kafka.partitioner import partition_of
 from cdc.sinks.kafka.sink import KafkaSink
 from tests.integration.sinks.kafka.events import (
     batch,

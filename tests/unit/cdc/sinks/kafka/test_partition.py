@@ -7,7 +7,12 @@ from aiokafka.partitioner import murmur2 as reference
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cdc.sinks.kafka.encoding import PARTITIONERS, murmur2, partition_of, python_murmur2
+from cdc.sinks.kafka.partitioner import (
+    PARTITIONERS,
+    murmur2,
+    partition_of,
+    python_murmur2,
+)
 
 # Key, hash as int32, and partition out of 3, 10, 12 and 50.
 TABLE = [

@@ -15,7 +15,7 @@ from cdc.outbox import Event
 from cdc.outbox.event import ColumnTime, with_detected_headers
 from cdc.sinks.kafka.client.batches import RecordBatch, pack, spread
 from cdc.sinks.kafka.client.topics import Topic
-from cdc.sinks.kafka.encoding import partition_of
+from cdc.sinks.kafka.partitioner import partition_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

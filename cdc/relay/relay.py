@@ -1,0 +1,231 @@
+"""Runs the pump and the checkpoints of one session, and shuts them down in order.
+
+A position is stored only when every event before it is acknowledged, and the slot is
+confirmed only up to the stored position. An error moves neither.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Final
+
+from cdc.errors import (
+    CdcError,
+    DecodingFailed,
+    Paused,
+    SinkUncertain,
+    StreamLost,
+    TableAltered,
+    Undelivered,
+)
+from cdc.position.window import Window
+from cdc.relay.pump import Pump
+from slots.errors import SlotError
+from slots.text import counted
+
+if TYPE_CHECKING:
+    from cdc.parking.delivery import Parking
+    from cdc.position import Position
+    from cdc.relay.checkpoint import Checkpointer
+    from cdc.relay.source import LiveSource
+    from cdc.runtime_state import RuntimeState
+    from cdc.sinks import Sink
+    from slots.lsn import Lsn
+
+LOST_GRACE_S: Final = 1.0
+"""How long to wait for acknowledgements after the stream is lost."""
+
+LAST_WRITE_S: Final = 5.0
+"""The time limit for storing the position at the end of a failed session."""
+
+MIN_LAST_WRITE_S: Final = 0.5
+"""The time that the final write gets even if the shutdown grace period is used up."""
+
+
+class Relay:
+    """Runs the pump and the checkpointer for one attempt to publish.
+
+    Args:
+        source: provides the batches, and is told each stored position.
+        sink: already open.
+        checkpointer: stores a position before the source confirms it.
+        runtime: reports on the window of events in flight.
+        window_bytes: the limit on data in flight, which one batch may exceed.
+        parking: handles rejected events; None if nothing is or can be parked.
+
+    """
+
+    def __init__(
+        self,
+        *,
+        source: LiveSource,
+        sink: Sink,
+        checkpointer: Checkpointer,
+        runtime: RuntimeState,
+        window_bytes: int,
+        parking: Parking | None = None,
+    ) -> None:
+        self._source = source
+        self._sink = sink
+        self._checkpointer = checkpointer
+        self._window = runtime.window = Window(window_bytes, source.confirmed)
+        carried = parking.carry(source) if parking else source
+        self._pump = Pump(
+            carried,
+            parking or sink,
+            self._window,
+            checkpointer.acknowledge,
+            orders_across_topics=sink.orders_across_topics,
+        )
+        self._limit: asyncio.Timeout | None = None
+        self._is_stopping = False
+        self._reason: Exception | None = None
+
+    @property
+    def confirmed(self) -> Lsn:
+        """Every event up to here is acknowledged and the position stored."""
+        return self._source.confirmed
+
+    @property
+    def position(self) -> Position:
+        """The stored position."""
+        return self._checkpointer.position
+
+    @property
+    def unacknowledged(self) -> int:
+        """The number of events that were published but are not acknowledged yet."""
+        return self._window.events
+
+    def stop(self, *, grace_s: float, reason: Exception | None = None) -> None:
+        """Stop reading, and let :meth:`run` drain and return within ``grace_s``.
+
+        If there is a ``reason``, :meth:`run` raises it after draining.
+        """
+        self._is_stopping = True
+        self._reason = self._reason or reason
+        self._set_deadline(grace_s)
+        self._pump.stop()
+        self._sink.wind_down(grace_s)
+
+    def _set_deadline(self, limit_s: float) -> None:
+        """Set a deadline for the rest of the run, unless it has an earlier one."""
+        if self._limit is not None and not self._limit.expired():
+            due_at = asyncio.get_running_loop().time() + limit_s
+            self._limit.reschedule(min(due_at, self._limit.when() or due_at))
+
+    async def run(self, *, grace_s: float) -> None:
+        """Publish until :meth:`stop` is called or something fails.
+
+        Either way, events in flight get ``grace_s`` to be acknowledged, and the server
+        is told the final position.
+
+        Raises:
+            CdcError: what ended the session.
+            Undelivered: events were still unacknowledged after the grace period.
+            TableAltered: only if every event is acknowledged and the position stored.
+
+        """
+        reason: Exception | None = None
+        try:
+            async with (
+                asyncio.timeout(None) as self._limit,
+                asyncio.TaskGroup() as group,
+            ):
+                group.create_task(self._checkpointer.run(), name="checkpointer")
+                watcher = group.create_task(
+                    self._set_deadline_at_end(grace_s), name="stream-watcher"
+                )
+                async with self._pump:
+                    reason = await self._run_pump()
+                    self._set_deadline(grace_s)
+                watcher.cancel()
+                self._leave_time_for_write()
+                self._checkpointer.close()
+        except TimeoutError:
+            reason = reason or self._reason or self._source.failure
+            reason = reason or self._deadline_error(grace_s)
+        except ExceptionGroup as failed:
+            reason = _first(failed)
+        finally:
+            last_write_s = self._last_write_s()
+            self._limit = None
+        reason = await self._store_last(reason, last_write_s)
+        await self._source.finish(limit_s=max(1.0, grace_s / 2))
+        is_drained = not self.unacknowledged and self._checkpointer.is_up_to_date
+        if isinstance(reason, TableAltered | Paused) and not is_drained:
+            raise StreamLost(str(reason))
+        if reason is not None:
+            raise reason
+
+    def _leave_time_for_write(self) -> None:
+        """At shutdown, move the deadline so that a slow store can finish its write."""
+        limit = self._limit
+        if self._is_stopping and limit is not None and not limit.expired():
+            due_at = asyncio.get_running_loop().time() + self._checkpointer.write_s
+            limit.reschedule(max(due_at, limit.when() or due_at))
+
+    def _last_write_s(self) -> float:
+        """Return the time limit of the final write; at shutdown, the time left."""
+        deadline = None if self._limit is None else self._limit.when()
+        if not self._is_stopping or deadline is None:
+            return LAST_WRITE_S
+        left_s = deadline - asyncio.get_running_loop().time()
+        return max(MIN_LAST_WRITE_S, self._checkpointer.write_s, left_s)
+
+    async def _store_last(
+        self, reason: Exception | None, limit_s: float
+    ) -> Exception | None:
+        """Store the acknowledged position; return the error that ends the session.
+
+        An earlier error takes precedence over a failed write, which only causes
+        duplicates.
+        """
+        try:
+            async with asyncio.timeout(limit_s):
+                await self._checkpointer.finish()
+        except TimeoutError:
+            late = f"the position was not stored within {limit_s:.1f} s"
+            return reason or SinkUncertain(late)
+        except (CdcError, SlotError) as exc:
+            return reason or exc
+        return reason
+
+    def _deadline_error(self, grace_s: float) -> CdcError:
+        if not self.unacknowledged:
+            return SinkUncertain(f"the position was not stored within {grace_s:g} s")
+        return Undelivered(
+            f"stopped with {counted(self.unacknowledged, 'event')}"
+            " unacknowledged after"
+            f" {grace_s:g} s; the position stays at {self._window.position}"
+        )
+
+    async def _run_pump(self) -> Exception | None:
+        """Run the pump, and return its error, so that the caller can still drain."""
+        try:
+            await self._pump.run()
+        except Exception as exc:  # noqa: BLE001 - run() raises it after draining
+            return exc
+        failure = self._source.failure
+        if isinstance(failure, DecodingFailed):
+            # Let the next session report the failure. This one would blame the open
+            # transaction, although the undecodable one may come later.
+            return self._reason
+        # A stop that coincides with a failure must not hide the failure.
+        return failure or self._reason
+
+    async def _set_deadline_at_end(self, grace_s: float) -> None:
+        """Set a deadline once the stream has ended, wherever the pump is blocked.
+
+        A server that is shutting down waits for the relay to disconnect.
+        """
+        await self._source.ended.wait()
+        # If the stream is lost, no acknowledgement can be confirmed. Wait briefly; the
+        # events will be redelivered.
+        is_lost = isinstance(self._source.failure, StreamLost)
+        self._set_deadline(LOST_GRACE_S if is_lost else grace_s)
+
+
+def _first(group: ExceptionGroup[Exception]) -> Exception:
+    """Return the first error in a possibly nested exception group."""
+    error = group.exceptions[0]
+    return _first(error) if isinstance(error, ExceptionGroup) else error

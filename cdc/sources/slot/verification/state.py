@@ -1,0 +1,329 @@
+"""Reads the server, the slot and the stored position, without taking the lock."""
+
+from __future__ import annotations
+
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, TypeVar
+
+from cdc.errors import FirstStart, RequirementMissing
+from cdc.outbox.event_position import EventPosition
+from cdc.position import (
+    Position,
+    changed_since,
+    first_position,
+    on_own_timeline,
+    resumed,
+    waits_for_promotion,
+)
+from cdc.position.publication_changes import NAME, renamed_tables, with_current_owner
+from cdc.position.verification import refuse_older_timeline
+from cdc.relay.leadership import (
+    PREPARED,
+    QUERY_TIMEOUT_S,
+    UnreadablePosition,
+    WrongSource,
+    begun_position,
+    parse_stored,
+    store_position,
+)
+from cdc.relay.ownership import NameTaken
+from cdc.sources.slot.verification.ownership import require_own_slot
+from cdc.sources.slot.verification.recreated_slot import recreated_because
+from cdc.sources.slot.verification.requirements import require
+from cdc.sources.slot.verification.server_checks import second_slot
+from cdc.table.catalog.history import (
+    oldest_catalog,
+    read_server_state,
+    sample,
+)
+from cdc.table.published.coverage import cover
+from slots.catalog import get_slot
+from slots.errors import ServerUnavailable, SlotBusy
+from slots.lsn import Lsn
+from slots.postgres import connect
+from slots.state.causes import describe_consumer
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+
+    from cdc.outbox import TableName
+    from cdc.position import ServerState, TransactionSample
+    from cdc.relay.config import RelayConfig
+    from cdc.sinks import PositionStore, StoredPosition
+    from slots.postgres import Connection, Target
+    from slots.state import Slot
+
+Kind = TypeVar("Kind", bound="SlotState")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SlotState:
+    """A relay's stored position, and the current state of its server.
+
+    Attributes:
+        connection: an ordinary connection.
+        replication: a replication connection that is not streaming yet.
+        sample: the server's current snapshot and WAL position; None on a standby. It
+            must be taken before the publication is read.
+        refusal: why the name or the slot is not this relay's, if it is not.
+
+    """
+
+    config: RelayConfig
+    positions: PositionStore
+    connection: Connection
+    replication: Connection
+    stored: StoredPosition | None
+    sample: TransactionSample | None
+    server: ServerState
+    refusal: NameTaken | None = None
+
+    def position(self) -> Position | None:
+        """Return the stored position, None when the relay has never run.
+
+        Raises UnreadablePosition, NameTaken, OlderTimeline, and ServerUnavailable for a
+        standby that is yet to be promoted.
+        """
+        position = begun_position(self.stored)
+        # A mistyped table name is reported as a missing table.
+        if self.refusal and any(table.oid for table in self.server.catalog.tables):
+            raise self.refusal
+        if position is not None and position.polling.poll is not None:
+            raise WrongSource(position.name, stored="polling", configured="slot")
+        waits = position and waits_for_promotion(position, self.server)
+        if waits:
+            raise ServerUnavailable(
+                f"the server is a standby: it {waits}",
+                hint="the relay waits; to reach the primary, list every host in the"
+                " DSN, with target_session_attrs=read-write",
+            )
+        if position is not None and not self.config.accepts_older_timeline:
+            refuse_older_timeline(position, self.server)
+        return position and on_own_timeline(position, self.server)
+
+    def first_position(self) -> Position:
+        """Return the position for a first start, which begins at the slot's LSN.
+
+        If `cdc adopt` has taken the slot over from another relay, the position keeps
+        that relay's epoch.
+        """
+        source = self.config.source
+        first = first_position(
+            self.config.name, self.server, slot=source.slot, plugin=source.plugin
+        )
+        if self.stored is not None and self.stored.term == PREPARED:
+            with suppress(UnreadablePosition):  # reported when the position is used
+                return replace(first, epoch=parse_stored(self.stored).epoch)
+        return first
+
+    def resumed(self, position: Position) -> Position:
+        """Return a stored position adapted to this server, with the next term."""
+        source = self.config.source
+        return resumed(position, self.server, slot=source.slot, plugin=source.plugin)
+
+    async def write(self, position: Position) -> Position:
+        """Timestamp and store a position; return it as stored."""
+        return await store_position(self.positions, position)
+
+    async def cover(
+        self,
+        position: Position,
+        tables: Mapping[TableName, int],
+        *,
+        is_slot_new: bool = False,
+    ) -> Position:
+        """Return a position that lists these tables as published; see :func:`cover`."""
+        column = self.config.source.time_column
+        return await cover(
+            self.connection, position, tables, column, is_quiet=is_slot_new
+        )
+
+    async def left_out(self, tables: Mapping[TableName, int]) -> str:
+        """Describe the rows that a first start may miss; empty if there are none.
+
+        A slot sends a row only if its table was in the publication when the row was
+        written. Unless `cdc init` created both the slot and the publication, nothing
+        has monitored the publication since the slot was created.
+        """
+        first, slot = self.first_position(), self.config.source.slot
+        if self._prepared(first) is not first:
+            return ""
+        prepared = parse_stored(self.stored) if self.stored else None
+        if prepared and prepared.coverage.covered and prepared.end_lsn < first.end_lsn:
+            return (
+                f"slot {slot} was created at {prepared.end_lsn} and is at"
+                f" {first.end_lsn} now: another program has read or advanced it"
+            )
+        before = prepared.identity.fingerprint if prepared else {}
+        if renamed := renamed_tables(before, self.server.publication):
+            return (
+                f"{' and '.join(renamed)}: changed since slot {slot} was created; rows"
+                " committed under another name are not in the stream"
+            )
+        xmin = await oldest_catalog(self.connection, slot)
+        changed = xmin and changed_since(self.server.publication, xmin)
+        if not changed:
+            return ""
+        covered = (await self.cover(first, tables)).coverage.covered
+        if not any(table.gaps for table in covered):
+            return ""  # there are no rows
+        return (
+            f"{' and '.join(changed)}: changed in the publication since slot {slot} was"
+            " created; rows committed before that may not be in the stream"
+        )
+
+    def _prepared(self, first: Position) -> Position:
+        """Add the tables that :func:`prepare` recorded to the first position.
+
+        Returns ``first`` itself if nothing was recorded, or if the server, the slot or
+        the publication has changed since.
+        """
+        if self.stored is None:
+            return first
+        prepared = parse_stored(self.stored)
+        # Release 0.1.0 did not store table names.
+        names = {
+            k: v for k, v in first.identity.fingerprint.items() if k.startswith(NAME)
+        }
+        recorded = {**names, **prepared.identity.fingerprint}
+        prepared = prepared.with_identity(
+            fingerprint=with_current_owner(recorded, first.identity.fingerprint)
+        )
+        is_same = prepared.end_lsn == first.end_lsn and all(
+            getattr(prepared.identity, part) == getattr(first.identity, part)
+            for part in ("system_id", "timeline", "slot", "fingerprint")
+        )
+        return (
+            first.with_coverage(covered=prepared.coverage.covered) if is_same else first
+        )
+
+
+def slot_in_use(slot: Slot) -> SlotBusy:
+    """Return the error for a slot that has another consumer."""
+    return SlotBusy(
+        f"slot {slot.name} is in use by {describe_consumer(slot)}",
+        hint="this relay takes over once it is free; to run both, set"
+        f" CDC_SLOT__NAME={second_slot(slot.name)} here, then `cdc init` and `cdc run`",
+    )
+
+
+def _first_start(slot: str, *, is_there: bool) -> FirstStart | RequirementMissing:
+    if not is_there:
+        return FirstStart(f"slot {slot} is created with a snapshot of the outbox")
+    return RequirementMissing(
+        f"slot {slot} exists, but this relay has no stored position: rows from before"
+        " the slot would be missing, and only a new slot comes with a snapshot",
+        # Dropping the slot would lose events whose rows are already deleted.
+        hint="start with CDC_SNAPSHOT=never, which resumes at the slot; then, for"
+        " the rows from before it: cdc replay --since 1970-01-01 --yes",
+    )
+
+
+def _readable(stored: StoredPosition | None) -> Position | None:
+    try:
+        return begun_position(stored)
+    except UnreadablePosition:
+        return None  # reported when the position is used
+
+
+async def prepare(state: SlotState) -> None:
+    """Record which tables have rows when a slot is created, for the first start.
+
+    Otherwise rows written before that start could not be distinguished from rows that
+    predate the slot.
+    """
+    tables = (await require(state.connection, state.config.source)).tables
+    first = state.first_position()
+    position = await state.cover(first, tables, is_slot_new=True)
+    await state.write(replace(position, term=PREPARED))
+
+
+@asynccontextmanager
+async def inspect(
+    config: RelayConfig, positions: PositionStore
+) -> AsyncIterator[SlotState]:
+    """Read a relay's state without taking its lock; it may be running."""
+    async with open_connections(config.target) as (connection, replication), positions:
+        # A running relay stores a position and then confirms it. If the slot were read
+        # after the position, it could be ahead, as if someone else had moved it.
+        slot = await get_slot(connection, config.source.slot)
+        state = await read_state(SlotState, config, positions, connection, replication)
+        yield replace(state, server=replace(state.server, slot=slot))
+
+
+@asynccontextmanager
+async def open_connections(
+    target: Target,
+) -> AsyncIterator[tuple[Connection, Connection]]:
+    """Open an ordinary and a replication connection."""
+    async with AsyncExitStack() as stack:
+        connection = await connect(target)
+        # Its context manager would send COMMIT, which fails while streaming.
+        stack.push_async_callback(connection.close)
+        replication = await connect(target, replication=True)
+        stack.push_async_callback(replication.close)
+        yield connection, replication
+
+
+async def read_state(
+    kind: Callable[..., Kind],
+    config: RelayConfig,
+    positions: PositionStore,
+    connection: Connection,
+    replication: Connection,
+) -> Kind:
+    stored = await positions.read(config.name)
+    known = _readable(stored)
+    async with replication.within(QUERY_TIMEOUT_S):
+        taken = await sample(connection)
+        server = await read_server_state(connection, replication, config.source, known)
+    if known is not None:
+        server = replace(
+            server,
+            published=await _published(positions, known, server),
+            slot_recreated=await recreated_because(
+                connection, config, known, server, is_leader=kind is not SlotState
+            ),
+        )
+    refusal = None
+    try:
+        await require_own_slot(
+            connection, config, positions, stored, is_leader=kind is not SlotState
+        )
+    except NameTaken as exc:
+        refusal = exc
+    return kind(
+        config=config,
+        positions=positions,
+        connection=connection,
+        replication=replication,
+        stored=stored,
+        sample=taken,
+        refusal=refusal,
+        server=server,
+    )
+
+
+async def _published(
+    positions: PositionStore, known: Position, server: ServerState
+) -> Lsn | None:
+    """After a failover, return the commit LSN of the newest event in the sink.
+
+    A relay that died with the primary may have published beyond its stored position.
+    """
+    if known.identity.timeline not in server.switches:
+        return None
+    newest = await positions.newest_published()
+    if not newest:
+        return None
+    epoch, commit_lsn, _ = EventPosition.parse(newest)
+    return Lsn(commit_lsn) if epoch == known.epoch_at(commit_lsn) else None
+
+
+def history_of(server: ServerState, tables: Sequence[TableName]) -> str:
+    """Return a token that changes whenever event positions may be reused."""
+    # A restored disk keeps its system identifier and timeline, hence the start time. A
+    # different set of tables changes how a transaction's events are numbered.
+    start = f"{server.system_id}.{server.timeline}.{server.started_us}"
+    return " ".join([start, *sorted(map(str, tables))])
