@@ -163,3 +163,15 @@ def test_ci_runs_the_readme_test_command_and_then_the_rest() -> None:
 
     assert commands == ["make check", "make test", "make test-rest"]
     assert f"```\n{commands[1]}\n```" in tests
+
+
+def test_every_pure_module_has_both_the_coverage_gate_and_the_import_contract():
+    paths = PROJECT["tool"]["coverage"]["report"]["include"]
+    [contract] = [
+        contract
+        for contract in PROJECT["tool"]["importlinter"]["contracts"]
+        if "asyncio" in contract.get("forbidden_modules", ())
+    ]
+
+    modules = {re.sub(r"/\*$|\.py$", "", path).replace("/", ".") for path in paths}
+    assert set(contract["source_modules"]) == modules
