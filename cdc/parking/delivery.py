@@ -56,7 +56,10 @@ POLLS_PER_CHECK: Final = 15
 """After this many polls, the relay also checks that the parking store still exists."""
 
 LIMIT_S: Final = 5.0
-"""For this long, events larger than a rejected one are rejected without being sent."""
+"""How long a topic's size limit is remembered after an event has exceeded it.
+
+During that time, events that reach the limit are rejected without being sent.
+"""
 
 REREAD_AFTER_S: Final = 600.0
 """After this long without leading, a relay rereads the parking store from the start.
@@ -150,10 +153,11 @@ class Parking:
         self._is_due = self._is_stale = False
 
     def for_history(self, history: str) -> Self:
-        """Drop cached state if the ``history`` token has changed; return self.
+        """Drop cached state after a failover or restore; return self.
 
-        The token changes on a failover or restore. The new server may lack parked
-        events, and may have different events at the positions that were rejected.
+        ``history`` is a string that identifies the server's WAL history, and changes in
+        both cases. The new server may lack parked events, and may have different events
+        at the positions that were rejected.
         """
         if history != self._history:
             self._history, self._left_at = history, -math.inf
@@ -196,7 +200,11 @@ class Parking:
 
     @property
     def is_needed(self) -> bool:
-        """Whether batches must pass through parking; valid after :meth:`refusals`."""
+        """Whether the stream's batches must pass through this object.
+
+        They can bypass it if ``CDC_ON_REFUSED=stop`` and nothing is parked, skipped or
+        requested by an operator. Call :meth:`refusals` first.
+        """
         has_work = self.log.held or self.log.requests or self._refusals.is_needed
         return self._settings.policy != "stop" or bool(has_work)
 
@@ -226,9 +234,9 @@ class Parking:
         True means that the relay can continue by itself: after reconnecting, it parks
         or skips the event, or leaves it parked, instead of sending it again.
 
-        False means that it must stop. Either ``CDC_ON_REFUSED=stop`` leaves it to an
-        operator what to do with the event, or the same error would recur, because it
-        names no event or one that is already remembered.
+        False means that the relay must stop. With ``CDC_ON_REFUSED=stop``, an operator
+        has to decide about the event. Reconnecting is also useless if the error names
+        no event, or one that is already remembered, because the error would recur.
         """
         position = rejection.event_position
         is_parked = position in self.log.events
@@ -253,7 +261,9 @@ class Parking:
         return f"to continue without this event: {first}cdc parked park {position}"
 
     def refusals(self, start: Lsn, position: Position) -> Refusals:
-        """Return the filter that marks which events from LSN ``start`` on to withhold.
+        """Return the filter that keeps parked and rejected events from the sink.
+
+        ``start`` is the LSN at which the stream begins.
 
         Raises SinkDenied or ParkingLost if the stored position refers to parked or
         skipped events that cannot be read.
@@ -303,7 +313,10 @@ class Parking:
         return self
 
     async def _listen(self, place: ParkingPlace) -> None:
-        """Poll the store for operators' commands; all other records are our own."""
+        """Poll the parking store for what ``cdc parked`` commands have written.
+
+        The relay wrote its other records itself, so they need not be applied again.
+        """
         heard_to, failure = self._store.read_to, ""
         for look in itertools.count(1):
             await asyncio.sleep(REQUEST_POLL_S)
@@ -342,7 +355,11 @@ class Parking:
         self._refusals.forget_limits()
 
     def _prefix(self, lsn: Lsn) -> str:
-        """Return a string that sorts after the positions of events before ``lsn``."""
+        """Return the part of ``cdc.position`` that a commit at ``lsn`` would have.
+
+        It consists of the epoch and the LSN. The position of every event that committed
+        earlier sorts below this string.
+        """
         return transaction_of(self._position.epoch_at(lsn), lsn)
 
     # Methods that the pump calls on its source

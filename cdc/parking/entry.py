@@ -70,7 +70,10 @@ class Entry(NamedTuple):
     event_type: str = ""
 
     def is_from(self, epoch: int) -> bool:
-        """Return whether the event was read in ``epoch``, so its xid is valid there."""
+        """Return whether the entry has an xid, and its position is in ``epoch``.
+
+        An xid from another epoch is not comparable, because a restore reuses xids.
+        """
         return bool(self.xid) and epoch_of(self.position) == epoch
 
     def facts(self) -> dict[str, Any]:
@@ -154,7 +157,11 @@ def epoch_of(event_position: str) -> int:
 
 
 class XidRange(NamedTuple):
-    """The range of 32-bit xids of some events, and the oldest event's position."""
+    """Summarizes a set of events by their oldest and newest 32-bit xid.
+
+    ``position`` is the lowest ``cdc.position`` among the events. ``first`` is 0 if the
+    xid of any of them is unknown.
+    """
 
     position: str
     first: int

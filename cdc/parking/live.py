@@ -70,7 +70,10 @@ class LiveRejections:
             self._blocked.add(self._key(event))
 
     def withhold(self, event: Event) -> bool:
-        """Withhold an event if an earlier one with its key is parked; True if so."""
+        """Hold an event back if an earlier one with its key is parked.
+
+        Returns True if the sink must not send it. :meth:`flush` then parks it too.
+        """
         if not self._blocked or self._key(event) not in self._blocked:
             return False
         if not self._release.keep_parked(position_of(event.headers)):

@@ -47,25 +47,32 @@ _LARGE_BYTES: Final = 1 << 20
 _BEFORE_VALUE: Final = re.compile(rb'\],(?:"checksum":\d+,"value"|"row"):')
 _SEPARATOR: Final = "#"
 REQUEST: Final = "?"
-"""Precedes the name of an operator's request; no position starts with it."""
+"""The name prefix of a record that holds an operator's request.
+
+A parked event's record is named by its position, which never starts with this.
+"""
 
 BEGAN: Final = "!"
 """The name of the record that holds the start time of the current retry."""
 
 SETTLED: Final = "~"
-"""Precedes the position in the name of a record that holds an event's outcome.
+"""The name prefix of a record that holds an event's outcome; its position follows.
 
 The event was skipped, discarded, or published from a corrected row.
 """
 
 CORRECTION: Final = "+"
-"""Precedes the position of a parked event whose corrected row is to be delivered."""
+"""The name prefix of a record that holds a corrected event; its position follows.
+
+An operator has updated the row of a parked event, and the retry sends this version.
+"""
 
 FAILURE: Final = "*"
-"""Precedes the position in the name of a record that says why a retry has failed.
+"""The name prefix of a record that says why a retry failed; the position follows.
 
-The event's own record is not rewritten, which would move it after its successors. This
-one has no version, so that earlier releases ignore it.
+The reason is stored separately, because rewriting the event's own record would move it
+behind later events in the log. This record has no format version, so that earlier
+releases ignore it.
 """
 
 REMOVED: Final = "="
@@ -85,7 +92,9 @@ class Row(NamedTuple):
 
 
 class RejectedEvent(Event):
-    """An event withheld from the sink, marked by an empty (and thus illegal) topic.
+    """A placeholder in a batch, for an event that must not be sent to the sink.
+
+    It is recognized by its empty topic, which no real event can have.
 
     Attributes:
         reason: why it is withheld; empty if it is already parked.
@@ -108,7 +117,10 @@ class RejectedEvent(Event):
         return None if self.event is None else self.event.topic
 
     def head(self, scope: Scope) -> ParkedHead:
-        """Return the scope and key that determine which later events it blocks."""
+        """Return the key whose later events this one blocks while it is parked.
+
+        ``scope`` gives the group, usually the topic, within which the key is ordered.
+        """
         topic = self.wanted_topic
         return ParkedHead(
             topic and scope(topic, self.headers), self.key, self.is_behind
@@ -334,7 +346,10 @@ class ParkedLog:
                 known.pop(name, None)
 
     def wanted(self, ask: str) -> dict[str, set[str]]:
-        """Map each request of one kind, such as ``retry``, to its events' positions."""
+        """Return the event positions that operators have asked for, by request name.
+
+        ``ask`` selects the kind of request: ``retry``, ``discard`` or ``park``.
+        """
         return {
             name: set(self.events) if "all" in request else {*request["events"]}
             for name, request in self.requests.items()

@@ -7,7 +7,11 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple, TypeAlias
 
 Scope: TypeAlias = Callable[[str, Sequence[tuple[str, bytes | None]]], str]
-"""Given a topic and headers, names the group within which a key is ordered."""
+"""A function that returns the group of events within which a sink orders each key.
+
+It takes an event's topic and headers. For Kafka, the group is the topic. RabbitMQ keeps
+an aggregate's events in order across several routing keys.
+"""
 
 
 def by_topic(topic: str, _headers: object) -> str:

@@ -31,9 +31,10 @@ _HELD: Final = (Outcome.PARKED, Outcome.SKIPPED)
 
 
 def is_unique(event_id: str) -> bool:
-    """Return whether an id identifies an event by itself.
+    """Return whether an event id is globally unique: a random or time-based UUID.
 
-    A restored sequence repeats its numbers, and other tables have the same ones.
+    A serial number is not. Another table can have the same number, and a sequence
+    repeats its numbers after a restore.
     """
     return _UNIQUE.fullmatch(event_id) is not None
 
@@ -109,10 +110,11 @@ class Outcomes:
         is_in_gap: bool,
         is_passed: bool = False,
     ) -> Outcome:
-        """Return the outcome of a row, given its full transaction id.
+        """Return the outcome of a row's event, given its 64-bit transaction id.
 
-        A row is pending unless its xid is below the stored horizon, or the caller knows
-        that it ``is_passed``.
+        ``is_in_gap`` means that the row is in an xid range that the relay may have
+        missed. A row whose xid is at or above the stored horizon is pending, unless the
+        caller sets ``is_passed`` because it knows that the relay has moved past it.
         """
         if entry := self.entry_of(event_id, key):
             return entry.outcome
@@ -130,11 +132,16 @@ class Outcomes:
         return [one for some in self._by_id.get(event_id, {}).values() for one in some]
 
     def entry_of(self, event_id: str, key: bytes | None) -> Entry | None:
-        """Return the entry that explains why a row may be absent from the sink."""
+        """Return the record that a row's event was parked, skipped or discarded.
+
+        Returns None if there is no such record.
+        """
         return next(iter(self._candidates(event_id, key)), None)
 
     def claim(self, event: Event, table: str, xid: int) -> Entry | None:
-        """Return the parked, skipped or discarded entry that is certainly this event's.
+        """Return the record that this very event was parked, skipped or discarded.
+
+        Returns None unless the match is certain.
 
         Each entry is returned only once. The match is stricter than that of
         :meth:`entry_of`, because recovery may leave a matching row unpublished.

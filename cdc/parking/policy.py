@@ -48,8 +48,9 @@ class Refusals:
         policy: what happens to an event that cannot be delivered.
         parks_key: whether later events with its key are parked, too.
         parked: the parked events by position, in order.
-        ids: the ids of those that the stream may redeliver, by position. After a change
-            of the outbox tables, another event may have the same position.
+        ids: the ids of the parked events that the stream may redeliver, by position.
+            After a change of the outbox tables, another event may have the same
+            position.
         refused: by position, why the sink rejected an event or an operator parked it.
         limits: by topic, the payload size from which events are rejected without being
             sent.
@@ -134,7 +135,10 @@ class Refusals:
         return bool(self._keys or self._reasons or self._unsorted or self._limits)
 
     def sort(self, events: Sequence[Event]) -> list[Event]:
-        """Return the events in order, with placeholders for those not to deliver."""
+        """Replace each event that must not be sent with a ``RejectedEvent``.
+
+        The returned list has the same order as ``events``.
+        """
         if self._reasons and events and position_of(events[0].headers) > self._newest:
             self._reasons.clear()  # the stream has passed all of them
         if self._reasons:
@@ -168,7 +172,10 @@ class Refusals:
         return rejected
 
     def _reason(self, event: Event, position: str) -> str | None:
-        """Return why to withhold an event: empty if already parked, None to send it."""
+        """Return why an event must not be sent, or None if it may be.
+
+        The reason is an empty string if the event is already in the parking store.
+        """
         reason = self._reasons.get(position)
         if reason == "" and not self._is_parked(event, position):
             reason = None
@@ -191,7 +198,11 @@ class Refusals:
         return self._ids.get(position, event.event_id) == event.event_id
 
     def _firsts(self, event: Event) -> list[str]:
-        """Return the positions of the first parked events that may block this one."""
+        """Return the positions from which parked events block this event's key.
+
+        There are at most two: that of the key's oldest parked event in the same scope
+        (usually the topic), and that of its oldest parked row whose topic is unknown.
+        """
         if event.key is None:
             return []
         # A row whose topic is unknown blocks its key in every topic.

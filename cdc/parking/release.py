@@ -259,7 +259,11 @@ class Release:
         return found
 
     async def _answer(self) -> None:
-        """Answer each request whose deliveries are complete, and clean up."""
+        """Write the result of each operator's request whose retries have finished.
+
+        The waiting command reads it from the parking store. This also records why
+        retries have failed, and deletes the records that are no longer needed.
+        """
         async with self._lock:
             if self._is_running:
                 return

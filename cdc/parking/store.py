@@ -232,7 +232,7 @@ class ParkingStore:
                 _report(event)
 
     async def release(self, positions: Collection[str]) -> None:
-        """Delete the parked events at these positions, and what refers to them."""
+        """Delete these parked events, with their corrections and failure reasons."""
         await self.write(self._removal(self._records_of(positions)))
 
     async def record_failures(self, reasons: Mapping[str, str]) -> None:

@@ -15,6 +15,8 @@ Start at ``record``, which defines what is stored. ``horizon``, ``gaps`` and
 ``attachments`` determine which rows may be unpublished. ``verification`` compares the
 position with a server, and ``publication_changes`` with the publication. ``resume``
 continues from the position.
+
+After a mismatch, ``diagnosis`` chooses the steps of the recovery.
 """
 
 from cdc.position.attachments import (

@@ -143,7 +143,10 @@ def gap_of_addition(position: Position, xid: int, lineage: Lineage) -> Gap:
 def _attachment(
     position: Position, xid: int, evidence: PartitionEvidence
 ) -> Attachment | None:
-    """Return a transaction's attachment; None if it created its partitions empty."""
+    """Return the limits of the rows that ``xid`` brought in with ATTACH PARTITION.
+
+    Returns None if the transaction is taken to have created new partitions instead.
+    """
     coverage = position.coverage
     if recorded := coverage.attachments_by_xid.get(xid):
         return recorded
@@ -165,7 +168,11 @@ def _attachment(
 
 
 def _restarted_before(position: Position, evidence: PartitionEvidence) -> int:
-    """Return an xid from which all transactions began after the last known restart."""
+    """Return an xid that was still unassigned at the server's last restart.
+
+    Transactions with this xid or a higher one began after that restart. Returns 0 if
+    the relay has seen no restart.
+    """
     check = position.coverage.partition_check
     if check is None:
         return 0

@@ -84,7 +84,10 @@ class RecoveryDiagnosis:
 
 
 def steps_for(found: RecoveryDiagnosis, *, skips: bool = False) -> tuple[Step, ...]:
-    """Return the steps that deliver every missing event, or skip them all."""
+    """Return the steps that publish the missing events and let the relay continue.
+
+    With ``skips`` (``--skip-missing``), they let it continue without those events.
+    """
     replay = () if skips else (Step.REPLAY,)
     if found.cause is None:
         return replay if found.has_unproven else ()
@@ -102,10 +105,14 @@ def steps_for(found: RecoveryDiagnosis, *, skips: bool = False) -> tuple[Step, .
 
 
 def needs_operator(found: RecoveryDiagnosis) -> bool:
-    """Return whether even ``CDC_ON_SLOT_LOSS=resnapshot`` does not allow the steps.
+    """Return whether an operator must decide, despite ``CDC_ON_SLOT_LOSS=resnapshot``.
 
-    A slot that is ahead of the relay may be another consumer's. After a promotion, it
-    is one that a failover manager has created in place of the lost slot.
+    The relay recovers by itself only if its slot is lost, the server has the same WAL
+    history, the loss is not a recurring one, and a resnapshot is the only step.
+
+    A slot that is ahead of the relay does not count as lost, because it may be another
+    consumer's. The exception is after a promotion, when a failover manager has created
+    it in place of the lost slot.
     """
     is_lost = found.cause in (
         MismatchCause.DROPPED,

@@ -39,7 +39,10 @@ _MAX_TOTAL_GAPS: Final = 3000
 
 
 class LeftOut(NamedTuple):
-    """The limits of a table's existing rows that may never have been published.
+    """Upper bounds on the xid and the time of a table's possibly unpublished rows.
+
+    Examples are the rows from before ``cdc init``, and those that a resnapshot with
+    ``--since`` did not read.
 
     Attributes:
         end: an exclusive upper bound on the rows' xids; 0 if there are no such rows.
@@ -224,11 +227,14 @@ def republished(
 def carried_over(
     position: Position, tables: Mapping[str, int], *, next_xid: int
 ) -> tuple[Covered, ...]:
-    """Return the coverage of a copy of the tables, on a server with other xids.
+    """Translate the tables' gaps for a copy of the database on another server.
 
-    ``tables`` gives their oids there, by name. Only the time of a gap's newest row
-    still applies, so a table's gaps become one that holds every row up to that time. A
-    table is omitted, and so unproven, if that time is unknown.
+    The gaps' xids mean nothing there, but the rows' timestamps are unchanged. So each
+    table gets at most one gap, which holds every row up to the newest time in its old
+    gaps. If that time is unknown, the table is left out of the result, and all its rows
+    count as possibly unpublished.
+
+    ``tables`` maps each table's name to its oid on the new server.
     """
     coverage, found = position.coverage, []
     attached = [
@@ -255,7 +261,10 @@ def _at(time_ms: int) -> Latest:
 def _covered(
     position: Position, left_out: Mapping[int, LeftOut], next_xid: int
 ) -> tuple[Covered, ...]:
-    """Return each table's coverage, given that only ``left_out`` is unpublished."""
+    """Return each table with its gaps cut off at the xid that ``left_out`` gives.
+
+    The caller knows that the rows from that xid on are published, or will be streamed.
+    """
     found = []
     for table, (end, latest) in left_out.items():
         known = position.coverage.by_table.get(table)
@@ -293,7 +302,10 @@ def _joined(gaps: Iterable[Gap], most: int = MAX_GAPS) -> tuple[Gap, ...]:
 
 
 def _later(one: Latest | None, other: Latest | None) -> Latest | None:
-    """Return the timestamp limit for two merged gaps; None if none holds for both."""
+    """Return the time of the newest row in two gaps that are being merged.
+
+    Returns None if either time is unknown, or the two come from different columns.
+    """
     if COPIED in (one, other):
         return COPIED
     if one is None or other is None:

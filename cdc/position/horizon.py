@@ -128,10 +128,12 @@ def horizon_at(position: Position, lsn: Lsn) -> int | None:
 def rewound(position: Position, lsn: Lsn) -> Position:
     """Return the position with its horizon and recorded snapshots reset to ``lsn``.
 
-    A server whose WAL may have diverged after that LSN may assign the later xids again.
-    It cannot assign that of the last event, if it has that event. This keeps the
-    horizon recent after a quiet period, when the snapshots from that time have been
-    dropped.
+    This is for a server whose WAL may have diverged after that LSN, and which may
+    therefore assign the later xids again.
+
+    If the last published event committed by ``lsn``, its xid cannot be reused, so the
+    horizon need not fall below it. That matters after a quiet period, when the
+    snapshots from the time of that event have been dropped.
     """
     samples = tuple(one for one in position.coverage.samples if one.lsn <= lsn)
     horizon, stored = horizon_at(position, lsn), position.coverage.horizon
@@ -144,10 +146,11 @@ def rewound(position: Position, lsn: Lsn) -> Position:
 
 
 def read_back_from_ms(position: Position, horizon: int) -> int:
-    """Return a time before which no transaction at or above ``horizon`` had ended.
+    """Return the time from which to search the sink for events of recent transactions.
 
-    In Unix milliseconds, by the server's clock. Returns 0 if none of the position's
-    recorded snapshots is old enough.
+    These are the transactions with an xid at or above ``horizon``; none of them had
+    ended before that time. It is in Unix milliseconds, by the server's clock, and 0 if
+    none of the position's recorded snapshots is old enough.
     """
     times = [
         sample.at_ms for sample in position.coverage.samples if sample.xmax <= horizon

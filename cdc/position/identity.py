@@ -115,7 +115,9 @@ def compare(
 
 
 def older_timeline(position: Position, *, system_id: str, timeline: int) -> str:
-    """Say that a server is on an older timeline than the position; empty if it is not.
+    """Return an error message if the server's timeline is older than the position's.
+
+    Otherwise, return an empty string.
 
     Timelines of different clusters are not comparable: ``pg_upgrade`` starts at 1. A
     value that a managed service hides is empty or 0.

@@ -38,9 +38,10 @@ def with_lost_topics(position: Position, noticed: Mapping[str, int]) -> Position
 def may_have_pruned_last_row(
     position: Position, *, keep_s: float | None, now_s: float
 ) -> bool:
-    """Return whether walferry itself may have deleted the last published event's row.
+    """Return whether retention may have deleted the last published event's row.
 
-    It deletes only rows below the horizon. Without ``keep_s``, nothing more is known,
+    Retention deletes a row only if its xid is below the horizon, and it is at least
+    ``keep_s`` old. If ``keep_s`` is not set, the row may have been pruned at any age,
     because ``cdc prune --keep`` may run from cron.
     """
     last, horizon = position.last_transaction, position.coverage.horizon

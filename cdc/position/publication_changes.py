@@ -23,30 +23,30 @@ if TYPE_CHECKING:
     from slots.lsn import Lsn
 
 PUBLICATION_PART: Final = "publication "
-"""The name prefix of the part for the publication itself."""
+"""Prefix of the fingerprint's key for the publication's own catalog row."""
 
 OWNER: Final = "owner of "
-"""The name prefix of the part for the publication's owner; its part's name follows.
+"""Prefix of the fingerprint's key for the owner, as in ``owner of publication p``.
 
 The version is ``OWNER DIGEST``, with a digest of the publication's oid and options. A
 new owner gives the publication a new row version, but cannot affect the stream.
 """
 
 ALL_TABLES: Final = "all tables"
-"""The part of a FOR ALL TABLES publication, which has the publication's version."""
+"""The fingerprint's key for FOR ALL TABLES; its version is the publication's."""
 
 STORAGE: Final = "storage of "
-"""The name prefix of the part for a table's storage; its name and columns follow.
+"""Prefix of the fingerprint's key for a table's storage; name and columns follow.
 
 SET UNLOGGED and SET LOGGED rewrite the table, and rows committed in between are never
 in the WAL.
 """
 
 ROW_FILTER: Final = "row filter of "
-"""The name prefix of the part for a table's row filter."""
+"""Prefix of the fingerprint's key for a table's row filter."""
 
 NAME: Final = "name of "
-"""The name prefix of the part for a table's name; the table's oid follows.
+"""Prefix of the fingerprint's key for a table's name; the table's oid follows.
 
 wal2json selects rows by the name that their table had when they were written. The
 version is ``XMIN OWNER NAME``, of the table's row type: that pg_type row is updated
@@ -115,10 +115,12 @@ def changed_parts(
 def with_current_owner(
     before: Mapping[str, str], now: Mapping[str, str]
 ) -> dict[str, str]:
-    """Return a fingerprint, updated for a change of the publication's owner.
+    """Return the fingerprint ``before``, adjusted so that a new owner is no change.
 
-    A new owner explains a new row version only if it is the same publication, with the
-    same options. Releases before 0.4.0 recorded no owner, so theirs explains nothing.
+    ``ALTER PUBLICATION ... OWNER TO`` gives the publication a new row version, but
+    cannot affect the stream. That version is accepted if the owner differs, and the
+    publication's oid and options do not. It is never accepted for a fingerprint from
+    before 0.4.0, which has no owner.
     """
     updated = dict(before)
     for part in filter(lambda one: one.startswith(OWNER), now):
@@ -159,12 +161,12 @@ def changed_since(now: Publication, xid: int) -> list[str]:
 
 
 def _xmin_of(version: str) -> str:
-    """Return the xid that created a part; empty if its version contains none."""
+    """Return the ``xmin`` in a catalog entry's version; empty if it has none."""
     return version.partition(":")[2]
 
 
 def _is_older(version: str, horizon: int | None) -> bool:
-    """Return whether a part was created by a transaction below the horizon."""
+    """Return whether a catalog entry was written by a transaction below ``horizon``."""
     xmin = _xmin_of(version)
     return bool(xmin) and horizon is not None and xids.precedes(int(xmin), horizon)
 

@@ -104,7 +104,12 @@ class SlotUse:
     tables: Sequence[OutboxTable] = ()
 
     def unserved(self) -> list[OutboxTable]:
-        """Return the outbox tables that neither this relay nor another slot covers."""
+        """Return other outbox tables that seem to have no slot, unless it is this one.
+
+        A slot is assumed to read the publication of the same name. Each remaining slot
+        with our plugin can account for one more publication (with wal2json, one more
+        table). If there are enough slots for all, the result is empty.
+        """
         theirs = [table for table in self.tables if not table.is_ours]
         names = {slot.name for slot in self.other_slots}
         served = [one for one in self.publications if one.name in names]

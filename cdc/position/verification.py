@@ -183,11 +183,15 @@ class SourceMismatch(OperatorNeeded):
 
     @property
     def loss(self) -> str:
-        """Identifies a slot loss that would recur; empty if no setting prevents it.
+        """The cause of a slot loss, as in ``invalidated:wal_removed``.
 
-        Every failover loses the slot if the standby has no copy of it, or only the
-        invalid one from its own time as the primary. Some servers also drop their slots
-        when they restart.
+        An automatic recovery stores this string, so that a second loss for the same
+        cause is left to an operator.
+
+        It is empty for other mismatches, and for losses that are to be expected. Every
+        failover loses the slot if the standby has no copy of it, or only the invalid
+        one from its own time as the primary. Some servers also drop their slots when
+        they restart.
         """
         known, server = self.position.identity, self.server
         if server is not None and server.timeline != known.timeline:
@@ -208,13 +212,17 @@ class SourceMismatch(OperatorNeeded):
 
     @property
     def commands(self) -> list[str]:
-        """The choices for the log, where scripts look for ``cdc adopt`` and its LSN."""
+        """The recovery commands, as they appear in the log.
+
+        ``cdc recover --skip-missing`` is given as ``cdc adopt --accept-gap LSN``,
+        because scripts look for that command and its LSN.
+        """
         adopt = f"cdc adopt --accept-gap {self.gap_end}"
         return [adopt if choice == _SKIP else choice for choice in self.choices]
 
     @property
     def diagnosis(self) -> RecoveryDiagnosis:
-        """What this mismatch says about the recovery."""
+        """The facts from which ``steps_for`` chooses how to recover."""
         position, server = self.position, self.server
         is_promoted = has_all = False
         if server is not None and position.identity.timeline in server.switches:
@@ -355,7 +363,7 @@ def verify_publication(
 
 
 def waits_for_promotion(position: Position, server: ServerState) -> str:
-    """Return why this standby cannot be verified yet; empty if the server can be.
+    """Return why the relay must wait for this standby; empty if it need not wait.
 
     A connection may reach a standby in the middle of a failover. A standby with its own
     slot, and WAL up to the relay's position, can be streamed from.
@@ -443,7 +451,11 @@ def _verify_history(position: Position, server: ServerState) -> None:
 
 
 def _published_after(switch: Lsn, position: Position, server: ServerState) -> str:
-    """Describe a published event's LSN after the timeline switch; empty if none."""
+    """Look for a published event that committed after the timeline switch.
+
+    The promoted server lacks such an event. Returns its LSN as a phrase for the error
+    message, such as ``ends at 0/1AD6918``, or an empty string if there is none.
+    """
     last = position.last_transaction
     if last is not None and last.end_lsn > switch:
         return f"ends at {last.end_lsn}"

@@ -7,4 +7,7 @@ added table, and a replay those that an operator selects. All three use
 ``selection`` reads the rows, and ``triage`` decides which are sent: ``published_ids``
 knows which the sink already holds, and ``compaction`` finds those that are outdated.
 ``delivery`` sends them, and ``retries`` says for how long it keeps trying.
+
+A row is *withheld* if it is deliberately not sent, usually because its event is parked
+or skipped. :mod:`cdc.position` defines horizon, gap and epoch.
 """

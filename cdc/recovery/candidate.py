@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True)
 class Candidate:
-    """A row that is published unless the sink holds it or it is withheld.
+    """An outbox row as an event, with what recovery has decided about sending it.
 
     Attributes:
         xid: the transaction that inserted it.

@@ -41,11 +41,16 @@ if TYPE_CHECKING:
     from cdc.table.snapshot.reader import Piece
 
 _SINK_ERRORS: Final = SinkUncertain, SinkUnavailable, SinkDenied, Interrupted
-"""A new connection to the sink may help with these, but not with a lost lock."""
+"""The errors after which a recovery may reconnect to the sink and resume.
+
+The loss of the relay's lock is not among them, because reconnecting cannot repair it.
+"""
 
 
 class RowDelivery:
-    """Sends the rows that a triage selects, and has it record the others.
+    """Sends a recovery's rows to the sink, and resends them after a failure.
+
+    ``Triage`` decides which rows are sent, and parks or skips the rejected ones.
 
     Args:
         connection: already open, unless ``progress`` is that of a dry run.
@@ -82,10 +87,10 @@ class RowDelivery:
         self._pending = PendingChunks(config.window_bytes if is_pipelined else 1)
 
     async def run(self, pieces: AsyncGenerator[Piece, None]) -> None:
-        """Return once every row is acknowledged, parked or skipped.
+        """Send the rows; return once each is acknowledged, parked or skipped.
 
-        Raises DeliveryStalled, or an error that would stop the stream too. The pieces
-        are closed in every case.
+        Raises DeliveryStalled, or an error that would stop the stream too. The
+        generator ``pieces``, which yields the rows in chunks, is closed in every case.
         """
         with self._handler or nullcontext():
             self._start_pump()
@@ -156,7 +161,11 @@ class RowDelivery:
             pending.changed.set()
 
     async def _resume(self) -> None:
-        """Get past the error that has ended the pump, or raise it."""
+        """Reconnect to the sink and restart the pump, which an error has ended.
+
+        Raises that error instead if it is not retried, or if it is a rejection whose
+        row may be neither parked nor skipped.
+        """
         try:
             await self._pump
         except RecordRefused as exc:

@@ -24,7 +24,10 @@ _BUFFERED: Final = 100_000
 
 
 class DiskSet:
-    """A context manager that counts tuples. A full disk raises RequirementMissing."""
+    """Counts how often each tuple was added, in a temporary SQLite database.
+
+    Use it as a context manager. A full disk raises RequirementMissing.
+    """
 
     _database: sqlite3.Connection
 
@@ -88,7 +91,7 @@ class DiskSet:
         return count > 0
 
     def put(self, member: Member, note: list[Any]) -> None:
-        """Store a list of JSON values with a member, apart from its count."""
+        """Store a list of JSON values under a member; its count does not change."""
         query = "REPLACE INTO notes VALUES (?, ?)"
         self._database.execute(query, (_digest(member), json.dumps(note)))
 

@@ -1,4 +1,8 @@
-"""Carries what a relay has published over to another server, or a restored one."""
+"""Works out which rows are already published after a move to another server.
+
+After an upgrade, a restore or a blue/green switch, the stored LSN and xids may mean
+nothing on the new server. The rows' own ``txid`` and time columns are used instead.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +22,10 @@ if TYPE_CHECKING:
 
 
 def can_carry_over(known: Position) -> bool:
-    """Return whether a position tells up to which time its rows were published."""
+    """Return whether a position can tell which rows are published on another server.
+
+    It needs a horizon, and must not be in the middle of a resnapshot.
+    """
     return known.coverage.horizon is not None and known.recovery.unfinished is None
 
 
@@ -30,10 +37,12 @@ async def carry_over(
     *,
     diverged_at: Lsn | None = None,
 ) -> tuple[Position, Bounds]:
-    """Return the ``fresh`` position of this server, with the coverage of ``known``.
+    """Add to a new server's position which rows were published from the old one.
 
-    Also returns the bounds of the rows that may be unpublished.
+    ``known`` is the stored position, and ``fresh`` the first one on this server.
     ``diverged_at`` is where this server's timeline left the relay's, if it has.
+
+    Returns the updated ``fresh``, and the bounds of the rows that may be unpublished.
     """
     before, now = known.identity, fresh.identity
     is_same_database = (before.system_id, before.database_oid) == (
@@ -62,7 +71,11 @@ async def carry_over(
 async def has_last_row(
     connection: Connection, config: RelayConfig, known: Position
 ) -> bool | None:
-    """Return whether the last published event's row exists; None if none is known."""
+    """Return whether the row of the last published event is still in the outbox.
+
+    Returns None if the position does not record that event's id, or no id column is
+    mapped.
+    """
     last = known.last_transaction
     if last is None or not last.event_id or not config.mapping.columns.id:
         return None

@@ -25,7 +25,10 @@ if TYPE_CHECKING:
     from slots.lsn import Lsn
 
 _MAX_CHUNKS: Final = 64
-"""Withheld rows do not count toward the window, but stay in memory with their chunk."""
+"""Limits the chunks in memory, in addition to the limit on bytes.
+
+Rows that are not sent, such as parked ones, take memory without counting as bytes.
+"""
 
 
 @dataclass(slots=True)
@@ -37,7 +40,9 @@ class _Chunk:
 
 
 class PendingChunks:
-    """A ``Source`` for the pump. A chunk stays until all up to it are acknowledged.
+    """A queue of chunks of rows, which the pump reads as its ``Source``.
+
+    A chunk stays in memory until it and all earlier chunks are acknowledged.
 
     Attributes:
         window: the batches in flight on the current connection.
@@ -68,7 +73,7 @@ class PendingChunks:
         return len(self._chunks) >= _MAX_CHUNKS or size_bytes >= self._window_bytes
 
     def add(self, rows: list[Candidate], events: list[Event]) -> None:
-        """Queue a chunk, of whose rows only ``events`` are to be sent."""
+        """Queue a chunk of rows. ``events`` holds the ones that are to be sent."""
         if not self._chunks:
             self.waiting_since = time.monotonic()
         self._chunks.append(_Chunk(rows, batch_of(events)))
@@ -94,7 +99,10 @@ class PendingChunks:
         return events
 
     def rewind(self, missing: Iterable[Event]) -> None:
-        """Start over on a new connection, with only these of :meth:`events`."""
+        """Queue the chunks again after a reconnect, with only the ``missing`` events.
+
+        ``missing`` is a subset of what :meth:`events` has returned.
+        """
         wanted = set(map(id, missing))
         self.window, self._unsent = Window(self._window_bytes), asyncio.Queue()
         self._queued = self._newest_acknowledged = 0

@@ -69,9 +69,10 @@ class PublishedIds:
         self._ids = BloomFilter()
 
     def may_have(self, event: Event) -> bool:
-        """Return whether :meth:`judge` is needed; if not, the event is to be sent.
+        """Return False if the sink certainly lacks an event, so that it can be sent.
 
-        This check is much cheaper: it uses a Bloom filter instead of the disk.
+        True means that :meth:`judge` has to decide. This check is much cheaper, because
+        it uses a Bloom filter instead of the disk.
         """
         return self._is_compacted.get(event.topic, True) or event.event_id in self._ids
 
@@ -133,7 +134,7 @@ class PublishedIds:
         return bool(self._known.count(("replayed", *self._content(event.topic, event))))
 
     def _marks(self, event: Event, xid: int) -> list[Member]:
-        """Return the lookup keys under which an event's record would have been noted.
+        """Return the keys under which to look up an event among the sink's records.
 
         The list is empty if the sink reports only ids, and this id may be another
         event's.

@@ -59,9 +59,10 @@ def new_run_id() -> str:
 
 @contextmanager
 def suggesting_park(command: str = "") -> Iterator[None]:
-    """Extend the hint of an error for a rejected row with the way to park such rows.
+    """Add advice on parking to any error that the block raises for a rejected row.
 
-    That is ``command`` with ``--park``, or without one, a setting of the relay.
+    The advice is to run ``command`` with ``--park``. If no command is given, it is to
+    set ``CDC_ON_REFUSED=park``.
     """
     remedy = f"{command} --park" if command else "run once with CDC_ON_REFUSED=park"
     try:
@@ -219,7 +220,11 @@ class RowPublisher:
         retries: Collection[Outcome],
         backlog: DiskSet | None,
     ) -> AsyncIterator[Exclusions]:
-        """Open the sink's reader, and yield what keeps rows from being sent."""
+        """Open the sink's reader, and yield what ``Triage`` needs to leave rows out.
+
+        That is which events the sink has, which the stream will deliver, and which keys
+        are blocked by parked events.
+        """
         log, published = self.store.log, None
         blocking, unread = await rows.parked_events(log, stream) if stream else ((), ())
         async with self._connection.reading() as reader, AsyncExitStack() as stack:

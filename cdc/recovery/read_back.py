@@ -1,8 +1,9 @@
 """Reads the part of a topic that can hold the events of the selected rows.
 
-That part begins at the time of the oldest row, less a margin for clock skew. On a busy
-topic the margin holds millions of records, so it is skipped where a record's
-transaction id proves, without any clock, that it precedes all selected rows.
+That part begins at the time of the oldest row, less five minutes for clock skew. On a
+busy topic, those minutes hold millions of records. So a few records near their end are
+read first. If a transaction id there proves that the record is older than all selected
+rows, the rest of the margin is skipped in that partition.
 """
 
 from __future__ import annotations
@@ -28,9 +29,10 @@ SKEW_MS: Final = 300_000
 
 _PROBED_OFFSETS: Final = 100
 _OPEN_TRANSACTION_MS: Final = 10_000
-"""How much older a row's timestamp may be than a snapshot taken before its insert.
+"""How long a transaction is assumed to be open before it inserts an outbox row.
 
-A row is stamped with the time at which its transaction began.
+``now()`` is the time at which the transaction began. A row's timestamp can therefore be
+older than a snapshot that was taken before its insert.
 """
 
 
@@ -75,7 +77,11 @@ class ReadBack(NamedTuple):
 
 
 def earliest_timestamp(mapping: EventMapping, at_ms: int) -> int:
-    """Return the earliest record timestamp of events published since a time."""
+    """Return the lowest timestamp that a record published since ``at_ms`` can have.
+
+    It allows for clock skew. It is 0 if records take their timestamp from a column,
+    which can hold any time.
+    """
     return 0 if mapping.columns.timestamp else max(0, at_ms - SKEW_MS)
 
 
@@ -114,8 +120,9 @@ async def missing_events(
 ) -> list[Event]:
     """Return which of a recovery's unacknowledged events must be sent again.
 
-    These are the ones that the sink is not seen to hold, and the later events of their
-    keys. Compaction may have removed an event, and its key must not end up with it.
+    An event is sent again if it is not found in the sink. All later events of its key
+    are then sent again too. Compaction may be why the first was not found, and
+    resending it alone would make an old value the key's newest.
     """
     marks = [_mark(event.topic, event) for event in events]
     wanted, found = set(marks), Counter["Hashable"]()
@@ -138,7 +145,11 @@ async def missing_events(
 
 
 def _mark(topic: str, event: Event | Record) -> Hashable:
-    """Identify an event as one run has sent it; a numeric id alone is not enough."""
+    """Return a value that is equal for a sent event and its record in the sink.
+
+    It includes the ``cdc.replay`` header, so that records of other runs do not match.
+    Unless the id is a unique UUID, it also includes the type and the payload.
+    """
     headers = dict(event.headers)
     mark = topic, event.event_id, event.key, headers.get("cdc.replay")
     return (
@@ -149,7 +160,10 @@ def _mark(topic: str, event: Event | Record) -> Hashable:
 async def _starts(
     reader: RecordReader, topic: str, since_ms: int, boundary: Boundary
 ) -> list[tuple[int, int]]:
-    """Return each partition and its first offset; empty if the reader cannot seek."""
+    """Return the offset from which to read each partition, as (partition, offset).
+
+    The list is empty if the reader cannot seek.
+    """
     starts = []
     for partition in await reader.partitions(topic, None):
         with_margin = await reader.offsets(topic, partition, since_ms)

@@ -96,9 +96,10 @@ async def replay(
     on_progress: Callable[[Progress], None],
     unproven: Callable[[RowPublisher], Awaitable[Progress]],
 ) -> tuple[str, Progress]:
-    """Publish rows again; return the run's id, which the events carry, and the counts.
+    """Publish rows again; return their ``cdc.replay`` header value, and the counts.
 
-    The relay may keep running, except for ``unproven``, which the source supplies.
+    ``unproven`` is the source's implementation of ``cdc replay --unproven``, which
+    needs the relay's lock. Any other replay can run alongside the relay.
     """
     config = config if request.table is None else _only(request.table, config)
     attempt = partial(_attempt, config, sink, request, unproven)
@@ -152,7 +153,10 @@ def _only(table: str, config: RelayConfig) -> RelayConfig:
 async def _absent_ids(
     run: RowPublisher, snapshot: Snapshot, ids: Sequence[str]
 ) -> list[str]:
-    """Return the ids that no table has; raise SettingsError for one in two tables."""
+    """Return the ids that are in no outbox table.
+
+    Raises SettingsError if an id is ambiguous, because two tables have it.
+    """
     tables: dict[str, str] = {}
     async for piece in run.pieces(snapshot, Bounds(ids=ids)):
         for event in piece:

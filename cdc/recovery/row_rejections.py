@@ -19,9 +19,10 @@ if TYPE_CHECKING:
 
 
 class RowRejections:
-    """A sender's ``RejectionHandler``, for the duration of a ``with`` block.
+    """Handles the rows that a ``Sender``, such as the HTTP sink, rejects in a recovery.
 
-    A rejection only marks its row, which is parked or skipped once its chunk is done.
+    It is the sender's ``RejectionHandler`` during a ``with`` block. A rejection only
+    marks the row, which is parked or skipped once the rest of its chunk is delivered.
     """
 
     def __init__(self, sender: Sender, triage: Triage) -> None:
@@ -62,7 +63,10 @@ class RowRejections:
             self._blocked_after[triage.head(row)] = number
 
     def withhold(self, event: Event) -> bool:
-        """Withhold an event if an earlier one with its key is parked; True if so."""
+        """Hold an event back if an earlier one with its key is parked.
+
+        Returns True if the sender must not send it.
+        """
         if not self._blocked_after:
             return False
         row, number = self._rows[id(event)]

@@ -1,4 +1,8 @@
-"""The rows that one pass of a recovery reads, and the evidence for omitting some."""
+"""Reads the rows that a recovery has selected.
+
+It also prepares the lookups that tell which of them must not be sent, because the sink
+already has them or a parked event blocks their key.
+"""
 
 from __future__ import annotations
 
@@ -55,9 +59,10 @@ class SelectedRows:
         skipped: Collection[Entry],
         on_read: Callable[[int], None],
     ) -> PublishedIds:
-        """Prepare to find the rows that the sink holds.
+        """Return a lookup that tells whether the sink already has a row's event.
 
-        ``known`` is scratch space, and ``skipped`` the events that are tried again.
+        ``known`` is a temporary set on disk for it to use. ``skipped`` are the skipped
+        events that this recovery tries again.
         """
         # An UPDATE or a table rewrite makes old rows look recent.
         latest_ms = self.snapshot.at_ms if stream.since_ms is None else stream.since_ms
@@ -77,11 +82,17 @@ class SelectedRows:
     async def parked_events(
         self, log: ParkedLog, stream: StreamState
     ) -> tuple[set[Entry], set[Entry]]:
-        """Return the parked events that block their whole key, and the unread ones.
+        """Match the parked events with the selected rows; return two sets of events.
 
-        An unread event has no row among those selected. If it is the first of its key,
-        it blocks that key from the first row on. An event whose row is selected blocks
-        only the rows after that one.
+        The first set has the events that block every selected row of their key.
+        Normally a parked event blocks only the rows after its own. It blocks all of
+        them if it is its key's oldest parked event and its row is not selected. The
+        same goes for an event before the stored position, if the rows' order is
+        approximate.
+
+        The second set has the events whose rows are not selected, for example because
+        they were deleted. Of those before the stored position, only each key's oldest
+        is included.
         """
         heads, outcomes = log.events, Outcomes(stream.position, log)
         parked = [entry for entry in outcomes.entries if entry.position in heads]

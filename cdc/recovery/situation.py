@@ -1,4 +1,8 @@
-"""What a source finds when ``cdc recover`` asks it, and how many events that means."""
+"""The input for the plan of ``cdc recover``.
+
+A source describes what is wrong in a :class:`Situation`. The functions here count the
+events that the recovery would publish.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +28,9 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Situation:
-    """A relay's state, read without its lock.
+    """Whether a relay can continue, and which rows it may have missed.
+
+    This is read without the relay's lock, so the relay may be running.
 
     Attributes:
         reason: why the relay cannot continue; empty if it can.
@@ -66,7 +72,8 @@ async def count_unproven(
 ) -> tuple[Progress, str]:
     """Count the rows that the relay has passed without proof that they were published.
 
-    Also returns the reason if the parking store was lost, which adds its rows to them.
+    If the parking store was lost, the rows of its events are counted too. The second
+    result is then the error message for that loss, and otherwise empty.
     """
     tables, lost = [table.oid for table in position.identity.tables], ""
     async with (

@@ -88,7 +88,7 @@ class StreamState(NamedTuple):
         return str(EventPosition(self.position.epoch_at(lsn), lsn, 0))
 
     def has_passed(self, entry: Entry) -> bool:
-        """Return whether the stream has handled every event before this one."""
+        """Return whether the relay has handled every event before this parked one."""
         position = self.position
         # After a restore or failover, it is unknown how far the previous epoch's events
         # were acknowledged.
@@ -167,7 +167,11 @@ class Triage:
             self._blocked.add(store.log.events[entry.position])
 
     async def select(self, piece: Piece) -> tuple[list[Candidate], list[Event]]:
-        """Return a chunk's rows, for :meth:`record`, and the events to send first.
+        """Decide which rows of a chunk to send; return the rows and those events.
+
+        The caller sends the events, and then passes the rows to :meth:`record`, which
+        parks or skips the rest. Rows that the sink already has, or that the stream will
+        deliver, are in neither list.
 
         Raises MappingError for an invalid row if the policy is to stop.
         """
@@ -250,7 +254,10 @@ class Triage:
                 self._blocked.add(self.head(row))
 
     async def record(self, chunk: list[Candidate]) -> None:
-        """Park or skip the withheld rows of a chunk whose other rows are delivered."""
+        """Park or skip the rows of a chunk that were rejected or held back.
+
+        Call this once the sink has acknowledged the chunk's other rows.
+        """
         if chunk is self._rows:
             self._close_chunk()
         rows = [row for row in chunk if row.reason or row.entry]

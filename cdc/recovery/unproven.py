@@ -44,10 +44,11 @@ async def publish_unproven(
     backlog: BacklogReader | None = None,
     polled: Callable[[], Awaitable[Unproven]] | None = None,
 ) -> tuple[Position, Progress]:
-    """Publish the unproven rows of all tables; return the position to store.
+    """Publish the unproven rows; return the position to store, and the counts.
 
-    Rows that the source has yet to deliver are omitted: those in a slot's ``backlog``,
-    or those that the result of ``polled`` excludes.
+    Rows that the source has yet to deliver are omitted. A relay with a slot passes
+    ``backlog``, which lists the rows that wait in the slot. A polling relay passes
+    ``polled``, which returns a filter for the transactions that it has passed.
     """
     # This comes first: a transaction that has yet to end may attach a partition.
     ((xmin,),) = await connection.rows(_OLDEST_OPEN)

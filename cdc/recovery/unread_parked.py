@@ -18,7 +18,9 @@ if TYPE_CHECKING:
 
 
 class UnreadEvents:
-    """The order of each key's parked events before any of them has moved.
+    """Finds the parked events that must follow when an earlier one of their key moves.
+
+    It remembers each key's order from before recovery assigned any new position.
 
     Args:
         parked: all parked events, by position.

@@ -58,7 +58,7 @@ class Latest(NamedTuple):
     time: str
 
     def applies_to(self, column: str) -> bool:
-        """Return whether the time limits the values of this column."""
+        """Return whether this time can be compared with the values of ``column``."""
         return bool(self.time) and self.column in (column, "")
 
 
@@ -131,7 +131,7 @@ class PartitionCheck(NamedTuple):
 
 
 class HistoryStart(NamedTuple):
-    """The epoch and event number from which events are known to be this server's.
+    """The point in the stream from which all events were read from this server.
 
     Earlier events may have been read from another server, before a restore or failover.
     """
@@ -203,7 +203,9 @@ class Coverage:
         restored_seq: rows up to this ``seq`` were restored with the ``txid`` of another
             cluster, which this one may assign again; 0 if a recovery has found no such
             row.
-        slot_takeover: the rows that count as published without a record of this relay.
+        slot_takeover: set if the relay took its slot over from another publisher, such
+            as Debezium. The earlier rows count as published, although this relay never
+            sent them.
 
     """
 
@@ -222,7 +224,7 @@ class Coverage:
 
     @cached_property
     def by_table(self) -> Mapping[int, Covered]:
-        """The xid ranges that may have been missed in each published table, by oid."""
+        """The entries of ``covered``, by table oid."""
         return {covered.table: covered for covered in self.covered}
 
     @cached_property

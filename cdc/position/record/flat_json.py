@@ -29,7 +29,10 @@ _GROUPS: Final = (
 
 
 def members_of(record: Any) -> dict[str, Any]:
-    """Return the JSON members of a dataclass, with its groups flattened."""
+    """Return a dataclass as the members of a JSON object.
+
+    The fields of a nested group, such as ``Position.identity``, go to the top level.
+    """
     members = {}
     for one in fields(record):
         value = getattr(record, one.name)

@@ -127,7 +127,11 @@ class Outage(NamedTuple):
 
 
 class SkippedRows(NamedTuple):
-    """Rows that predate the slot of an adopted server; ``rows`` is 0 if unknown."""
+    """Rows that ``cdc adopt`` skipped when it moved the relay to another server.
+
+    They were written before that server's slot existed, so they are never streamed.
+    ``rows`` is their number, or 0 if they could not be counted.
+    """
 
     rows: int
     at_ms: int

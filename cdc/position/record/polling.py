@@ -65,7 +65,7 @@ class Tally(NamedTuple):
 
 
 class Receipts(NamedTuple):
-    """Where the receipts of polled rows are, and which rows may still lack theirs.
+    """Says where a polling relay stores its receipts, and which rows need one.
 
     A receipt is a hash of an outbox row, stored as proof that a poll has read it. See
     :mod:`cdc.table.published.receipts`.

@@ -19,7 +19,11 @@ POLLING_VERSION: Final = 2
 """Used by a polling relay: older releases would mistake its event numbers for LSNs."""
 
 _OLD_STOP_FIELDS: Final = 6
-"""Older releases refuse a longer ``last_stop``, but ignore a member with a new name."""
+"""How many fields of ``LastStop`` are stored in the JSON member ``last_stop``.
+
+Older releases refuse a longer list, but ignore unknown members. So the remaining fields
+go into ``last_stop_details``.
+"""
 
 _SNAPSHOT: Final = re.compile(r"[0-9]+:[0-9]+:([0-9]+(,[0-9]+)*)?")
 
@@ -138,7 +142,11 @@ class Position:
 
     @property
     def own_epochs(self) -> tuple[int, ...]:
-        """The epochs with comparable xids: only source switches separate them."""
+        """The epochs whose transaction ids are valid on the current server.
+
+        Normally that is only the current epoch. ``cdc switch`` starts a new epoch on
+        the same server, so the xids from before a switch stay valid too.
+        """
         switched = self.coverage.switch_epochs
         return switched if self.epoch in switched else (self.epoch,)
 

@@ -13,7 +13,10 @@ from slots.lsn import ZERO, Lsn
 
 
 class Overlap(NamedTuple):
-    """Transactions that the new slot streams although a resnapshot published them.
+    """The transactions that a resnapshot has published, and its new slot will resend.
+
+    There are some only if the slot could not export its snapshot, so that the
+    resnapshot had to use a later one.
 
     They commit before ``until`` and are visible in ``snapshot``, which uses Postgres'
     notation ``xmin:xmax:xip,xip``. Only top-level xids can be tested, because a

@@ -34,7 +34,10 @@ if TYPE_CHECKING:
 
 
 class Origin(Enum):
-    """Why recovery has selected a row, which hints whether its ``txid`` was copied."""
+    """Why recovery has selected a row, which hints whether its ``txid`` was copied.
+
+    A gap is a range of xids whose rows the relay may have missed.
+    """
 
     UNPOLLED = auto()
     """It is in no gap, yet no poll has read it, so its ``txid`` is probably copied."""
@@ -49,7 +52,10 @@ class Origin(Enum):
     UNDATED_GAP = auto()
     """Its ``txid`` is in a gap without a timestamp limit; nothing suggests copying."""
     REWRITTEN = auto()
-    """It is selected only for its ``xmin``: it is published, or its txid is copied."""
+    """Only its ``xmin`` selects it; the transaction in its ``txid`` is published.
+
+    Either it is a published row that was updated, or a new row with a copied ``txid``.
+    """
     OTHER = auto()
     """Its ``txid`` is in no gap, but the relay has not passed it."""
 
@@ -149,10 +155,10 @@ class Copies:
             self._known.put(newest, [*map(max, before, sort_keys(row))])
 
     def may_misplace(self, table: str, event: Event) -> bool:
-        """Return whether a copied ``txid`` or a restart may have misplaced this row.
+        """Return whether it is unclear if this row is newer than its key's records.
 
-        The order in question is that between the row and the rows of its key that are
-        already published.
+        Recovery sorts rows by ``txid`` and ``seq``. That order can be wrong if one of
+        the key's rows has a copied ``txid``, or the sequence of ``seq`` was restarted.
         """
         if not self._has_rows:
             return False

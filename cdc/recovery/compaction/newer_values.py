@@ -27,7 +27,10 @@ if TYPE_CHECKING:
     from cdc.table.snapshot.reader import Piece
 
 ORDER_UNKNOWN: Final = "the compacted topic may hold a newer value for its key"
-"""The reason for skipping an undecided row. It is stored, and must not change."""
+"""Why a row is skipped if recovery cannot tell whether it is its key's newest.
+
+This text is stored with the skipped event and compared later, so it must not change.
+"""
 
 
 class Decision(Enum):

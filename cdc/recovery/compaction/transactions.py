@@ -121,10 +121,10 @@ class Transactions:
         return self._precedes_record(topic, key, xid)
 
     def has_later_position(self, event: Event, entry: Entry) -> bool:
-        """Return whether the topic has a record with this key from after ``entry``.
+        """Return whether a skipped event's key has a newer record in the topic.
 
-        ``entry`` records the event as skipped. Their ``cdc.position`` values are
-        compared.
+        ``entry`` is the skipped event's entry in the parking store. A record is newer
+        if it has a higher ``cdc.position``.
         """
         return self._newest.get((event.topic, event.key), "") > entry.position
 
@@ -152,7 +152,10 @@ class Transactions:
 
 
 def _reaches(record_xid: int, xid: int) -> bool:
-    """Return whether a record (0 for none) is from ``xid`` or a later transaction."""
+    """Return whether a record's transaction is ``xid`` or a later one.
+
+    ``record_xid`` is 0 if there is no record, and the result is then False.
+    """
     return bool(record_xid) and not xids.precedes(record_xid, xid)
 
 
@@ -164,7 +167,9 @@ async def followed_by(
     *,
     gaps: Mapping[int, tuple[Gap, ...]],
 ) -> int:
-    """Return an xid below which all rows are older than those a resnapshot publishes.
+    """Return an xid that separates a resnapshot's rows from provably older ones.
+
+    A row with a lower xid is older than every row that the resnapshot publishes.
 
     It is stored as ``PastResnapshot.follows``, so that a later replay of such an older
     row does not overwrite the resnapshot's value in a compacted topic.

@@ -21,16 +21,24 @@ if TYPE_CHECKING:
 
 
 SortKeys: TypeAlias = list[list[int]]
-"""A row's sort key with and without the rows whose ``txid`` may have been copied."""
+"""The highest and the lowest sort key that a row can have; see :func:`sort_keys`."""
 
 
 def sort_keys(row: Insert) -> SortKeys:
-    """Return a row's sort key with and without the rows whose txid may be copied."""
+    """Return the highest and the lowest sort key that a row can have.
+
+    A sort key is the last ``seq`` of the row's transaction, followed by the row's own.
+    The first key counts every row with that ``txid`` as part of the transaction. The
+    second leaves out the rows that may only have copied the ``txid``.
+    """
     return [[row.last_seq, row.seq], [row.last_own_seq, row.seq]]
 
 
 def is_order_uncertain(one: SortKeys, other: SortKeys) -> bool:
-    """Return whether two rows' order depends on rows whose txid may be copied."""
+    """Return whether either of two rows could be the newer one.
+
+    That is so if their order depends on whether some row's ``txid`` was copied.
+    """
     (highest, lowest), (other_highest, other_lowest) = one, other
     if highest[0] == other_highest[0]:  # one transaction, which is ordered by seq
         return (highest < other_highest) != (lowest < other_lowest)
@@ -38,11 +46,14 @@ def is_order_uncertain(one: SortKeys, other: SortKeys) -> bool:
 
 
 def is_doubted_by_restart(row: Insert, last: Insert, committed_ms: int) -> bool:
-    """Return whether ``txid``, which sorts rows after a restart, may misorder these.
+    """Return whether a restart of the ``seq`` sequence leaves two rows' order unclear.
 
-    It does so if the transaction that began first committed last. Its row then has the
-    higher ``seq``, or, if it was open across the restart, a low one. ``committed_ms``
-    is the timestamp of the record that was streamed for ``last``, or 0.
+    After such a restart, rows are sorted by ``txid``. That order is wrong if the
+    transaction that began first committed last. Its row then has the higher ``seq``, or
+    a low one if the transaction was open across the restart.
+
+    ``last`` is the row of the key's last record. ``committed_ms`` is that record's
+    timestamp if it was streamed, and otherwise 0.
     """
     if not (row.drawn and last.drawn) or row.xid == last.xid:
         return False

@@ -1,1 +1,5 @@
-"""Continues on another server, and publishes rows that no poll has read."""
+"""Recovery for a polling relay.
+
+``diagnose`` finds out why the relay cannot continue. ``adopt`` makes its position agree
+with the database, and ``replay`` publishes the rows that no poll has read.
+"""

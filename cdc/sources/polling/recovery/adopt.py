@@ -303,10 +303,12 @@ async def _rebuild(state: PollState) -> tuple[Position, list[str]]:
 async def _still_covered(
     state: PollState, published: Visibility, max_seq: int, now: Visibility
 ) -> tuple[Covered, ...]:
-    """Return the coverage of restored tables, in which published rows stay published.
+    """Return the restored tables whose published rows can still count as published.
 
-    Resetting ``txid`` erases the proof that a row was polled, so a table that has a row
-    without that proof is omitted.
+    The caller is about to reset ``txid``. That invalidates the receipts, which prove
+    that a poll has read a row, so a missed row could no longer be told from the others.
+    A table that has a missed row is therefore left out, and all its rows count as
+    possibly unpublished.
     """
     if state.stored is None:
         return ()

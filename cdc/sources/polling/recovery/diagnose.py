@@ -28,7 +28,8 @@ async def diagnose(
 ) -> Situation:
     """Compare the poll table with the stored position.
 
-    Raises RowsLeftBehind unless ``skips``, because no step publishes those rows.
+    Raises RowsLeftBehind if a replaced outbox table still has unpublished rows, because
+    no recovery step publishes those. ``skips`` (``--skip-missing``) suppresses this.
     """
     async with inspect(config, positions) as state:
         stored = state.stored
@@ -64,7 +65,11 @@ async def _verify(state: PollState, positions: PositionStore) -> None:
 async def _with_missing(
     state: PollState, found: Situation, stored: Position
 ) -> Situation:
-    """Add the rows that may be unpublished: all, unless the database is a copy."""
+    """Return ``found`` with the bounds of the rows that may be unpublished.
+
+    Normally these are all rows. If the database was restored from a dump or copied, the
+    rows that were published from the original are excluded.
+    """
     config, ends = state.config, await state.ends()
     position = replace(stored, epoch=stored.epoch + 1).with_coverage(
         horizon=None, covered=(), samples=()

@@ -221,7 +221,7 @@ async def _passed(
 async def _left_to_relay(
     state: PollState, poll: Poll, done: int
 ) -> tuple[set[int], set[int]]:
-    """Return two sets of a poll's transaction ids.
+    """Return a poll's unpublished transactions, and those with rows that it missed.
 
     The first has the transactions that are not fully published after ``done`` events.
     The second has those with rows in a partition that was attached after the poll.

@@ -111,7 +111,7 @@ async def adopt(
 
 
 async def _claim(lease: Lease) -> tuple[Position, list[str]]:
-    """Take over a position or slot that was refused because it may be another's.
+    """Take over a position or slot that seemed to belong to another relay.
 
     Returns the position to store, and the lines to print.
     """
@@ -197,7 +197,12 @@ async def _other_server(
 async def _with_earlier_rows(
     lease: Lease, known: Position, fresh: Position
 ) -> tuple[Position, SkippedRows | None]:
-    """Carry the published rows over; count those that the slot will not deliver."""
+    """Account for the rows that a new server had before its slot was created.
+
+    Returns ``fresh``, updated with the rows that were published from the old server.
+    The second result counts the rows that are neither published nor waiting in the
+    slot; it is None if there are none.
+    """
     config, connection = lease.config, lease.connection
     now_ms, rows = time.time_ns() // 1_000_000, 0
     bounds = Bounds(horizon=fresh.coverage.horizon)
@@ -282,9 +287,13 @@ def _given_up(known: Position, found: SourceMismatch | None, begins: Lsn) -> lis
 
 
 def _named(position: Position, lsn: Lsn) -> tuple[Position, list[str]] | None:
-    """Accept the outage or failed transaction that ``lsn`` identifies, if any.
+    """Handle an ``--accept-gap`` LSN that stands for an outage or for one transaction.
 
-    The slot is not moved.
+    If ``lsn`` is the end of the recorded period without a slot, that alarm is cleared.
+    If it identifies a transaction at which the relay failed, only that is skipped. The
+    slot is not moved.
+
+    Returns the new position and the lines to print, or None for any other LSN.
     """
     outage = position.losses.outage
     if outage is not None and lsn == outage.until_lsn:

@@ -31,7 +31,7 @@ def automatic_request(settings: Settings, exc: Exception) -> ResnapshotRequest |
     """Return the resnapshot that recovers from a failure, if the settings allow one.
 
     A slot that is lost again for the same reason needs an operator, who has to raise a
-    limit. A manual resnapshot resets that count.
+    limit. After a manual resnapshot, the earlier losses are forgotten.
     """
     if isinstance(exc, FirstStart):
         return ResnapshotRequest(bounds={FIRST: ""}, is_automatic=True)
@@ -83,7 +83,11 @@ def report_lines(report: Report) -> list[str]:
 
 
 def outage_lines(report: Report) -> list[str]:
-    """Return what a resnapshot could not find out about the time without a slot."""
+    """Return the report's lines about the period in which there was no slot.
+
+    Rows that were inserted and deleted in that period were never published. The list is
+    empty if the resnapshot has ruled that out.
+    """
     if (outage := report.outage) is None:
         return []
     if report.is_alarm:

@@ -1,9 +1,12 @@
-"""Looks for signs that rows were deleted while there was no slot.
+"""Looks for signs that rows were inserted and deleted while there was no slot.
 
-Such a row is lost. There is none if ``seq`` has no holes, but rollbacks leave holes
-too. A missing row or Postgres' count of deletions is reason enough to keep a slot that
-is still readable. It is not enough for an alarm, because walferry prunes rows itself,
-and a failover or a restore can take them back.
+The event of such a row is lost. If the ``seq`` values have no holes, no row was
+deleted. A hole proves nothing, because a rollback leaves one too.
+
+There are two other signs: the last published row is gone, or Postgres's statistics
+count deletions. Either is reason enough to keep a slot that is still readable. Neither
+is enough for an alarm, because walferry prunes rows itself, and a failover or a restore
+can lose rows too.
 """
 
 from __future__ import annotations
@@ -55,7 +58,11 @@ SELECT COALESCE(pg_catalog.bool_or(
 async def deletes_rows(
     connection: Connection, config: RelayConfig, known: Position | None
 ) -> bool:
-    """Return whether the last published row is gone before retention removed it."""
+    """Return whether the application seems to delete its outbox rows.
+
+    The sign is that the last published row was deleted before retention would have
+    removed it.
+    """
     if known is None or known.last_transaction is None:
         return False
     age_s = time.time() - known.last_transaction.committed_at_us / 1_000_000
@@ -65,7 +72,10 @@ async def deletes_rows(
 
 
 async def is_foreign_deletion(state: SlotState, planned: Position) -> bool:
-    """Return whether neither pruning nor a rewind explains what ``deletes_rows`` found.
+    """Return whether something other than walferry deleted the last published row.
+
+    Call this once :func:`deletes_rows` has found the row missing. The result is False
+    if retention may have pruned it, or a restore or failover may have lost it.
 
     ``planned`` is the position that the recovery starts from. It has a new epoch if the
     server's history is not the one that the relay has read.

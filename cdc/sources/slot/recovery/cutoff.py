@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 
 class CutoffAfter:
-    """A cutoff just after the transaction that commits at an LSN."""
+    """Makes ``SlotDrain`` stop after the transaction that commits at ``commit_lsn``."""
 
     filter: UntilFilter
 
@@ -109,10 +109,10 @@ async def _note_newest_rows(
     gaps: Mapping[int, tuple[Gap, ...]],
     known: DiskSet,
 ) -> set[str]:
-    """For each key and topic, store the highest xid of its rows in gaps in ``known``.
+    """Find the newest xid among the rows to be replayed, for each key and topic.
 
-    On entry, ``known`` holds the rows that the slot has yet to deliver; those are
-    ignored. Returns the topics for which an xid was stored.
+    The xids are stored in ``known``. On entry, that holds the rows that the slot has
+    yet to deliver; those are ignored. Returns the topics for which an xid was stored.
     """
     topics = set()
     ranges = set().union(*gaps.values())

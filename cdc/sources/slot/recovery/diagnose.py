@@ -29,7 +29,11 @@ if TYPE_CHECKING:
 async def diagnose(
     config: RelayConfig, positions: PositionStore, bounds: Mapping[str, str]
 ) -> Situation:
-    """Compare the server with the stored position; ``bounds`` are a resnapshot's."""
+    """Compare the server with the stored position, and return what is wrong.
+
+    ``bounds`` holds the options, such as ``--since``, that select the rows if a
+    resnapshot is needed.
+    """
     async with inspect(config, positions) as state:
         known, server = state.position(), state.server
         if known is None and server.slot_at is None:

@@ -74,7 +74,7 @@ _PAUSE_S: Final = 0.2
 _AUTOMATIC_WAIT_S: Final = 2.0
 _NS_PER_MS: Final = 1_000_000
 _MAX_PAST_RESNAPSHOTS: Final = 16
-"""Past resnapshots are part of the position, which is written often."""
+"""Limits the resnapshots that the position lists, because it is written often."""
 
 IF_DELETED: Final = (
     "if your application deleted new outbox rows then, their events were not published"
@@ -352,7 +352,11 @@ class Resnapshot:
     def _marked_unfinished(
         self, plan: Plan, run_id: str
     ) -> tuple[Position, Unfinished]:
-        """Return the position with this resnapshot marked unfinished, and that mark."""
+        """Record in the position that this resnapshot has begun.
+
+        Returns the position and that record, with which a later run resumes after a
+        crash. The caller stores the position.
+        """
         known, request = plan.position, self._request
         begun = known.recovery.unfinished or Unfinished(
             run_id=run_id,
@@ -451,7 +455,12 @@ async def _with_this_run(
 
 
 def _has_all_numbers(lease: Lease, plan: Plan, position: Position) -> bool:
-    """Return whether ``seq`` has counted every row of the outage, on one timeline."""
+    """Return whether ``seq`` can prove that no row was deleted while there was no slot.
+
+    It can only if the server is still on the same timeline, and the period without a
+    slot began where this resnapshot begins. After a failover, the sequence may have
+    been set back.
+    """
     known, outage = lease.position(), position.losses.outage
     return (
         known is not None

@@ -34,7 +34,10 @@ FIRST: Final = "first"
 """The key in ``bounds`` that marks a relay's first snapshot, which reads every row."""
 
 STORED: Final = "stored"
-"""The key in ``bounds`` for starting from the stored position on any server."""
+"""The key in ``bounds`` that lets the stored position decide which rows to read.
+
+Unlike empty bounds, it also applies on another server, or after a restore.
+"""
 
 _CHOOSE: Final = "choose the rows to publish: cdc recover --since TIME, or --all"
 
@@ -172,10 +175,11 @@ async def plan_resnapshot(
 async def with_published_rows(
     state: SlotState, known: Position, fresh: Position
 ) -> tuple[Position, Bounds]:
-    """Add what the relay published elsewhere to its first position on this server.
+    """Add to a new server's position which rows were published from the old one.
 
-    Also returns the bounds of the other rows. Raises OperatorNeeded if the stored
-    position does not tell.
+    Returns the updated ``fresh``, and the bounds of the rows that may be unpublished.
+    Raises OperatorNeeded if the stored position, ``known``, does not show which rows
+    were published.
     """
     server = state.server
     if not can_carry_over(known) or not has_same_filters(
@@ -193,7 +197,11 @@ async def with_published_rows(
 def _on_another_history(
     state: SlotState, known: Position, bounds_given: Mapping[str, str], doubt: str
 ) -> Position:
-    """Return the first position of a new epoch, if the operator has asked for one."""
+    """Return the first position of a new epoch, for a server with another WAL history.
+
+    Raises SourceMismatch if ``bounds_given`` is empty, because only an operator may
+    move the relay to such a server.
+    """
     if not bounds_given:
         is_elsewhere = state.server.compared_with(known).is_elsewhere
         cause = MismatchCause.DATABASE if is_elsewhere else MismatchCause.DOUBT
