@@ -3,6 +3,6 @@
 Start with ``newer_values``, which decides what happens to each row. The other modules
 only collect its evidence. ``transactions`` compares transaction ids. ``copies`` handles
 rows that may have been inserted with the ``txid`` of an older row, as by ``INSERT ...
-SELECT *``, and compares their other columns. It also tells whether such a row
-may have changed the order in which a key's rows are sorted.
+SELECT *``, and compares their other columns. ``uncertain_order`` tells whether such a
+row may have changed the order in which a key's rows are sorted.
 """

@@ -1,1 +1,4 @@
-"""Takes the leader lock, and checks the position against the server. See ``lease``."""
+"""Takes the leader lock, and checks the position against the server.
+
+Start at ``lease``. ``state`` reads the server and the position without the lock.
+"""
