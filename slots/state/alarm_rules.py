@@ -200,7 +200,7 @@ def diagnose(
     found = Diagnosis(reading, slot, trend, budget(reading, slot, limits))
     if slot.is_lost:
         return replace(
-            found, findings=(Finding(Kind.LOST, Level.CRITICAL, *loss(slot)),)
+            found, findings=(Finding(Kind.LOST, Level.CRITICAL, *loss(reading, slot)),)
         )
     measured = (*_sizes(found), *_transactions(found), *_consumer(found))
     return replace(
@@ -258,7 +258,7 @@ def server_health(
     return tuple(found)
 
 
-def loss(slot: Slot) -> tuple[str, str]:
+def loss(reading: Reading, slot: Slot) -> tuple[str, str]:
     """Return why a slot is lost, as far as the server shows it, and the remedy."""
     reason = slot.invalidation_reason
     if reason is None:
@@ -276,10 +276,23 @@ def loss(slot: Slot) -> tuple[str, str]:
         )
         if slot.is_logical and slot.plugin in _RELAY_PLUGINS:
             remedy += " (for a walferry relay, `cdc recover` does all of that)"
-    return text, f"{remedy}; raise max_slot_wal_keep_size if it was too small"
+    if reason == "wal_removed":
+        remedy += "; raise max_slot_wal_keep_size if it was too small"
+    return text, _unless_demoted(reading, slot, remedy)
 
 
-def inactivity(slot: Slot, trend: Trend) -> tuple[str, str]:
+def _unless_demoted(reading: Reading, slot: Slot, remedy: str) -> str:
+    """Prefix the remedy for a relay's slot that a switchover may have left behind."""
+    if not (slot.is_walferry and reading.server.is_in_recovery) or slot.synced:
+        return remedy
+    return (
+        "this server is a standby: if the slot is left from its time as the primary,"
+        f" and Patroni does not manage it, run `slots drop {slot.name}` with this"
+        f" server's --dsn; otherwise {remedy}"
+    )
+
+
+def inactivity(reading: Reading, slot: Slot, trend: Trend) -> tuple[str, str]:
     """Return how long a slot has been inactive, if known, and the remedy.
 
     Postgres 17 and later report the time. On older servers it is known only if the slot
@@ -297,6 +310,7 @@ def inactivity(slot: Slot, trend: Trend) -> tuple[str, str]:
         return text, "its relay is running but not streaming: `cdc status` shows why"
     if slot.is_walferry:
         remedy = "start its relay (`cdc run`); if it has stopped, `cdc check` shows why"
+        remedy = _unless_demoted(reading, slot, remedy)
     elif trend.reads_in_batches:
         return text, (
             "it is read at intervals: check that job, and keep the threshold above its"
@@ -346,7 +360,8 @@ def _states(found: Diagnosis, limits: Limits) -> Iterator[Finding]:
         )
     is_inactive = found.reading.lacks_consumer(slot) and trend.inactive_s is None
     if is_inactive and not limits.inactive.is_off:
-        yield Finding(Kind.INACTIVE, Level.WARNING, *inactivity(slot, trend))
+        text, remedy = inactivity(found.reading, slot, trend)
+        yield Finding(Kind.INACTIVE, Level.WARNING, text, remedy)
     server = found.reading.server
     # The walsenders of a standby are always asynchronous.
     if slot.active and slot.is_walferry and not server.is_in_recovery:
@@ -416,7 +431,7 @@ def _transactions(found: Diagnosis) -> Iterator[_Measured]:
 def _consumer(found: Diagnosis) -> Iterator[_Measured]:
     slot, trend = found.slot, found.trend
     if found.reading.lacks_consumer(slot):
-        yield Kind.INACTIVE, trend.inactive_s, *inactivity(slot, trend)
+        yield Kind.INACTIVE, trend.inactive_s, *inactivity(found.reading, slot, trend)
     state = "is connected and behind" if slot.active else "has just disconnected"
     text = f"its consumer {'keeps reconnecting' if trend.is_retrying else state}, and"
     text += f" has confirmed nothing for {show_seconds(trend.stuck_s)}"

@@ -30,7 +30,6 @@ from slots.state.limits import (
     show_seconds,
     show_share,
 )
-from slots.state.progress import RECENT
 from slots.state.slot import WalStatus
 from slots.state.trend import DISK
 from slots.text import alter_system, sql_literal
@@ -87,7 +86,7 @@ class Cause:
 def causes(reading: Reading, slot: Slot, trend: Trend) -> tuple[Cause, ...]:
     """Return why a slot retains WAL; empty if the amount is insignificant."""
     if slot.is_lost:
-        return (_lost(slot),)
+        return (_lost(reading, slot),)
     if reading.is_copy(slot):
         return tuple(_of_copy(reading, slot))
     if slot.is_being_created:
@@ -196,7 +195,7 @@ def _of_lag(reading: Reading, slot: Slot, trend: Trend) -> Iterator[Cause]:
 
 
 def _absent_consumer(reading: Reading, slot: Slot, trend: Trend, lag: int) -> Cause:
-    text, remedy = inactivity(slot, trend)
+    text, remedy = inactivity(reading, slot, trend)
     pending = f"{show_bytes(lag)} of WAL pending"
     if slot.name in (reading.server.synchronized_standby_slots or ()):
         # Dropping the standby's slot does not stop failover slots waiting for it.
@@ -215,12 +214,11 @@ def _absent_consumer(reading: Reading, slot: Slot, trend: Trend, lag: int) -> Ca
         if trend.reads_in_batches:
             text = f"its consumer reads at intervals, and is advancing; {pending}"
             return Cause("consumer", lag, text, "no action is needed if it keeps up")
-        if (trend.inactive_s or 0) < RECENT.total_seconds():
-            remedy = (
-                "start its consumer, unless it connects only briefly, as a SQL job or a"
-                f" crash loop does (`slots watch {slot.name}` tells which); if it is"
-                f" decommissioned, `slots drop {slot.name}`"
-            )
+        remedy = (
+            "start its consumer, unless it connects only briefly, as a SQL job or a"
+            f" crash loop does (`slots watch {slot.name}` tells which); if it is"
+            f" decommissioned, `slots drop {slot.name}`"
+        )
     if lag and slot.relay_pid is None and not trend.reads_in_batches:
         remedy += ", which discards the pending changes"
     return Cause("inactive", lag, f"{text}; {pending}", remedy)
@@ -428,8 +426,8 @@ def _xmin(reading: Reading, slot: Slot) -> Cause:
     return Cause("xmin", None, text, remedy)
 
 
-def _lost(slot: Slot) -> Cause:
-    text, remedy = loss(slot)
+def _lost(reading: Reading, slot: Slot) -> Cause:
+    text, remedy = loss(reading, slot)
     if slot.inactive_since is not None:
         text += f"; inactive since {show_moment(slot.inactive_since)}"
     if slot.catalog_xmin_age:

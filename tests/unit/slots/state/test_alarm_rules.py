@@ -82,6 +82,16 @@ def test_lost_slot_has_a_single_critical_finding(
     assert str(one.confirmed_flush_lsn) in findings[Kind.LOST].text
 
 
+@pytest.mark.parametrize("is_standby", [True, False])
+def test_relays_lost_slot_is_dropped_only_on_a_standby(*, is_standby: bool) -> None:
+    one = replace(idle(conflicting=True), is_walferry=True)
+
+    remedy = found(one, look=reading(one, is_in_recovery=is_standby))[Kind.LOST].remedy
+
+    assert (f"slots drop {one.name}" in remedy) is is_standby
+    assert "max_slot_wal_keep_size" not in remedy
+
+
 def test_lost_slot_that_never_confirmed_is_reported_as_such() -> None:
     one = slot(wal_status=WalStatus.LOST, confirmed_flush_lsn=None)
 

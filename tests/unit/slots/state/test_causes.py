@@ -357,9 +357,9 @@ def test_xmin_alarm_is_explained(
     assert [*all_causes(diagnose(look, old, Trend(), Limits()))] == others
 
 
-def test_slot_that_was_just_in_use_is_to_be_watched_first() -> None:
+def test_slot_that_a_job_may_read_is_to_be_watched_first() -> None:
     assert "`slots watch a`" in only(idle(), trend=Trend(inactive_s=3)).remedy
-    assert "`slots watch a`" not in only(idle(), trend=Trend(inactive_s=90)).remedy
+    assert "`slots watch a`" in only(idle(), trend=Trend(inactive_s=90)).remedy
 
 
 def test_transaction_with_a_few_bytes_is_omitted_beside_a_large_lag() -> None:
