@@ -113,8 +113,8 @@ class TablePruned:
             facts.append(f"{self.unproven_text()}; {REMEDY}")
         if self.held:
             facts.append(f"{self._held_text()}; {_LIST_HELD}")
-        reach = f"reaches back to {self.oldest}" if self.oldest else "has no rows"
-        facts.append(f"a resnapshot {reach}")
+        if self.oldest:
+            facts.append(f"a recovery reaches back to {self.oldest}")
         return [*(f"{self.table}: {fact}" for fact in facts), *self.warnings]
 
     def unproven_text(self) -> str:
