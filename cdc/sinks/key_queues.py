@@ -30,7 +30,10 @@ OUTAGE_KEYS: Final = 10
 _FIRST_BACKOFF_S: Final = 0.1
 
 _ASKING_KEYS: Final = 3
-"""A topic that is down pauses while this many of its keys have been told to wait."""
+"""A topic that is down pauses when this many of its keys have been told to wait.
+
+It pauses once per outage: the keys may all be one tenant's, with others behind them.
+"""
 
 MAX_TOPICS: Final = 1000
 """Topics come from rows, so whatever is remembered about idle ones needs a bound."""
@@ -236,12 +239,13 @@ class KeyQueues(Generic[BatchT]):
         """
         topic = queue.topic
         if not queue.failures:
+            has_paused = topic.is_down and len(topic.asked_until) == _ASKING_KEYS
             if witness is not None and not topic.is_down:
                 topic.failing.add(witness)
             queue.failed_at = now
-            if isinstance(error, Busy):
+            if isinstance(error, Busy) and not has_paused:
                 asked = (*topic.asked_until, now + error.seconds)
-                topic.asked_until = asked[-_ASKING_KEYS:]
+                topic.asked_until = asked[-_ASKING_KEYS:] if error.seconds else ()
             elif isinstance(error, TimedOut):
                 self.limit.timed_out(queue.request)
                 topic.limit.timed_out(queue.request)

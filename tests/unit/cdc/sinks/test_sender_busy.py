@@ -118,6 +118,16 @@ async def test_key_waits_as_asked_and_the_topic_if_many_are_asked(events, reques
         await asyncio.wait_for(backlog, 10)
 
 
+async def test_burst_of_a_waiting_tenant_pauses_the_others_only_once():
+    async with Gateway(order=failing_if(lambda n: n < 60, Busy("503", 30))) as sink:
+        backlog = await sink.emit("order", 100)
+        await asyncio.sleep(45)
+
+        assert len(sink.arrived) == 40
+        sink.routes.clear()
+        await backlog
+
+
 async def test_rolling_deploy_rejects_nothing():
     chance = random.Random(1)  # noqa: S311
     route = failing_if(lambda _: chance.random() < 0.5, Declined("422"))
