@@ -19,6 +19,7 @@ from cdc.testing import MemorySink
 from slots.lsn import Lsn
 from tests.relays.in_process import relay_source, running
 from tests.waiting import eventually
+from walferry.outbox import create_delayed_table
 
 if TYPE_CHECKING:
     from cdc.outbox import Event
@@ -404,6 +405,24 @@ async def test_lookalike_table_does_not_stop_the_relay(
         await reaches_the_end(source)
 
     assert [event.key for event in sink.events] == [b"1", b"2"]
+
+
+async def test_dropped_table_of_delayed_events_is_not_taken_for_a_partition(source):
+    await source.create_outbox(PARTITIONED)
+    await source.execute("CREATE TABLE outbox_rest PARTITION OF outbox DEFAULT")
+    await source.execute(create_delayed_table())
+    await source.execute(
+        "INSERT INTO outbox_delayed (id, aggregatetype, aggregateid, type, due_at)"
+        " VALUES (gen_random_uuid(), 'order', '1', 'Overdue', now())"
+    )
+    await source.execute("DROP TABLE outbox_delayed")
+    await source.insert_event("order", "2")
+    sink = MemorySink()
+
+    async with running(relay_source(source), sink):
+        await sink.wait_for(1)
+
+    assert [event.key for event in sink.events] == [b"2"]
 
 
 async def test_truncate_is_counted_and_other_events_are_published(

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 from cdc.errors import RequirementMissing
 from cdc.outbox import TableName
 from cdc.table.catalog.tables import may_have_been_partition, partition_root
+from walferry.delayed import DUE_COLUMNS
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
@@ -173,6 +174,8 @@ class RelationCache:
 
     def _could_be_ours(self, relation: Relation) -> bool:
         columns = {column.name for column in relation.columns}
+        if columns.issuperset(DUE_COLUMNS):  # the table of delayed events
+            return False
         return all(
             columns.intersection(group) for group in self._mapping.required_columns()
         )
