@@ -14,7 +14,7 @@ from cdc.position import SlotGone
 from cdc.position.record import KnownLosses
 from cdc.relay.health import SLOT_GONE, Evidence, Problem, Readiness, assess
 from cdc.relay.leadership import PREPARED, parse_stored
-from cdc.relay.lock import lock_holder
+from cdc.relay.lock import command_lock, lock_holder
 from cdc.relay.source_probe import Lag
 from cdc.relay_states import State
 from cdc.sinks import remedies_of
@@ -49,6 +49,7 @@ class RelayStatus:
     Attributes:
         processes: None if Postgres could not be queried.
         holder: the Postgres session with the leader lock.
+        is_paused: a command such as ``cdc recover`` has paused the relays.
         last_run: what the last leader stored. That is its position, or a placeholder if
             a polling relay has not finished its first snapshot.
         parked: None if the sink could not be queried.
@@ -59,6 +60,7 @@ class RelayStatus:
     name: str
     processes: list[Heartbeat] | None = None
     holder: LockHolder | None = None
+    is_paused: bool = False
     lag: Lag = field(default_factory=Lag)
     last_run: Position | None = None
     parked: int | None = None
@@ -110,8 +112,10 @@ class RelayStatus:
     def is_recovering(self) -> bool:
         """Whether a recovery is under way, so that a lost slot needs no command."""
         has_begun = bool(self.position and self.position.recovery.unfinished)
-        return self.state == State.RESNAPSHOT or (
-            has_begun and self.state in _BETWEEN_ATTEMPTS
+        return (
+            self.is_paused
+            or self.state == State.RESNAPSHOT
+            or (has_begun and self.state in _BETWEEN_ATTEMPTS)
         )
 
     @property
@@ -153,6 +157,8 @@ async def read_status(
         await connect(config.target, timeout_s=limit_s) as connection,
     ):
         await _read_processes(connection, config, status)
+        command = await lock_holder(connection, command_lock(config.name))
+        status.is_paused = command is not None and status.state != State.STREAMING
         status.lag, alarms = await probe.lag(connection, limits)
         status.delayed = await read_waiting(connection, config.source)
     split_brains = [] if errors else await find_split_brains(config.target)
@@ -215,6 +221,12 @@ async def _read_stored(sink: Sink, status: RelayStatus) -> None:
 
 def _process_problems(status: RelayStatus, *, can_start: bool) -> Iterator[Problem]:
     if status.processes is None:
+        return
+    if status.is_paused:
+        yield Problem(
+            "a command, such as a recovery, has paused the relay",
+            "wait for it to finish; its output shows the progress",
+        )
         return
     is_healthy = True
     for one in [status.leader] if status.leader else status.processes:

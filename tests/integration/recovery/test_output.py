@@ -68,10 +68,12 @@ async def test_wait_is_explained_once_while_it_lasts(source_of, receiver):
     receiver.respond = respond
     async with Terminal("recover", "--yes", settings=relay.settings()) as terminal:
         await terminal.shows("Warning:")
+        status = json.loads(await relay.output("status", "--json", code=UNHEALTHY))
         is_up = True
         assert await terminal.exited() == 0
 
     assert (terminal.text.count("Warning:"), receiver.ids) == (1, [missed])
+    assert "cdc recover" not in json.dumps(status["problems"])
 
 
 async def test_relay_that_recovers_by_itself_names_no_command(
