@@ -212,7 +212,7 @@ def test_architecture_names_existing_files() -> None:
 def test_architecture_lists_packages_in_layer_order() -> None:
     """Packages may import only those listed below them."""
     text = (ROOT / "ARCHITECTURE.md").read_text("utf-8")
-    cells = re.findall(r"^\| ((?:`\w+`(?:, )?)+) \|", text, re.MULTILINE)
+    cells = re.findall(r"^\| ((?:`[a-z_]+`(?:, )?)+) \|", text, re.MULTILINE)
     listed = re.findall(r"\w+", " ".join(cells))
     contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]
     floors = contracts["importlinter"]["contracts"][0]["layers"]

@@ -31,8 +31,9 @@ INSTANCE = "watch:9187"
 PAGING = {
     *(Kind.LOST, Kind.AHEAD, Kind.MISSING, Kind.ROWS_DELETED, Kind.TOPIC_LOST),
     *(Kind.OUTAGE, Kind.UNRESERVED, Kind.RETAINED, Kind.BUDGET, Kind.TIME_TO_LOSS),
+    *(Kind.SPLIT_BRAIN, Kind.DELAYED_EVENTS),
 }
-"""The alarms that mean a loss, or a WAL limit that is near."""
+"""The alarms that mean a loss, a near WAL limit, or events that EventsWait misses."""
 
 
 @pytest.fixture(scope="module")
@@ -322,7 +323,7 @@ def firing_at(minute: int, selector: str, label: str, *values: str) -> dict[str,
     }
 
 
-def test_only_losses_and_the_wal_limit_page_among_the_alarms(promtool, tmp_path):
+def test_only_undelivered_events_and_the_wal_limit_page(promtool, tmp_path):
     kinds = set(Kind) - {Kind.FAILOVER}
     series = {"walferry_slots_poll_success": "1x70"} | {
         f'walferry_slot_alarm{{alarm="{kind}",level="critical"}}': "1x70"

@@ -127,7 +127,7 @@ def test_watermark_of_0_3_0_is_read():
         ("redis://:hunter2/@a", "percent-encode"),
         ("redis://:hunter2@a/0?ssl_cert_reqs=none", "rediss://"),
         ("rediss://:hunter2@a/0?ssl_cert_reqs=maybe", "ssl_cert_reqs"),
-        ("rediss://:hunter2@a/0?ssl_ciphers=x", "ssl_ciphers"),
+        ("rediss://:hunter2@a/0?ssl_validate_ocsp=x", "ssl_validate_ocsp"),
         ("redis://user:1?hunter2=x", "option"),
         ("redis://:hunter2@a?db=first", "number"),
         ("redis://:hunter2@a/0;redis://b/0", "one server"),
