@@ -146,9 +146,11 @@ _ERROR_LEVELS: Final = {"error", "critical"}
 
 def is_shown(event: object) -> bool:
     """Return whether a log event should be shown on a terminal."""
-    if not isinstance(event, dict) or event.get("event") != "state":
+    if not isinstance(event, dict):
         return True
-    return STATES.get(str(event.get("state"))) != ""
+    if event.get("event") == "resnapshot":  # no progress to report on an empty table
+        return event.get("of") != 0
+    return event.get("event") != "state" or STATES.get(str(event.get("state"))) != ""
 
 
 class ConsoleLines:
@@ -192,7 +194,11 @@ class ConsoleLines:
         return "\n".join(lines)
 
     def _alarm(self, event: Mapping[str, Any]) -> str:
-        if event.get("event") in _EXPECTED_AT_FIRST_START or is_first_start(event):
+        if (
+            event.get("event") in _EXPECTED_AT_FIRST_START
+            or is_first_start(event)
+            or _is_first_snapshot(event)
+        ):
             return ""
         word, colour = _HIGHLIGHTED_LEVELS.get(str(event.get("level")), ("", ""))
         return f"{self._coloured(colour, word + ':')} " if word else ""
@@ -208,6 +214,8 @@ def sentence(event: Mapping[str, Any]) -> str:
         return STATES.get(str(event.get("state"))) or f"Now {_text(event.get('state'))}"
     if is_first_start(event):
         return f"There is nothing to read from yet: {_text(event.get('reason'))}"
+    if _is_first_snapshot(event):
+        return f"First start: {_text(event.get('reason'))}"
     if name in SENTENCES and _is_complete(SENTENCES[name], event):
         text = SENTENCES[name].format_map(_DisplayFields(event))
         return _SINGULAR_COUNT.sub(
@@ -231,6 +239,10 @@ def _is_complete(template: str, event: Mapping[str, Any]) -> bool:
     """Return whether a log event has a value for each placeholder of a template."""
     fields = set(re.findall(r"{(\w+)}", template)) - {"where"}
     return all(event.get(field) is not None for field in fields)
+
+
+def _is_first_snapshot(event: Mapping[str, Any]) -> bool:
+    return (event.get("event"), event.get("kind")) == ("recovering", "first_start")
 
 
 def is_first_start(event: Mapping[str, Any]) -> bool:

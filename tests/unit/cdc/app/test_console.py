@@ -223,3 +223,15 @@ def test_durations_have_units(seconds: float, text: str) -> None:
 
 def test_spaces_inside_a_quoted_remedy_are_kept() -> None:
     assert "--queue 'a  b'" in shown("waiting", remedy="cdc init --queue 'a  b'")
+
+
+def test_first_snapshot_of_an_empty_table_is_neither_a_warning_nor_a_recovery():
+    event = {"event": "recovering", "kind": "first_start", "level": "warning"}
+    event["timestamp"] = "2026-01-31T12:00:00Z"
+
+    line = ConsoleLines(colours=False)(None, "", event | {"reason": "a new slot"})
+
+    assert "warning" not in line
+    assert "Recover" not in line
+    assert not is_shown({"event": "resnapshot", "of": 0})
+    assert is_shown({"event": "resnapshot", "of": 1})
