@@ -131,7 +131,8 @@ async def test_stop_at_a_rejected_row_is_shown_with_a_remedy_that_works(
     assert stop is not None
     assert (stop["is_current"], stop["remedy"]) == (True, remedy)
     assert stop["reason"].startswith(reason)
-    assert remedy in await relay.output("status", code=UNHEALTHY)
+    shown = await relay.output("status", code=UNHEALTHY)
+    assert all(alternative in shown for alternative in remedy.split("; "))
     if "CDC_SOURCE" not in RECOVERIES[recovery]:
         await relay.follow(remedy)
         ids += await relay.run_once(1)

@@ -93,7 +93,7 @@ async def test_eta_is_read_as_a_worker_reads_it(shop, app, protocol, eta):
 
         task = assert_scheduled(connection, "shop.ship")
         assert (task.due_at, task.args) == (NOON, ["a", 1])
-        assert len(emitted(connection)) == 1  # the monitoring event
+    assert await shop.value("SELECT count(*) FROM outbox") == 1  # the monitoring event
 
 
 @pytest.mark.parametrize(
