@@ -24,6 +24,7 @@ nav:
   - Overview: index.md
   - Start:
       - First event: getting-started.md
+      - A walk through the commands: walkthrough.md
       - Django tutorial: tutorial.md
       - Emitting events: emitting.md
       - Idempotent consumers: inbox.md
