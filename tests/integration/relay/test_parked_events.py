@@ -153,7 +153,7 @@ async def test_printed_command_parks_the_event_that_stopped_the_relay(
         # Blocked events may scroll the cause out of view, so the summary repeats it.
         _code, out, summary = await shop.cdc("parked")
         assert len(out.splitlines()) == 2
-        assert left["reason"] in summary
+        assert failed["reason"] in summary
         assert discard in summary
 
         code, _out, err = await shop.cdc(*discard.split())
