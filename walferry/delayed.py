@@ -30,6 +30,13 @@ _EXISTS: Final = """
 SELECT true FROM pg_catalog.pg_attribute
 WHERE attrelid = pg_catalog.to_regclass(CAST($1 AS text)) AND attname = 'due_name'
 """
+_REPLACED_COLUMNS: Final = """
+SELECT quote_ident(attname) FROM pg_catalog.pg_attribute
+WHERE attrelid = CAST(CAST($1 AS text) AS regclass) AND attnum > 0 AND NOT attisdropped
+    AND attidentity = '' AND attgenerated = ''
+    AND attname NOT IN ('due_name', 'due_seq', 'due_error')
+ORDER BY attnum
+"""
 _AT: Final = "CAST(CAST(${} AS text) AS timestamptz)"
 # In seconds, because an interval of days would vary with daylight saving time.
 _AFTER: Final = "clock_timestamp() + make_interval(secs => CAST(${} AS float8))"
@@ -66,8 +73,8 @@ def require(table: str) -> Steps[None]:
 
 def upsert(
     table: str, columns: Mapping[str, str], values: Sequence[object], schedule: Schedule
-) -> Query:
-    """Return the statement that stores an event, or replaces the one of its name.
+) -> Steps[None]:
+    """Store an event, or replace the one of its name.
 
     ``columns`` maps each column to an SQL expression over the parameters ``values``.
     """
@@ -78,8 +85,11 @@ def upsert(
         else (_AFTER, due.total_seconds())
     )
     columns = {**columns, "due_at": due_at.format(len(values) + 1)}
-    replaced = ", ".join(f"{column} = EXCLUDED.{column}" for column in columns)
-    return Query(
+    # Columns that the user has added are replaced too. A migration may change them at
+    # any time, so the list is not cached.
+    rows = yield Query(_REPLACED_COLUMNS, (table,), is_logged=False)
+    replaced = ", ".join(f"{column} = EXCLUDED.{column}" for (column,) in rows)
+    yield Query(
         f"INSERT INTO {table} ({', '.join(columns)}, due_name)"
         f" VALUES ({', '.join(columns.values())}, ${len(values) + 2})"
         " ON CONFLICT (due_name)"

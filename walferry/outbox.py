@@ -319,13 +319,12 @@ def insert(
     columns = yield from columns_for(
         table,
         payload,
-        # A delayed event must overwrite the headers of the one that it replaces.
-        sets_headers=bool(row.headers or schedule),
+        sets_headers=bool(row.headers),
         needs_headers=bool(row.headers) and needs_headers,
     )
     values = row[: len(columns)]
     if schedule:
-        yield delayed.upsert(name, columns, values, schedule)
+        yield from delayed.upsert(name, columns, values, schedule)
     else:
         rest = f"({', '.join(columns)}) VALUES ({', '.join(columns.values())})"
         yield Query(f"INSERT INTO {name} {rest}", values, has_rows=False)

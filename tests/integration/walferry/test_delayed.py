@@ -213,3 +213,17 @@ async def test_sql_in_the_manual_works(shop):
     )
     await shop.execute(retry + move)
     assert await shop.fetch("SELECT type FROM outbox") == [{"type": "PaymentOverdue"}]
+
+
+async def test_replacement_takes_the_current_default_of_an_added_column(shop):
+    await shop.execute(
+        """ALTER TABLE outbox_delayed ADD "Actor" text DEFAULT current_user"""
+    )
+    async with opened("psycopg", shop.dsn) as connection:
+        remind(connection, delay=DAYS, name=NAME)
+        connection.execute(
+            """ALTER TABLE outbox_delayed ALTER "Actor" SET DEFAULT 'b'"""
+        )
+        remind(connection, delay=DAYS, name=NAME)
+
+    assert await shop.value('SELECT array_agg("Actor") FROM outbox_delayed') == ["b"]
