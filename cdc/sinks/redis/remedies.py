@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 from typing import Final, NamedTuple
 
+from cdc.sinks.redis.keys import TRIMMED
+
 MIB: Final = 1 << 20
 _UNSAFE: Final = re.compile(rb"[^\w.:/@=+-]")
 
@@ -15,6 +17,7 @@ class LargestKey(NamedTuple):
     Attributes:
         groups: how many consumer groups it has.
         slowest: the group that needs its oldest entries.
+        newest_ms: when its last entry was appended, in Unix time.
 
     """
 
@@ -23,6 +26,7 @@ class LargestKey(NamedTuple):
     is_stream: bool
     groups: int
     slowest: bytes
+    newest_ms: int
 
 
 def explain(key: LargestKey | None, *, trims: bool) -> tuple[str, str]:
@@ -38,6 +42,11 @@ def explain(key: LargestKey | None, *, trims: bool) -> tuple[str, str]:
     if not key.is_stream:
         return f"queue {holds}", "start more workers for it, or raise maxmemory"
     empty = f"`XTRIM {name} MAXLEN 0`"
+    if trims:  # otherwise the audit expects others to trim
+        empty += (
+            f", and `HSET {TRIMMED} {name} {key.newest_ms}` so that the audit does not"
+            " report them as missing"
+        )
     unneeded = f"if nobody needs its entries, delete them: {empty}"
     if not trims:
         return (
@@ -50,7 +59,7 @@ def explain(key: LargestKey | None, *, trims: bool) -> tuple[str, str]:
             f"raise maxmemory, or lower CDC_REDIS__KEEP_S; {unneeded}",
         )
     # A stream that loses its last group is no longer trimmed early.
-    then = f", and then {empty}" if key.groups == 1 else ""
+    then = f"; then delete the entries: {empty}" if key.groups == 1 else ""
     remedy = (
         "let that group catch up, or raise maxmemory; if the group is unused:"
         f" `XGROUP DESTROY {name} {group}`{then}"

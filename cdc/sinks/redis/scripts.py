@@ -191,12 +191,14 @@ time of the cut is recorded, so that the audit can tell it from a loss.
 
 CONSUMERS: Final = f"""{_TRIMMING}
 if redis.call('TYPE', KEYS[1]).ok ~= 'stream' then
-    return {{0, 0, ''}}
+    return {{0, 0, '', 0}}
 end
 local _, slowest = first_needed(KEYS[1])
-return {{1, #redis.call('XINFO', 'GROUPS', KEYS[1]), slowest or ''}}
+local newest = fields(redis.call('XINFO', 'STREAM', KEYS[1]))['last-generated-id']
+local groups = #redis.call('XINFO', 'GROUPS', KEYS[1])
+return {{1, groups, slowest or '', tonumber(newest:match('%d+'))}}
 """
-"""Returns whether a key is a stream, the number of its groups, and the slowest one."""
+"""Describes a key: the fields of ``remedies.LargestKey`` from ``is_stream`` on."""
 
 SIZES: Final = """#!lua flags=no-writes
 local sizes, nodes = {}, math.floor(20000 / math.max(1, #KEYS))

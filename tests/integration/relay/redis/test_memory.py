@@ -87,20 +87,28 @@ async def test_printed_commands_free_the_stream_that_pauses_all_others(shop_on, 
     for group in groups:
         has_read = "0" if group == "retired" else str(1 << 50)
         await shop.client.xgroup_create(visits, group, has_read, mkstream=True)
-    await shop.commit(1000, padding=10_000, about="visit")
-    await shop.commit(1)
+
+    async def audited():
+        counts = json.loads(await shop.output("audit", "--json"))["counts"]
+        return None if counts["pending"] else counts
+
     async with shop.process() as relay:
+        await relay.streaming()
+        await shop.commit(1000, padding=10_000, about="visit")
+        await shop.commit(1)
         delay = await relay.logged(60, event="delivery_delayed")
         assert visits in delay["trouble"]
 
         for command in re.findall(r"`(.*?)`", delay["remedy"]):
             await shop.client.execute_command(*command.split())
         await relay.shows(PUBLISHED, 1001)
+        counts = await eventually(audited, 60)
 
     early = [
         line["topic"] for line in relay.log if line["event"] == "redis_trimmed_early"
     ]
     assert early == ([visits] if "current" in groups else [])
+    assert counts["expired"] == 1001 - counts["verified"] > 0
 
 
 @slow

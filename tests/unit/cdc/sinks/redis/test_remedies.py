@@ -6,7 +6,10 @@ import pytest
 
 from cdc.sinks.redis.remedies import LargestKey, explain
 
-STREAM = LargestKey(b"visits", 5 << 20, is_stream=True, groups=1, slowest=b"old")
+STREAM = LargestKey(
+    b"visits", 5 << 20, is_stream=True, groups=1, slowest=b"old", newest_ms=17
+)
+RECORD = "HSET walferry:trimmed visits 17"
 EMPTY, DESTROY = "XTRIM visits MAXLEN 0", "XGROUP DESTROY visits old"
 
 
@@ -16,8 +19,8 @@ EMPTY, DESTROY = "XTRIM visits MAXLEN 0", "XGROUP DESTROY visits old"
         (None, True, ["redis-cli --memkeys"]),
         (STREAM._replace(is_stream=False), True, []),
         (STREAM, False, [EMPTY]),
-        (STREAM._replace(groups=0), True, [EMPTY]),
-        (STREAM, True, [DESTROY, EMPTY]),
+        (STREAM._replace(groups=0), True, [EMPTY, RECORD]),
+        (STREAM, True, [DESTROY, EMPTY, RECORD]),
         (STREAM._replace(groups=2), True, [DESTROY]),
         (
             STREAM._replace(name=b'a "`\xff'),
