@@ -3,22 +3,25 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Final
 
 from cdc.audit.heartbeat import INTERVAL_S, STALE_S, read_heartbeats
 from cdc.audit.problems import reporting
 from cdc.delayed.waiting import read_waiting
+from cdc.errors import CdcError
 from cdc.parking.store import ParkingStore
 from cdc.position import SlotGone
 from cdc.position.record import KnownLosses
 from cdc.relay.health import SLOT_GONE, Evidence, Problem, Readiness, assess
 from cdc.relay.leadership import PREPARED, parse_stored
 from cdc.relay.lock import command_lock, lock_holder
+from cdc.relay.ownership import require_original
 from cdc.relay.source_probe import Lag
 from cdc.relay_states import State
 from cdc.sinks import remedies_of
-from slots.errors import SlotLost
+from slots.errors import SlotError, SlotLost
 from slots.postgres import connect
 from slots.postgres.connecting import find_split_brains
 from slots.state.limits import show_seconds
@@ -168,6 +171,9 @@ async def read_status(
     if status.is_recovering:
         alarms = [alarm for alarm in alarms if alarm.kind not in SLOT_GONE]
     elif status.parked is not None and status.state not in (*_LEADING, UNKNOWN):
+        if copy := await _copy_problem(sink, limit_s):
+            status.problems = [copy]  # the usual remedies would all be refused
+            return status
         async with reporting("Postgres or the sink", obstacles, limit_s):
             try:
                 await probe.check_start(sink.positions)
@@ -187,6 +193,16 @@ async def read_status(
     )
     status.problems = assess(evidence).problems
     return status
+
+
+async def _copy_problem(sink: Sink, limit_s: float) -> Problem | None:
+    """Return a problem if this database is a copy that uses the original's sink."""
+    try:
+        with suppress(TimeoutError, SlotError):  # the other queries report these
+            await asyncio.wait_for(require_original(sink), limit_s)
+    except CdcError as exc:
+        return Problem(str(exc), exc.hint)
+    return None
 
 
 async def _read_processes(

@@ -5,10 +5,17 @@ from __future__ import annotations
 import asyncio
 import re
 import time
+from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
-from cdc.errors import OperatorNeeded
+from cdc.errors import (
+    OperatorNeeded,
+    RequirementMissing,
+    SinkDenied,
+    SinkUnavailable,
+    SinkUncertain,
+)
 from cdc.position.identity import Change, compare_tables, recorded_tables
 from cdc.relay.leadership import stored_position
 from cdc.relay.lock import lock_holder
@@ -22,7 +29,7 @@ if TYPE_CHECKING:
     from cdc.position.identity import Comparison
     from cdc.position.record import TableIdentity
     from cdc.relay.config import RelayConfig
-    from cdc.sinks import PositionStore
+    from cdc.sinks import PositionStore, Sink
     from slots.postgres import Connection
 
 _MAX_IDENTIFIER: Final = 63
@@ -35,6 +42,15 @@ class NameTaken(OperatorNeeded):
     """The relay's name, and with it its position, belongs to another relay."""
 
     section = "another-relay-has-this-name"
+
+
+async def require_original(sink: Sink) -> None:
+    """Raise OperatorNeeded if the sink shows that this database is only a copy.
+
+    If the sink cannot tell now, the relay finds out when it tries to take over.
+    """
+    with suppress(SinkUnavailable, SinkUncertain, SinkDenied, RequirementMissing):
+        await sink.check_takeover()
 
 
 def name_taken(config: RelayConfig, found: Comparison, evidence: str = "") -> NameTaken:

@@ -317,6 +317,14 @@ class Sink(ABC):
         del constant_topics
         return []
 
+    async def check_takeover(self) -> None:
+        """Raise OperatorNeeded if this relay is publishing here from another database.
+
+        That happens if our database is a copy of it. The call changes nothing, uses
+        separate connections, and may take a few seconds.
+        """
+        return
+
     async def make(self) -> list[str]:
         """Create the destination for ``cdc init``; return a line per created object."""
         return []

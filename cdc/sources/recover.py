@@ -13,6 +13,7 @@ from cdc.recovery.progress import Progress
 from cdc.recovery.publisher import RowPublisher, suggesting_park
 from cdc.recovery.retries import with_restarts
 from cdc.recovery.situation import count_missing, count_unproven
+from cdc.relay.ownership import require_original
 from cdc.sources.pause import relays_paused
 from cdc.sources.registry import source_of
 from cdc.sources.slot.recovery.automatic_resnapshot import (
@@ -132,6 +133,7 @@ class Recover:
         Raises the relay's own error if no recovery helps, as for a wrong setting.
         """
         request, config, sink = self._request, self._config, sink_of(self._settings)
+        await require_original(sink_of(self._settings))
         found = await self._diagnose(request.bounds or {STORED: ""})
         missing, unproven, position = Progress(), Progress(), found.position
         if position is not None and found.missing is not None:

@@ -41,14 +41,20 @@ class StateInUse(OperatorNeeded):
 
 
 async def require_unused(
-    connection: Connection, state: str, origin: str, last_owner: str = ""
+    connection: Connection,
+    state: str,
+    origin: str,
+    last_owner: str = "",
+    *,
+    patience_s: float = _PATIENCE_S,
 ) -> None:
     """Wait for another origin's heartbeat to expire; raise StateInUse if it goes on.
 
     ``last_owner`` is the token of this process's previous session, which has ended.
     """
-    deadline = time.monotonic() + _PATIENCE_S
+    deadline = time.monotonic() + patience_s
     while True:
+        is_overdue = time.monotonic() > deadline
         other, owner, alive_until = await connection.ask(
             "HMGET", state, "origin", "owner", "alive_until"
         )
@@ -57,7 +63,7 @@ async def require_unused(
         now = await connection.ask_if_allowed("TIME")
         if now is None or int(now[0]) >= int(alive_until):
             return
-        if time.monotonic() > deadline:
+        if is_overdue:
             raise StateInUse(
                 "this relay is already running on another server or database"
                 f" ({other.decode(errors='replace')}), and publishes to"

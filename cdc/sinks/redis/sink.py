@@ -26,7 +26,7 @@ from cdc.sinks.redis.checks import check_durability, check_server
 from cdc.sinks.redis.connection import connect
 from cdc.sinks.redis.keys import keys_of
 from cdc.sinks.redis.memory import Memory
-from cdc.sinks.redis.ownership import require_unused, send_heartbeats
+from cdc.sinks.redis.ownership import EXPIRY_S, require_unused, send_heartbeats
 from cdc.sinks.redis.pipeline import Pipeline
 from cdc.sinks.redis.positions import RedisPositions
 from cdc.sinks.redis.reader import StreamReader
@@ -158,6 +158,14 @@ class RedisSink(Sink):
         keys = keys_of(self._relay)
         found = await check_server(self._settings, keys, constant_topics)
         return [*found, *await self.positions.check()]
+
+    async def check_takeover(self) -> None:
+        async with self._positions as positions:
+            await positions.read(self._relay)
+        async with connect(self._settings) as connection:
+            await require_unused(
+                connection, positions.state_key, positions.origin, patience_s=EXPIRY_S
+            )
 
     def setup_sql(self, role: str) -> list[str]:
         """Return the SQL for the tables of positions and parked events."""

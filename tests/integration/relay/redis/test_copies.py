@@ -1,6 +1,7 @@
 """The relay of a copied database leaves the original's Redis alone."""
 
 import asyncio
+import json
 from contextlib import AsyncExitStack
 
 import pytest
@@ -56,6 +57,20 @@ async def test_copy_stops_until_it_has_its_own_redis(original_and_copy):
     with redis_server("redis") as own:
         async with copy.process(CDC_REDIS__URL=own.url) as second:
             await second.streaming()
+    assert await is_undisturbed(shop, relay)
+
+
+async def test_commands_on_a_copy_advise_its_own_redis_and_no_recovery(
+    original_and_copy,
+):
+    shop, relay, copy = original_and_copy
+
+    status = json.loads(await copy.output("status", "--json", code=8))
+    code, plan, error = await copy.cdc("recover", "--dry-run")
+
+    assert [problem["remedy"] for problem in status["problems"]] == [StateInUse.hint]
+    assert (code, plan) == (4, "")
+    assert StateInUse.hint in error
     assert await is_undisturbed(shop, relay)
 
 
