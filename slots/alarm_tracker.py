@@ -36,7 +36,7 @@ READING_FAILED: Final = Threshold(2 * MINUTE_S, 5 * MINUTE_S)
 failover ends sooner; five minutes is an outage.
 """
 
-_SLOT_GONE: Final = (Kind.LOST, Kind.MISSING, Kind.REPLACED)
+_SLOT_GONE: Final = (Kind.LOST, Kind.MISSING)
 _RECOVERS: Final = "none needed: the relay recovers by itself"
 
 _ONE_OFF_ALARM_S: Final = 1 * HOUR_S
@@ -99,6 +99,7 @@ class Alarms:
         limits: the alarm thresholds.
         names: the slots that must exist; if empty, all existing slots are watched.
         relay_slots: the slots known to belong to walferry relays.
+        ignored: the kinds of alarm that are never raised.
 
     """
 
@@ -108,7 +109,9 @@ class Alarms:
         *,
         names: Collection[str] = (),
         relay_slots: Collection[str] = (),
+        ignored: Collection[Kind] = (),
     ) -> None:
+        self._ignored = ignored
         self._limits = limits
         self._relay_slots = relay_slots
         self._names = frozenset(names)
@@ -154,6 +157,7 @@ class Alarms:
                 reading, history, may_lack=may_lack
             )
             if not self._names or name in {_SERVER, *self._names}
+            if finding.kind not in self._ignored
         }
         for key, (finding, slot) in found.items():
             if is_recovering and finding.kind in _SLOT_GONE:

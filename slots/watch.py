@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from slots.metrics import SlotMetrics
     from slots.notify import AlarmSink
     from slots.postgres import Connection, Target
-    from slots.state import Finding, Reading
+    from slots.state import Finding, Kind, Reading
 
 DEFAULT_INTERVAL_S: Final = 10.0
 """Heavy writes can take a slot from reserved to lost between two checkpoints.
@@ -64,6 +64,8 @@ class Watch:
 
     """
 
+    _ignored: Collection[Kind] = ()
+
     def __init__(  # noqa: PLR0913 - one argument per collaborator
         self,
         target: Target,
@@ -87,7 +89,11 @@ class Watch:
         self._is_recovering = is_recovering
         self._relay_slots = set(relay_slots)
         self._new_alarms = partial(
-            Alarms, limits, names=names, relay_slots=self._relay_slots
+            Alarms,
+            limits,
+            names=names,
+            relay_slots=self._relay_slots,
+            ignored=self._ignored,
         )
         self._alarms = self._new_alarms()
         self._connection: Connection | None = None

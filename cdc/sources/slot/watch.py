@@ -39,6 +39,10 @@ _log = structlog.get_logger("cdc.relay")
 class SlotWatch(Watch):
     """The :class:`~cdc.relay.monitoring.SourceWatch` of a replication slot."""
 
+    # The relay compares a new slot with its stored position, and stops at a gap. This
+    # alarm cannot tell that case from the relay's own recovery.
+    _ignored = (Kind.REPLACED,)
+
     def __init__(self, config: RelayConfig, relay: Monitoring) -> None:
         self._slot = slot = config.source.slot
         self._page_limits = limits = relay.limits

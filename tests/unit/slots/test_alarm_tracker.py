@@ -193,7 +193,7 @@ def test_statistics_cleared_by_a_backend_crash_are_not_a_replacement() -> None:
 
 
 def test_recovery_of_a_relay_is_only_a_warning_and_leaves_no_alarm() -> None:
-    alarms, history = Alarms(Limits(), names=("a",)), History()
+    alarms, history = Alarms(Limits(), names=("a",), ignored=[Kind.REPLACED]), History()
     streaming = slot(is_walferry=True)
     lost = idle(is_walferry=True, wal_status=WalStatus.LOST)
     seen = set()
@@ -203,7 +203,7 @@ def test_recovery_of_a_relay_is_only_a_warning_and_leaves_no_alarm() -> None:
         seen |= {(one.kind, one.level) for one in alarms.up}
         assert not any("cdc recover" in alarm.remedy for alarm in alarms.up)
 
-    kinds = Kind.LOST, Kind.MISSING, Kind.REPLACED
+    kinds = Kind.LOST, Kind.MISSING
     assert seen == {(kind, Level.WARNING) for kind in kinds}
     assert alarms.up == ()
 
