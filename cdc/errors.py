@@ -70,6 +70,8 @@ class CdcError(Exception):
         commit_lsn: the commit LSN of the affected transaction, if there is a known one.
         event_position: the ``cdc.position`` of the affected event; empty unless a
             single, known event is affected.
+        event_id: that event's id, if it is known.
+        event_table: its table; known only for a row that cannot be mapped.
 
     """
 
@@ -78,6 +80,7 @@ class CdcError(Exception):
     retryable = False
     exit_code = ExitCode.FAILED
     hint = ""
+    event_table = ""
 
     def __init__(
         self,
@@ -86,10 +89,12 @@ class CdcError(Exception):
         hint: str | None = None,
         commit_lsn: Lsn | None = None,
         event_position: str = "",
+        event_id: str = "",
     ) -> None:
         super().__init__(message or (type(self).__doc__ or "").split("\n")[0])
         self.commit_lsn = commit_lsn
         self.event_position = event_position
+        self.event_id = event_id
         if hint is not None:
             self.hint = hint
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 import time
 import uuid
 from contextlib import suppress
@@ -20,7 +19,7 @@ from cdc.audit.problems import Problem, reporting
 from cdc.audit.report import MEANINGS
 from cdc.audit.rows import RowReader
 from cdc.audit.search import Search, Start
-from cdc.errors import MappingError, RecordRefused, SettingsError
+from cdc.errors import SettingsError
 from cdc.outbox.times import time_text
 from cdc.parking.entry import Outcome
 from cdc.parking.load import load_outcomes
@@ -196,7 +195,7 @@ class Trace:
                 continue
             event.reason = f"the relay has stopped: {stop.reason}"
             event.remedy = stop.remedy
-            if _is_named(event, stop):
+            if stop.is_at_row(event.table, event.id):
                 event.state = REJECTED
                 event.reason = f"the relay has stopped at this event: {stop.reason}"
 
@@ -450,20 +449,6 @@ def _of_row(
         earliest_ms=earliest_ms,
         column_ms=(row.event.timestamp_ms or None) if row.event else None,
     )
-
-
-def _is_named(event: TracedEvent, stop: LastStop) -> bool:
-    """Return whether a stop was a rejection of this event.
-
-    Every rejection begins with the event's id. A mapping error adds the table, and a
-    broker that does not say which event of a batch it rejects adds "or one of".
-    """
-    rest = ""
-    if stop.kind == MappingError.kind:
-        rest = re.escape(f" of {event.table}") + "[,:]"
-    elif stop.kind == RecordRefused.kind:
-        rest = "[ :]"
-    return bool(rest and re.match(f"event {re.escape(event.id)}{rest}", stop.reason))
 
 
 def _spellings(event_id: str) -> set[str]:

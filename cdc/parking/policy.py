@@ -117,6 +117,8 @@ class Refusals:
         ours = headers.of(ordinal)
         error.event_position = position = position_of(ours)
         if self._policy == "stop" and position not in self._reasons:
+            error.event_id, _ = mapper.id_and_key(values)
+            error.event_table = str(mapper.table)
             raise error
         self._unsorted += 1
         return refuse_row(mapper, values, ours, headers.timestamp_ms, str(error))

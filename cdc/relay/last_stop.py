@@ -64,7 +64,11 @@ def stop_of(
     remedy = printable(redacted(remedy))
     stop = LastStop(term, now_ms, kind_of(exc), "", remedy, runbook(section))
     if isinstance(exc, CdcError):
-        stop = stop._replace(event_position=exc.event_position)
+        stop = stop._replace(
+            event_position=exc.event_position,
+            event_id=exc.event_id[:_TEXT_LIMIT],
+            event_table=exc.event_table,
+        )
     return _because(stop, reason, process)
 
 
@@ -77,7 +81,9 @@ def summarized(stop: LastStop | None) -> LastStop | None:
     if stop is None:
         return None
     short = stop.because(stop.cause[:_SUMMARY_LIMIT], stop.process[:_SUMMARY_LIMIT])
-    return short._replace(remedy="", runbook="", event_position="")
+    return short._replace(
+        remedy="", runbook="", event_position="", event_id="", event_table=""
+    )
 
 
 async def claim_term(positions: PositionStore, position: Position) -> None:

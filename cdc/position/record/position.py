@@ -47,8 +47,9 @@ class LastStop(NamedTuple):
     """Why the relay last stopped; ``kind`` is the error's kind, or ``requested``.
 
     ``reason`` ends with the ``process`` that stopped: its host and process id.
-    ``event_position`` is the ``cdc.position`` of the event that stopped it, if one did.
-    Releases before 0.5.0 stored neither field.
+    If an event stopped it, the last three fields have that event's ``cdc.position``, id
+    and table, as far as they are known. Releases before 0.5.0 stored none of these
+    fields, nor ``process``.
     """
 
     term: int
@@ -59,6 +60,8 @@ class LastStop(NamedTuple):
     runbook: str
     process: str = ""
     event_position: str = ""
+    event_id: str = ""
+    event_table: str = ""
 
     @property
     def cause(self) -> str:
@@ -70,6 +73,10 @@ class LastStop(NamedTuple):
         if self.process:
             return event_position == self.event_position
         return event_position in self.remedy  # a record of an earlier release
+
+    def is_at_row(self, table: str, event_id: str) -> bool:
+        """Return whether the relay has stopped at this row's event."""
+        return "" != self.event_id == event_id and self.event_table in ("", table)
 
     def because(self, cause: str, process: str) -> "LastStop":
         """Return a copy with this cause and process."""
@@ -203,7 +210,8 @@ def parse(document: bytes) -> Position:
         if found["version"] != version:
             raise ValueError(f"version {found['version']!r} is not {version}")
         if found.get("last_stop") is not None:
-            found["last_stop"] += found.get("last_stop_details", ["", ""])
+            details = found.get("last_stop_details", [])
+            found["last_stop"] = list(LastStop(*(found["last_stop"] + details)))
         position: Position = record_of(Position, found)
         overlap = position.recovery.overlap
         if overlap and not _SNAPSHOT.fullmatch(overlap.snapshot):

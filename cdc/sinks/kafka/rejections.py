@@ -205,6 +205,7 @@ def rejected(batch: RecordBatch, exc: BaseException) -> RecordRefused:
         hint="change the topic config or the broker-side validation that rejects it;"
         " nothing after it is published until then",
         event_position=getattr(exc, "event_position", ""),
+        event_id=culprit or ("" if others else batch.first_id),
     )
     rejection.others = [
         RecordRefused(f"it {reason}", event_position=position)

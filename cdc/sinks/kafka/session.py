@@ -166,7 +166,9 @@ class Session:
         try:
             await topics.find([name for name in names if topics.known(name) is None])
         except IllegalTopic as exc:
-            exc.event_position = reference_of(by_topic[exc.name][0].headers)
+            first = by_topic[exc.name][0]
+            exc.event_position = reference_of(first.headers)
+            exc.event_id = first.event_id
             raise
         await self.sender.fence(names, limit_s=_INLINE_FENCE_LIMIT_S)
 

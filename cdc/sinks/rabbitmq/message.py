@@ -142,6 +142,7 @@ class MessageEncoder:
                 hint="put less into the headers column; or raise frame_max in the"
                 " broker's rabbitmq.conf",
                 event_position=reference_of(event.headers),
+                event_id=event.event_id,
             )
         begun = method + _FRAME.pack(_HEADER, CHANNEL, length) + header + _END
         pieces: list[bytes | memoryview] = [begun]
@@ -160,6 +161,7 @@ class MessageEncoder:
             raise RecordRefused(
                 f"event {event.event_id} has an invalid routing key: {wrong}",
                 event_position=reference_of(event.headers),
+                event_id=event.event_id,
             )
         method = _publish(exchange, key, is_mandatory=True)
         return _kept(self._methods, topic, (destination(exchange, key, own), method))
@@ -177,6 +179,7 @@ class MessageEncoder:
                 hint="correct the code that writes such rows; docs/rabbitmq.md has the"
                 " format",
                 event_position=position,
+                event_id=event.event_id,
             ) from None
         if found.virtual_host not in (None, self._virtual_host):
             # A queue of the same name in our virtual host would belong to another
@@ -188,6 +191,7 @@ class MessageEncoder:
                 hint="name that virtual host in CDC_RABBITMQ__URL, or give these tasks"
                 " their own table and relay",
                 event_position=position,
+                event_id=event.event_id,
             )
         method = _publish(
             found.exchange, found.routing_key, is_mandatory=found.is_mandatory
@@ -267,6 +271,7 @@ class MessageEncoder:
                 f" {len(encoded)} bytes, and RabbitMQ allows {MAX_SHORT}",
                 hint="give the header a shorter name",
                 event_position=reference_of(event.headers),
+                event_id=event.event_id,
             )
         begin = _short(encoded) + _TEXT
         # CC and BCC are not cached: the C encoder writes cached names as text headers.
@@ -281,6 +286,7 @@ def _copies(name: str, value: bytes | None, event: Event) -> bytes:
             f"event {event.event_id}: RabbitMQ routes by the header {name}, and {exc}",
             hint='rename the header, or write a JSON array such as ["audit"]',
             event_position=reference_of(event.headers),
+            event_id=event.event_id,
         ) from None
 
 
@@ -306,6 +312,7 @@ def too_large(
         topic=route,
         limit_bytes=limit + 1,
         event_position=position,
+        event_id=event_id,
     )
 
 

@@ -217,6 +217,7 @@ class RabbitmqSink(BrokerSink):
                 hint="correct the code that writes such rows; the broker's log has"
                 " the details",
                 event_position=reference,
+                event_id=event.event_id,
             )
             event = without_headers(event, rejection, lambda plain: plain)
             self._stripped[reference] = None

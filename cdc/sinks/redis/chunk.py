@@ -139,6 +139,7 @@ class Chunk:
                 limit_bytes=most + 1,
                 size_bytes=size,
                 event_position=reference_of(event.headers),
+                event_id=event.event_id,
             )
         if len(event.headers) <= MAX_HEADERS:
             return event
@@ -167,4 +168,5 @@ def rejection_of(event: Event, reason: str, remedy: str) -> RecordRefused:
         f"event {event.event_id} was rejected: {reason}",
         hint=remedy,
         event_position=reference_of(event.headers),
+        event_id=event.event_id,
     )

@@ -234,6 +234,7 @@ def _accepted(event: Event, batch: RecordBatch, topic: Topic, max_bytes: int) ->
             f" {topic.name} has partitions 0 to {topic.partitions - 1}",
             hint="add partitions to the topic, or unset CDC_OUTBOX__COLUMNS__PARTITION",
             event_position=reference_of(event.headers),
+            event_id=event.event_id,
         )
     size, limit = size_alone(event), min(max_bytes, topic.limit_bytes or max_bytes)
     smaller = without_detected_headers(event) if size > limit else None
@@ -276,4 +277,5 @@ def too_large(
         limit_bytes=limit_bytes,
         size_bytes=batch.size_bytes,
         event_position=position,
+        event_id=batch.first_id,
     )

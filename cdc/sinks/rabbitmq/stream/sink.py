@@ -343,6 +343,7 @@ class StreamSink(BrokerSink):
             topic=event.topic,
             limit_bytes=limit,
             event_position=reference_of(event.headers),
+            event_id=event.event_id,
         )
 
     def _send(self, runs: Sequence[tuple[int, list[tuple[int, bytes]]]]) -> None:

@@ -5,7 +5,7 @@ import os
 
 import pytest
 
-from cdc.errors import RecordRefused
+from cdc.errors import MappingError, RecordRefused
 from cdc.position import parse
 from cdc.relay.last_stop import stop_of, summarized
 from tests.unit.cdc.relay.parts import stored_position
@@ -27,6 +27,18 @@ def test_stored_stop_knows_its_event_whatever_the_remedy_says():
     assert stored == stop
     assert stored.is_at("0-1")
     assert not stored.is_at("0-2")
+
+
+def test_stored_stop_knows_its_row_whatever_the_reason_says():
+    error = MappingError("event 8 of b: no", event_id="7")
+    error.event_table = "a"
+
+    stop = parse(stored_position(5, last_stop=stop_of(error, 1)).document()).last_stop
+
+    assert stop.is_at_row("a", "7")
+    assert not stop.is_at_row("b", "7")
+    assert not stop.is_at_row("b", "8")
+    assert not summarized(stop).is_at_row("a", "")
 
 
 def test_stop_is_shared_with_earlier_releases():
