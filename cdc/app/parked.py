@@ -21,6 +21,7 @@ from cdc.parking.entry import VERSION, Outcome
 from cdc.parking.log import CORRECTION, REQUEST
 from cdc.parking.outcomes import Outcomes
 from cdc.parking.store import ParkingStore, required_parking_place
+from cdc.recovery.park_requests import PARK_WAITING
 from cdc.relay.leadership import stored_position
 from cdc.relay.lock import lock_holder
 from slots.errors import PermissionDenied
@@ -100,6 +101,25 @@ class ParkedEvents:
             stop = outcomes.position.last_stop if outcomes.position else None
             reason = stop.cause if stop and stop.is_at(position) else ""
             await self._request("park", [position], reason=reason)
+
+    async def park_waiting(self, wait_s: float) -> None:
+        """Ask a running recovery to park the events that it is waiting for."""
+        await self._place.make()
+        async with self._store as store:
+            name = _request_name()
+            request = {"version": VERSION, "ask": PARK_WAITING}
+            await store.write([(name, orjson.dumps(request))])
+            try:
+                answer = await self._answer({name}, set(), wait_s)
+            finally:
+                await store.write([(name, None)])
+        if "waits" in answer:
+            raise SettingsError(
+                f"no recovery was waiting for an event during these {wait_s:g} s, so"
+                " nothing is parked",
+                hint="run this while the recovery waits; for an event of the stream,"
+                " `cdc status` prints the command",
+            )
 
     async def ask(
         self,
@@ -193,7 +213,7 @@ class ParkedEvents:
     ) -> set[str]:
         """Store requests; return their names."""
         requests = {
-            f"{REQUEST}{secrets.token_hex(8)}": orjson.dumps(
+            _request_name(): orjson.dumps(
                 {
                     "version": VERSION,
                     "ask": what,
@@ -241,6 +261,10 @@ class ParkedEvents:
         return {
             "waits": "for the relay, which has not finished: see its log and /status"
         }
+
+
+def _request_name() -> str:
+    return f"{REQUEST}{secrets.token_hex(8)}"
 
 
 def _chosen(

@@ -65,7 +65,8 @@ def parked(
         typer.Option(
             "--all",
             help="Select all parked events. With discard, events that are only blocked"
-            " by an earlier one are delivered.",
+            " by an earlier one are delivered. With park, select the events that a"
+            " running recovery is waiting for.",
         ),
     ] = False,
     skipped: Annotated[
@@ -121,7 +122,7 @@ def parked(
             else:
                 _print(found)
         case Action.PARK:
-            _park(place, names)
+            _park(place, names, wait_s)
         case _:
             answer = run_to_end(
                 place.ask(action.value, names, wait_s=wait_s, as_parked=as_parked)
@@ -221,7 +222,14 @@ def _advise(rejected: list[str]) -> None:
         )
 
 
-def _park(place: ParkedEvents, names: list[str]) -> None:
+def _park(place: ParkedEvents, names: list[str], wait_s: float) -> None:
+    if not names:
+        run_to_end(place.park_waiting(wait_s))
+        echo(
+            "the recovery continues without the events that keep failing; once they can"
+            " be delivered: cdc parked retry --all"
+        )
+        return
     if len(names) != 1:
         raise SettingsError(
             "cdc parked park takes exactly one event, the one in the relay's error"

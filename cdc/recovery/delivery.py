@@ -22,6 +22,7 @@ from cdc.errors import (
     SinkUncertain,
     disposition,
 )
+from cdc.parking.delivery import REQUEST_POLL_S
 from cdc.recovery.pending_chunks import PendingChunks
 from cdc.recovery.read_back import missing_events
 from cdc.recovery.retries import DELIVERY_LIMIT_S, Backoff, DeliveryStalled
@@ -127,9 +128,14 @@ class RowDelivery:
             elif is_done():
                 return
             else:
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(self._time_left_s()):
-                        await pending.changed.wait()
+                await self._wait_for_change()
+
+    async def _wait_for_change(self) -> None:
+        if self._handler is not None:
+            await self._handler.park_waiting_if_asked()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(min(self._time_left_s(), REQUEST_POLL_S)):
+                await self._pending.changed.wait()
 
     async def _record_delivered(self) -> None:
         # In reading order, because parked events are retried as they were recorded.

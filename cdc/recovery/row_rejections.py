@@ -6,6 +6,7 @@ from itertools import count
 from typing import TYPE_CHECKING
 
 from cdc.parking.policy import BEHIND
+from cdc.recovery.park_requests import ParkRequests
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -28,6 +29,7 @@ class RowRejections:
     def __init__(self, sender: Sender, triage: Triage) -> None:
         self._sender = sender
         self._triage = triage
+        self._requests = ParkRequests(triage.store)
         self._numbers = count()
         # Each row in flight and its number, by id(event): event ids may repeat.
         self._rows: dict[int, tuple[Candidate, int]] = {}
@@ -49,6 +51,12 @@ class RowRejections:
         """Release rows that will not be sent again."""
         for row in rows:
             del self._rows[id(row.event)]
+
+    async def park_waiting_if_asked(self) -> None:
+        """Park the rows that keep failing, if an operator has asked for that."""
+        if self._sender.troubles and await self._requests.poll():
+            self._triage.park_from_now_on()
+            self._sender.reject_waiting()
 
     def accepts(self, event: Event) -> bool:
         """Return whether the recovery may continue without this event."""

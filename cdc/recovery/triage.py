@@ -147,7 +147,7 @@ class Triage:
         exclusions: Exclusions | None = None,
     ) -> None:
         self._backlog, self._published, blocking, unread = exclusions or Exclusions()
-        self._store = store
+        self.store = store
         self.settings = settings
         self._outcomes = outcomes
         self._retries = retries
@@ -242,6 +242,10 @@ class Triage:
                 blocked.add(head)
         return events
 
+    def park_from_now_on(self) -> None:
+        """Park the rows that are rejected, whatever ``CDC_ON_REFUSED`` says."""
+        self.settings = self.settings._replace(policy="park")
+
     def parks(self, row: Candidate) -> bool:
         """Return whether a withheld row is parked, and so blocks its key."""
         return self._outcome(row) is Outcome.PARKED
@@ -275,9 +279,9 @@ class Triage:
                 moved.append(entry.position)
                 followers |= zip(self._followers(entry), self._positions, strict=False)
         if not all(one.is_skipped for one in rejected):
-            await self._store.create()
+            await self.store.create()
         documents = await self._moved(followers, rejected[0]) if followers else []
-        await self._store.keep(rejected, replaced=[*moved, *followers], moved=documents)
+        await self.store.keep(rejected, replaced=[*moved, *followers], moved=documents)
         self._rejections.reasons.clear()
         self._require_recorded(one for one in rejected if one.reason == ORDER_UNKNOWN)
 
@@ -287,8 +291,8 @@ class Triage:
         Otherwise the next replay would judge their rows by ``txid``, and omit them.
         """
         for event in undecided:
-            if position_of(event.headers) not in self._store.log.skipped:
-                obstacle = self._store.skip_obstacle
+            if position_of(event.headers) not in self.store.log.skipped:
+                obstacle = self.store.skip_obstacle
                 raise OperatorNeeded(
                     f"event {event.event_id} is withheld because {ORDER_UNKNOWN}, but"
                     f" that cannot be recorded: {obstacle or 'too many are skipped'}",
@@ -327,7 +331,7 @@ class Triage:
         run_id = dict(recovered.headers).get("cdc.replay")
         found = {
             positions[old]: moved_document(document, positions[old], run_id)
-            async for documents in self._store.documents()
+            async for documents in self.store.documents()
             for old, document in documents
             if old in positions
         }
@@ -367,7 +371,9 @@ class Triage:
             return ORDER_UNKNOWN
         if isinstance(event, RejectedEvent):
             if entry is None and self.settings.policy == "stop":
-                raise MappingError(event.reason, hint="correct or delete this row")
+                error = MappingError(event.reason, hint="correct or delete this row")
+                error.event_id, error.event_table = event.event_id, row.table
+                raise error
             return event.reason
         if reason := self._rejections.too_large(event):
             return reason
@@ -382,7 +388,7 @@ class Triage:
 
     def head(self, row: Candidate) -> ParkedHead:
         """Return the scope and key that a row would block if it were parked."""
-        log, event = self._store.log, row.event
+        log, event = self.store.log, row.event
         if row.entry is not None and row.entry.position in log.events:
             return log.events[row.entry.position]
         scope = log.scope(event.topic, event.headers) if event.topic else None

@@ -23,7 +23,9 @@ PARKED_ATTEMPTS: Final = 5
 RECOVERY_ATTEMPTS: Final = 8
 """A recovery parks a row that is called invalid this often, in about 20 seconds."""
 
-_PARKED_WAIT_S: Final = 10.0
+LASTING_S: Final = 10.0
+"""An event that has been failing for this long is not just behind a rate limiter."""
+
 _PARKED_WAIT_ATTEMPTS: Final = 3
 _PARKED_RETRY_AFTER_S: Final = 60.0
 
@@ -79,4 +81,4 @@ def stays_parked(
         return failures >= min(max_attempts or PARKED_ATTEMPTS, PARKED_ATTEMPTS)
     if isinstance(error, Busy) and error.seconds > _PARKED_RETRY_AFTER_S:
         return True
-    return failures >= _PARKED_WAIT_ATTEMPTS and waited_s >= _PARKED_WAIT_S
+    return failures >= _PARKED_WAIT_ATTEMPTS and waited_s >= LASTING_S

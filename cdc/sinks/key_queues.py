@@ -17,7 +17,7 @@ from cdc.sinks.failures import Busy, TimedOut
 from cdc.sinks.pace import BRIEF_BACKOFF_S, LONGEST_INTERVAL_S, Pace
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Hashable, Iterator
+    from collections.abc import Callable, Container, Hashable, Iterator
 
     from cdc.errors import CdcError
     from cdc.outbox import Event
@@ -270,6 +270,21 @@ class KeyQueues(Generic[BatchT]):
         """Make a failed key ready again."""
         heappush(queue.topic.retries, (queue.events[0].number, queue))
         self.offer(queue.topic)
+
+    def cancel_retries(
+        self, topic: Topic[BatchT], queues: Container[KeyQueue[BatchT]]
+    ) -> list[KeyQueue[BatchT]]:
+        """Undo :meth:`retry` for these keys; return the ones that were ready.
+
+        The caller gives up on these keys, so a pause that they caused ends too.
+        """
+        topic.asked_until = (0.0,) * len(topic.asked_until)
+        cancelled = [queue for _, queue in topic.retries if queue in queues]
+        topic.retries = sorted(pair for pair in topic.retries if pair[1] not in queues)
+        self._ready = sorted(pair for pair in self._ready if pair[1] is not topic)
+        topic.is_offered = False
+        self.offer(topic)
+        return cancelled
 
     def offer(self, topic: Topic[BatchT]) -> None:
         """Let :meth:`take` consider a topic, if it has a key that is ready."""

@@ -20,7 +20,7 @@ import structlog
 
 from cdc.errors import RecordRefused, SinkUnavailable, SinkUncertain
 from cdc.outbox.event import position_of, reference_of
-from cdc.sinks.blame import counts_against_event, is_rejected, stays_parked
+from cdc.sinks.blame import LASTING_S, counts_against_event, is_rejected, stays_parked
 from cdc.sinks.failures import Busy, Throttled, TimedOut
 from cdc.sinks.interface import PartialDelivery, Sink, Taken, Trouble, Withdrawn
 from cdc.sinks.key_queues import MAX_TOPICS, OUTAGE_KEYS, KeyQueue, KeyQueues, Topic
@@ -156,6 +156,14 @@ class Sender(Sink):
         """Finish partly sent batches if time allows; fail the rest with Withdrawn."""
         if self._session is not None:
             self._session.wind_down(limit_s)
+
+    def reject_waiting(self) -> None:
+        """Reject the events that have been failing for some seconds, for any reason.
+
+        A recovery calls this repeatedly once an operator has asked to park such events.
+        """
+        if self._session is not None:
+            self._session.reject_waiting()
 
     @property
     def troubles(self) -> Sequence[str]:
@@ -405,6 +413,23 @@ class _Session:
         queue.own_failures += 1
         return is_rejected(error, queue, sink.max_attempts)
 
+    def reject_waiting(self) -> None:
+        if self._failure is not None:
+            return
+        failed_by = self._loop.time() - LASTING_S
+        for topic, delayed in [*self._delayed.items()]:
+            lasting = {queue for queue in delayed if queue.failed_at <= failed_by}
+            if not lasting:
+                continue
+            idle = self._queues.cancel_retries(topic, lasting)
+            for queue in lasting.intersection(self._timers):
+                self._timers.pop(queue).cancel()
+                idle.append(queue)
+            # A key with a request in flight is left for the next call.
+            for queue in sorted(idle, key=lambda queue: queue.events[0].number):
+                self._reject(queue, _rejection(delayed[queue], queue.failures))
+        self._dispatch()
+
     def _require_handler(self, queue: _Queue, error: RecordRefused) -> RejectionHandler:
         """Return the rejection handler, if it accepts the key's first event.
 
@@ -412,9 +437,12 @@ class _Session:
         """
         event, handler = queue.events[0].event, self._sink.rejection_handler
         if handler is None or not handler.accepts(event):
-            rejection = RecordRefused(_reason(event, error), hint=error.hint)
-            rejection.event_position = reference_of(event.headers)
-            raise rejection from error
+            raise RecordRefused(
+                _reason(event, error),
+                hint=error.hint,
+                event_position=reference_of(event.headers),
+                event_id=event.event_id,
+            ) from error
         return handler
 
     def _reject(self, queue: _Queue, error: RecordRefused) -> None:
@@ -494,16 +522,21 @@ class _Session:
 def _way_past(sink: Sender, queue: _Queue, error: CdcError) -> str:
     """Say how to continue without a waiting event; empty if that would not help."""
     _, event, batch = queue.events[0]
-    if queue.topic.is_down or batch.is_parked:
+    is_unreachable = isinstance(error, SinkUnavailable) and not isinstance(error, Busy)
+    if is_unreachable or batch.is_parked:
         return ""
-    if position := position_of(event.headers):
-        helps = isinstance(error, Busy) or not isinstance(error, SinkUnavailable)
-        step = f"cdc parked park {position} and restart the relay"
-    else:
-        only_waits = sink.is_recovering and not sink.recovery_parks
-        helps = only_waits and isinstance(error, SinkUncertain)
-        step = "interrupt the recovery, and run it again with CDC_ON_REFUSED=park"
-    return f"to continue without this event: {step}" if helps else ""
+    # A topic may be down only because its last rows all belong to one failing tenant.
+    if sink.is_recovering and (sink.taken or not queue.topic.is_down):
+        return (
+            "to continue without the waiting events, run this during the recovery:"
+            " cdc parked park --all"
+        )
+    if queue.topic.is_down or not (position := position_of(event.headers)):
+        return ""
+    return (
+        f"to continue without this event: cdc parked park {position} and restart the"
+        " relay"
+    )
 
 
 def _rejection(error: CdcError, failures: int) -> RecordRefused:

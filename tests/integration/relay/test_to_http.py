@@ -243,19 +243,47 @@ async def test_snapshot_parks_rejected_rows_in_order_and_resends_no_other(
     assert sorted(retried, key=lambda n: n % 400) == [7, 407, 807, 60, 460, 860, 1199]
 
 
-async def test_recovery_that_waits_for_its_last_row_continues_as_the_log_says(shop):
-    shop.responds(lambda n: 422 if n == 9 else 200)
-    await shop.commit(10, keys=1)
-    await shop.source.drop_slot()
-    shop.overrides |= {"CDC_SNAPSHOT": "outbox", "CDC_HTTP_SINK__MAX_ATTEMPTS": "1"}
-    async with shop.process(CDC_ON_REFUSED="skip", CDC_GRACE_S="1") as relay:
-        await relay.logged(event="delivery_delayed")
-        remedy = logged(relay, "delivery_delayed")[0]["remedy"]
-        await relay.stop()
+@pytest.mark.parametrize(
+    ("policy", "status", "headers"),
+    [("stop", 503, {"Retry-After": "3600"}), ("skip", 422, {})],
+)
+async def test_rows_that_hold_up_a_recovery_can_be_parked_as_the_log_says(
+    shop, receiver, policy, status, headers
+):
+    """Two of five keys fail. The relay is not restarted, so no row is sent twice."""
 
-    async with shop.process(**dict(re.findall(r"(CDC_\w+)=(\w+)", remedy))) as relay:
+    async def respond(seen):
+        if int(json.loads(seen.body)) % 5 < 2:
+            return web.Response(status=status, headers=headers)
+        return web.Response()
+
+    receiver.respond = respond
+    await shop.commit(20, keys=5)
+    await shop.source.drop_slot()
+    async with shop.process(CDC_SNAPSHOT="outbox", CDC_ON_REFUSED=policy) as relay:
+        remedy = (await relay.logged(event="delivery_delayed"))["remedy"]
+        (command,) = re.findall(r"cdc (parked park [\w-]+)", remedy)
+        assert command in json.dumps(await relay.status())
+
+        await shop.output(*command.split())
+
         await relay.streaming()
-        await relay.shows("walferry_parked_events", 1)
+        await relay.shows("walferry_parked_events", 8)
+        shop.responds(lambda _: 200)
+        await shop.output("parked", "retry", "--all")
+
+    assert len(receiver.ids) == len(set(receiver.ids)) == 20
+    retried = [int(json.loads(seen.body)) for seen in receiver.requests[-8:]]
+    assert sorted(retried, key=lambda n: n % 5) == [0, 5, 10, 15, 1, 6, 11, 16]
+
+
+async def test_request_to_park_all_is_withdrawn_if_no_recovery_answers(shop):
+    await shop.output("init")
+
+    await shop.output("parked", "park", "--all", "--wait", "1s", code=2)
+
+    records = await shop.source.fetch("SELECT document FROM walferry_parked")
+    assert records == [{"document": None}]
 
 
 @pytest.mark.parametrize("status", [404, 503])

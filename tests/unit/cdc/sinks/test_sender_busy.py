@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+import string
 
 import pytest
 
@@ -180,3 +181,25 @@ async def test_waiting_event_is_reported_with_the_command_that_parks_it():
         await confirmed(stream, end)
 
     assert f"cdc parked park {at(1000)}" in trouble.remedy
+
+
+@pytest.mark.parametrize("keys", [1, 26])
+@pytest.mark.parametrize("error", [Busy("503"), Busy("503", 3600)])
+async def test_waiting_events_are_rejected_on_request_once_they_have_lasted(
+    keys, error
+):
+    """With many keys, the topic is down, and most of them wait for their turn."""
+    shop = shop_with()
+    waiting = [f"id-{number + 1}" for number in range(keys)]
+    shop.sink.errors |= dict.fromkeys(waiting, error)
+    shop.sink.max_delay_s = 1
+    async with shop.session() as stream:
+        end = play(stream, string.ascii_lowercase[:keys])
+        for second in range(30):
+            await asyncio.sleep(1)
+            shop.sink.reject_waiting()
+            assert second > 8 or not shop.parked()
+
+        assert set(shop.parked()) == set(waiting)
+        await confirmed(stream, end)
+        await confirmed(stream, play(stream, "A", first=keys + 1))

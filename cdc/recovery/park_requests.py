@@ -1,0 +1,64 @@
+"""Lets a running recovery receive ``cdc parked park --all``.
+
+New events wait for a recovery, so a few rows that the sink cannot take hold up all of
+them. Such rows have no position by which an operator could name them. The command
+therefore leaves one request for all of them in the parking store, and waits for the
+recovery's answer.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+import orjson
+
+from cdc.errors import CdcError
+from cdc.parking.delivery import REQUEST_POLL_S
+from cdc.parking.entry import VERSION
+from cdc.parking.log import REQUEST
+
+if TYPE_CHECKING:
+    from cdc.parking.store import ParkingStore
+
+PARK_WAITING: Final = "park_waiting"
+"""The kind of the request. A streaming relay ignores it."""
+
+_ANSWER: Final = orjson.dumps({"version": VERSION, "answer": {"done": [], "left": {}}})
+
+
+class ParkRequests:
+    """Polls an open parking store for requests that arrive from now on.
+
+    An earlier request may be left from a command that was killed, so it is ignored.
+    """
+
+    def __init__(self, store: ParkingStore) -> None:
+        self._store = store
+        self._read_to = store.read_to
+        self._earlier = {*store.log.requests}
+        self._polled_at = -math.inf
+        self._has_request = False
+
+    async def poll(self) -> bool:
+        """Answer any new request; return whether there has been one so far."""
+        if time.monotonic() - self._polled_at >= REQUEST_POLL_S:
+            with suppress(CdcError):  # most recoveries need no parking store
+                await self._answer_new()
+            self._polled_at = time.monotonic()
+        return self._has_request
+
+    async def _answer_new(self) -> None:
+        store, log = self._store, self._store.log
+        if store.place is None:
+            return
+        async for chunk in store.place.read(self._read_to):
+            self._read_to = chunk.next
+            for key, document in chunk.records:
+                if key.startswith(log.key_of(REQUEST)):
+                    log.take(key, document)
+        if names := log.wanted(PARK_WAITING).keys() - self._earlier:
+            self._has_request = True
+            await store.write((name, _ANSWER) for name in names)
