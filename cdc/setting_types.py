@@ -213,7 +213,7 @@ def _joined(value: Any) -> Any:
             items = orjson.loads(value)
         except orjson.JSONDecodeError:
             raise ValueError("must be separated by commas, without brackets") from None
-    if isinstance(items, list) and all(isinstance(one, str) for one in items):
+    if isinstance(items, list) and all(isinstance(item, str) for item in items):
         return ",".join(items)
     return value
 
@@ -221,7 +221,7 @@ def _joined(value: Any) -> Any:
 def _choice(value: Any, choices: Iterable[str]) -> Any:
     """Return the choice that matches a value, ignoring case, or else the value."""
     text = {True: "on", False: "off"}[value] if isinstance(value, bool) else str(value)
-    spellings = {one.lower().replace("-", "_"): one for one in choices}
+    spellings = {choice.lower().replace("-", "_"): choice for choice in choices}
     return spellings.get(text.strip().lower().replace("-", "_"), value)
 
 
@@ -312,4 +312,6 @@ class Group(BaseModel):
             raise ValueError("must be a number, not true or false")
         if isinstance(value, str) and bool in accepted:
             return value.strip()
-        return _choice(value, [one for one in accepted if isinstance(one, str)])
+        return _choice(
+            value, [choice for choice in accepted if isinstance(choice, str)]
+        )

@@ -175,12 +175,14 @@ class Alarms:
         This takes the place of :meth:`observe` for a consumer that has no slot to read,
         such as a polling relay. ``name`` is used as the alarms' slot name.
         """
-        return self._update({(name, one.kind): (one, None) for one in findings}, now)
+        return self._update(
+            {(name, finding.kind): (finding, None) for finding in findings}, now
+        )
 
     def _update(
         self, found: Mapping[_Key, tuple[Finding, Slot | None]], now: datetime
     ) -> tuple[Change, ...]:
-        changes = [self._raise(key, *one, now) for key, one in found.items()]
+        changes = [self._raise(key, *pair, now) for key, pair in found.items()]
         for key in [key for key in self._up if key not in found]:
             alarm = self._up.pop(key)
             changes.append(Change(AlarmState.CLEARED, alarm, was=alarm.level, at=now))
@@ -276,7 +278,9 @@ class Alarms:
 
     def _levels(self, name: str) -> Mapping[Kind, Level]:
         return {
-            kind: one.level for (slot, kind), one in self._up.items() if slot == name
+            kind: alarm.level
+            for (slot, kind), alarm in self._up.items()
+            if slot == name
         }
 
 

@@ -77,14 +77,16 @@ class SlotMetrics(Collector):
     def _slot_families(self) -> Iterable[GaugeMetricFamily]:
         for name, text, measure in _MEASURES:
             family = _family(name, text)
-            for one in self._slots:
-                value = measure(one)
+            for diagnosis in self._slots:
+                value = measure(diagnosis)
                 if value is not None:
-                    family.add_metric(_labels(one.slot), value)
+                    family.add_metric(_labels(diagnosis.slot), value)
             yield family
         text = "1 for the slot's current wal_status, 0 for the others"
         family = _family("wal_status", text, "wal_status")
-        for slot in (one.slot for one in self._slots if one.slot.wal_status):
+        for slot in (
+            diagnosis.slot for diagnosis in self._slots if diagnosis.slot.wal_status
+        ):
             for status in WalStatus:
                 value = float(status is slot.wal_status)
                 family.add_metric((*_labels(slot), status.value), value)
@@ -95,37 +97,39 @@ _MEASURES: Final[tuple[tuple[str, str, Callable[[Diagnosis], float | None]], ...
     (
         "retained_bytes",
         "WAL retained for the slot",
-        lambda one: one.retained_bytes,
+        lambda diagnosis: diagnosis.retained_bytes,
     ),
     (
         "lag_bytes",
         "WAL that the slot's consumer has not confirmed",
-        lambda one: one.lag_bytes,
+        lambda diagnosis: diagnosis.lag_bytes,
     ),
     (
         "transaction_gap_bytes",
         "Confirmed WAL that is still retained for open write transactions",
-        lambda one: one.gap_bytes,
+        lambda diagnosis: diagnosis.gap_bytes,
     ),
     (
         "safe_bytes",
         "WAL headroom before the slot reaches its limit; absent without a limit",
-        lambda one: one.slot.safe_wal_bytes,
+        lambda diagnosis: diagnosis.slot.safe_wal_bytes,
     ),
     (
         "active",
         "1 while a consumer is connected to the slot, else 0",
-        lambda one: float(one.slot.active),
+        lambda diagnosis: float(diagnosis.slot.active),
     ),
     (
         "catalog_xmin_age_transactions",
         "Age of the slot's catalog_xmin, which holds back VACUUM",
-        lambda one: None if one.slot.is_lost else one.slot.catalog_xmin_age,
+        lambda diagnosis: (
+            None if diagnosis.slot.is_lost else diagnosis.slot.catalog_xmin_age
+        ),
     ),
     (
         "time_to_loss_seconds",
         "Forecast time until the slot reaches its limit; absent if there is none",
-        lambda one: one.time_to_loss_s,
+        lambda diagnosis: diagnosis.time_to_loss_s,
     ),
 )
 

@@ -168,7 +168,7 @@ def slots_page(
     """Return the status page: how many slots need attention, then each slot."""
     sections = slot_sections(view, limits, names)
     alarms = () if view is None else view.alarms
-    level = max((one.level for one in alarms), default=Level.OK)
+    level = max((alarm.level for alarm in alarms), default=Level.OK)
     reason = ""
     if view is None:
         sentence = "Querying the slots"
@@ -189,7 +189,7 @@ def slots_page(
 
 
 def _summary(slots: list[Section], level: Level) -> str:
-    bad, of = sum(one.level != Level.OK.word for one in slots), len(slots)
+    bad, of = sum(slot.level != Level.OK.word for slot in slots), len(slots)
     if bad:
         which = "The replication slot" if of == 1 else f"{bad} of {of} slots"
         return f"{which} need{'s' * (bad == 1)} attention"
@@ -209,8 +209,8 @@ def slot_sections(
     if view is None or view.reading is None:
         return []
     found = diagnoses(view.reading, view.history, limits, names)
-    found.sort(key=lambda one: (-one.level, one.slot.name))
-    return [_slot_section(one, view.history) for one in found]
+    found.sort(key=lambda diagnosis: (-diagnosis.level, diagnosis.slot.name))
+    return [_slot_section(diagnosis, view.history) for diagnosis in found]
 
 
 def advice_of(alarms: Iterable[Alarm]) -> list[Advice]:
@@ -222,7 +222,7 @@ def advice_of(alarms: Iterable[Alarm]) -> list[Advice]:
         Advice(
             level=group[0].level.word,
             text=f"Slot {name}: " * bool(name)
-            + "; ".join(plain(one.text) for one in group),
+            + "; ".join(plain(alarm.text) for alarm in group),
             remedies=[instruction(remedy)],
             runbook=runbook(group[0].kind.alert.lower()),
         )
@@ -255,7 +255,9 @@ def _slot_section(found: Diagnosis, history: History) -> Section:
     figures = []
     if not found.slot.is_lost:
         samples = history.samples(found.slot.name)
-        ages = [(at.timestamp() - one.at_s, float(one.size)) for one in samples]
+        ages = [
+            (at.timestamp() - sample.at_s, float(sample.size)) for sample in samples
+        ]
         figures = [_kept(found, curve(ages, show_bytes)), _limit(found), _end(found)]
     return Section(
         title=f"Slot {found.slot.name}",
@@ -276,11 +278,11 @@ def curve(
     The vertical axis reaches at least ``least``, so that noise stays flat.
     """
     kept = [
-        (round(age_s, 1), None if one is None else float(f"{one:.{_DIGITS}g}"))
-        for age_s, one in points
+        (round(age_s, 1), None if value is None else float(f"{value:.{_DIGITS}g}"))
+        for age_s, value in points
         if age_s <= SPAN_S
     ]
-    highest = max((one for _, one in kept if one is not None), default=0.0)
+    highest = max((value for _, value in kept if value is not None), default=0.0)
     top = show(highest) if highest > 0 else ""
     return Curve(points=kept, edge=max(highest, least), top=top)
 

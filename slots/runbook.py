@@ -64,13 +64,17 @@ def sections() -> tuple[Section, ...]:
 
 def find(name: str) -> Section | None:
     """Return the section for an alert, a heading or a ``docs/runbook.md#`` link."""
-    return next((one for one in sections() if _anchor(name) in one.names), None)
+    return next(
+        (section for section in sections() if _anchor(name) in section.names), None
+    )
 
 
 def similar(name: str) -> list[str]:
     """Return the names of the sections that may have been meant."""
-    names, wanted = [one.names[0] for one in sections()], _anchor(name)
-    containing = [one for one in names if wanted.replace("_", "") in one]
+    names, wanted = [section.names[0] for section in sections()], _anchor(name)
+    containing = [
+        candidate for candidate in names if wanted.replace("_", "") in candidate
+    ]
     return containing[:3] or difflib.get_close_matches(wanted, names)
 
 
@@ -78,10 +82,10 @@ def as_html() -> str:
     """Return the whole runbook as HTML elements, with an anchor for each name."""
     markdown = MarkdownIt("commonmark", {"html": False}).enable("table")
     parts = []
-    for one in sections():
+    for section in sections():
         # The manual's other pages are not installed, so links to them would be dead.
-        text = _LINK.sub(lambda m: _with_path(m) if m[2] else m[0], one.markdown)
-        anchors = "".join(f'<a id="{name}"></a>' for name in one.names)
+        text = _LINK.sub(lambda m: _with_path(m) if m[2] else m[0], section.markdown)
+        anchors = "".join(f'<a id="{name}"></a>' for name in section.names)
         parts.append(f"<section>{anchors}{markdown.render(text)}</section>")
     return "\n".join(parts)
 

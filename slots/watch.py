@@ -172,5 +172,7 @@ class Watch:
             if is_new:
                 self._directory = await catalog.read_wal_directory(connection)
             reading = await catalog.read(connection, self._relay_slots, self._directory)
-        self._relay_slots.update(one.name for one in reading.slots if one.is_walferry)
+        self._relay_slots.update(
+            slot.name for slot in reading.slots if slot.is_walferry
+        )
         return reading

@@ -113,7 +113,11 @@ def _keep_unmapped(context: AutogenContext, script: Any, _schemas: object) -> An
             statements = completing_statements(table, change.schema)
             script.ops.extend(map(_CompleteTable, statements))
         else:
-            change.ops = [one for one in change.ops if not _drops_unmapped(one, table)]
+            change.ops = [
+                operation
+                for operation in change.ops
+                if not _drops_unmapped(operation, table)
+            ]
             if not change.ops:
                 script.ops.remove(change)
     if getattr(context.dialect, "name", None) == POSTGRES:

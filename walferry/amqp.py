@@ -183,13 +183,13 @@ def _encoding_problems(value: object) -> Iterator[str]:
     if isinstance(value, int) and not -(2**63) <= value < 2**63:
         yield f"a header has a number of more than 64 bits: {value}"
     elif isinstance(value, Mapping):
-        for name, one in value.items():
+        for name, item in value.items():
             if len(str(name).encode()) > _MAX_SHORT_STRING_BYTES:
                 yield f"a header's name is longer than 255 bytes: {name!r:.40}..."
-            yield from _encoding_problems(one)
+            yield from _encoding_problems(item)
     elif isinstance(value, (list, tuple)):
-        for one in value:
-            yield from _encoding_problems(one)
+        for item in value:
+            yield from _encoding_problems(item)
 
 
 def _as_text(body: bytes) -> tuple[str, str]:

@@ -295,7 +295,7 @@ def _has_task(part: Any, task_id: str) -> bool:
     if isinstance(part, dict):
         return part.get("task_id") == task_id or _has_task([*part.values()], task_id)
     return isinstance(part, list | tuple) and any(
-        _has_task(one, task_id) for one in part
+        _has_task(item, task_id) for item in part
     )
 
 

@@ -65,8 +65,12 @@ def refuse_broadcast(
     known: list[Any] = [options.get("exchange")]
     for queue in (options.get("queue"), *queues):
         bound = (queue, *getattr(queue, "bindings", ()))
-        known += [getattr(one, "exchange", None) for one in bound]
-    types = {one.type for one in known if getattr(one, "name", None) == exchange}
+        known += [getattr(binding, "exchange", None) for binding in bound]
+    types = {
+        candidate.type
+        for candidate in known
+        if getattr(candidate, "name", None) == exchange
+    }
     if "fanout" in {*types, options.get("exchange_type")}:
         raise UsageError(
             f"task {task} is a broadcast task (exchange {exchange}), which Redis drops"
@@ -78,10 +82,10 @@ def refuse_broadcast(
 def bindings_of(queue: Any, exchange: str) -> list[tuple[str, str, str]]:
     """Return a queue's bindings to an exchange: routing key, pattern and queue."""
     found = []
-    for one in (queue, *getattr(queue, "bindings", ())):
-        own = getattr(one, "exchange", None)
+    for binding in (queue, *getattr(queue, "bindings", ())):
+        own = getattr(binding, "exchange", None)
         if getattr(own, "name", None) == exchange:
-            key, is_topic = one.routing_key or "", one.exchange.type == "topic"
+            key, is_topic = binding.routing_key or "", binding.exchange.type == "topic"
             pattern = TopicExchange(None).key_to_pattern(key) if is_topic else ""
             found.append((key, pattern, queue.name))
     return found

@@ -197,7 +197,10 @@ def watch_request() -> Iterator[None]:
     finally:
         _check_after_request.reset(token)
     # close() leaves the status as it was, whereas commit() and rollback() reset it.
-    if any(one.closed and one.status == _PSYCOPG2_STATUS_BEGIN for one in connections):
+    if any(
+        connection.closed and connection.status == _PSYCOPG2_STATUS_BEGIN
+        for connection in connections
+    ):
         raise NoTransaction(_DISCARDED)
 
 
@@ -274,7 +277,10 @@ def _unflushed(connection: Any) -> set[str]:
     session = sync_session(connection)
     modified = filter(session.is_modified, session.dirty)
     changed = [*session.new, *modified, *session.deleted]
-    return {"outbox" if isinstance(one, PendingRow) else "other" for one in changed}
+    return {
+        "outbox" if isinstance(instance, PendingRow) else "other"
+        for instance in changed
+    }
 
 
 # Importing SQLAlchemy is slow. If the service has not imported it yet, commits are only

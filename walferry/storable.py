@@ -51,7 +51,10 @@ def check_json(text: str, what: str) -> None:
         _reject_nul(what)
     if text.count("[") + text.count("{") > MAX_DEPTH:
         outside_strings = "".join(text.replace('\\"', "").split('"')[::2])
-        steps = (1 if one in "[{" else -1 for one in _BRACKET.findall(outside_strings))
+        steps = (
+            1 if bracket in "[{" else -1
+            for bracket in _BRACKET.findall(outside_strings)
+        )
         if max(accumulate(steps), default=0) > MAX_DEPTH:
             reject_depth(what)
 

@@ -215,7 +215,9 @@ def _with_test_transaction(connections: list[Any]) -> Any:
         and connection.vendor in {POSTGRES, SQLITE}
         and sys.modules["django.db"].router.allow_migrate(connection.alias, "walferry")
     ]
-    return min(usable, key=lambda one: one.alias != "default", default=None)
+    return min(
+        usable, key=lambda connection: connection.alias != "default", default=None
+    )
 
 
 def write_task(

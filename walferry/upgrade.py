@@ -199,7 +199,7 @@ def age_index_migration(
 
     def plan() -> Steps[list[str]]:
         by_table = yield from _plan_age_index(tables, column)
-        statements = [one for some in by_table.values() for one in some]
+        statements = [statement for some in by_table.values() for statement in some]
         limits = (yield Query(_SHORTER_LIMITS)) if statements else []
         return [
             *(f"SET {name} = {_BUILD_LIMIT_MS};" for name, _ in limits),
@@ -283,7 +283,7 @@ def _plan(tables: Sequence[str], new: Collection[str] = ()) -> Steps[list[str]]:
         else:
             raise UsageError(f"table {table} does not exist: create it with 'cdc init'")
     needed = yield from _plan_index(existing, ["txid", "seq"], "txid, seq")
-    indexes = [one for statements in needed.values() for one in statements]
+    indexes = [statement for statements in needed.values() for statement in statements]
     changes = list(_changes(layouts))
     return [_atomically(changes), *indexes] if changes else indexes
 

@@ -99,11 +99,11 @@ def _keys(secrets: str) -> list[bytes]:
     # Supabase writes "v1,whsec_...". The version is valid base64, and must not become a
     # key that everybody knows.
     words = secrets.replace(",", " ").split()
-    encoded = [one.removeprefix("whsec_") for one in words if not _IS_VERSION(one)]
+    encoded = [word.removeprefix("whsec_") for word in words if not _IS_VERSION(word)]
     try:
         keys = [
-            base64.b64decode(one + "=" * (-len(one) % 4), validate=True)
-            for one in encoded
+            base64.b64decode(key + "=" * (-len(key) % 4), validate=True)
+            for key in encoded
         ]
     except ValueError:
         keys = []
@@ -137,13 +137,13 @@ def _verify(
     given = _bytes(headers.get("webhook-signature", "")).split()
     for key in keys:
         expected = b"v1," + base64.b64encode(hmac.digest(key, content, "sha256"))
-        if any(hmac.compare_digest(expected, one) for one in given):
+        if any(hmac.compare_digest(expected, signature) for signature in given):
             return
     raise InvalidRequest("no signature matches")
 
 
 def _exact_headers(text: str) -> list[tuple[str, bytes]]:
-    parts = (one.partition("=") for one in text.split("&") if one)
+    parts = (pair.partition("=") for pair in text.split("&") if pair)
     pairs = ((unquote(name), _decoded(value)) for name, _, value in parts)
     return [(name, value) for name, value in pairs if not _is_reserved(name)]
 

@@ -219,7 +219,7 @@ def sentence(event: Mapping[str, Any]) -> str:
     if name in SENTENCES and _is_complete(SENTENCES[name], event):
         text = SENTENCES[name].format_map(_DisplayFields(event))
         return _SINGULAR_COUNT.sub(
-            lambda one: f"1 {one[1]}{' waits' if one[2] else ''}", text
+            lambda match: f"1 {match[1]}{' waits' if match[2] else ''}", text
         )
     # Leave messages from libraries unchanged.
     words = name.replace("_", " ").capitalize() if _NAME.fullmatch(name) else name

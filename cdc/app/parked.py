@@ -59,7 +59,8 @@ class ParkedEvents:
         found = {}
         async with self._opened() as outcomes:
             wanted = {
-                one.position: one for one in _chosen(outcomes, names, Outcome.PARKED)
+                entry.position: entry
+                for entry in _chosen(outcomes, names, Outcome.PARKED)
             }
             async for documents in self._store.documents():
                 for position, document in documents:
@@ -147,13 +148,13 @@ class ParkedEvents:
         async with self._opened() as outcomes:
             found = _chosen(outcomes, names, Outcome.PARKED)
             if what == "discard" and not names:
-                found = [one for one in found if not one.is_behind]
+                found = [entry for entry in found if not entry.is_behind]
             if not found:
                 return result
             retried = self._with_same_keys(found) if what == "retry" else set()
             if retried:
                 result |= await self._correct(outcomes, retried, as_parked=as_parked)
-            requests = await self._request(what, [one.position for one in found])
+            requests = await self._request(what, [entry.position for entry in found])
             async with await connect(self._config.target) as connection:
                 if await lock_holder(connection, self._config.name) is None:
                     return result | {
@@ -164,9 +165,9 @@ class ParkedEvents:
 
     def _with_same_keys(self, found: list[Entry]) -> set[str]:
         """Return the positions of these events, and of the others with their keys."""
-        keys, parked = {one.key for one in found} - {None}, self._store.log.events
+        keys, parked = {entry.key for entry in found} - {None}, self._store.log.events
         others = {at for at, head in parked.items() if head.key in keys}
-        return others | {one.position for one in found}
+        return others | {entry.position for entry in found}
 
     @asynccontextmanager
     async def _opened(self) -> AsyncIterator[Outcomes]:
@@ -203,7 +204,9 @@ class ParkedEvents:
             except (PermissionDenied, RequirementMissing, ColumnMissing) as exc:
                 not_compared |= dict.fromkeys(some, str(exc))
                 continue
-            await store.write((CORRECTION + at, one) for at, one in changed.items())
+            await store.write(
+                (CORRECTION + at, document) for at, document in changed.items()
+            )
             not_compared |= unknown
         corrected = sorted(retried & store.log.corrections.keys())
         return {"corrected": corrected, "not_compared": not_compared}
@@ -252,9 +255,11 @@ class ParkedEvents:
                         done.add(name)
             if answers.keys() == names:
                 await store.write((name, None) for name in names)
-                done.update(*(one["done"] for one in answers.values()))
+                done.update(*(answer["done"] for answer in answers.values()))
                 left = [
-                    pair for one in answers.values() for pair in one["left"].items()
+                    pair
+                    for answer in answers.values()
+                    for pair in answer["left"].items()
                 ]
                 return {"done": sorted(done), "left": dict(sorted(left))}
             await asyncio.sleep(REQUEST_POLL_S / 4)
@@ -272,13 +277,13 @@ def _chosen(
 ) -> list[Entry]:
     wanted = set(names)
     found = [
-        one
-        for one in outcomes.entries
-        if one.outcome is outcome
-        and (not names or wanted & {one.position, one.event_id})
+        entry
+        for entry in outcomes.entries
+        if entry.outcome is outcome
+        and (not names or wanted & {entry.position, entry.event_id})
     ]
     for name in sorted(
-        wanted.difference(*((one.position, one.event_id) for one in found))
+        wanted.difference(*((entry.position, entry.event_id) for entry in found))
     ):
         raise SettingsError(
             f"no event {name} is {outcome}",

@@ -39,15 +39,17 @@ async def corrections_of(
     """
     parked = [orjson.loads(document) for document in documents]
     rows: dict[str, list[tuple[RowMapper, Values]]] = {}
-    async for mapper, row in _rows(config, {one["id"] for one in parked if one["id"]}):
+    async for mapper, row in _rows(
+        config, {members["id"] for members in parked if members["id"]}
+    ):
         rows.setdefault(mapper.id_and_key(row[:-1])[0], []).append((mapper, row))
     corrected, unknown = {}, {}
     for members in parked:
         entry = parked_entry(members)
         found = [
-            one
-            for one in rows.get(entry.event_id, ())
-            if entry.table in ("", str(one[0].table))
+            row
+            for row in rows.get(entry.event_id, ())
+            if entry.table in ("", str(row[0].table))
         ]
         # A numeric id may belong to another event in another table, or after a restore.
         has_table = bool(entry.table) or len(config.source.tables) == 1
@@ -77,9 +79,9 @@ def _is_erased(
     """
     before = [value for name, _, value in members.get("row", ()) if name in payload]
     now = zip(mapper.columns, values, strict=True)
-    return any(one is not None for one in (*before, members.get("value"))) and all(
-        value is None for column, value in now if column.name in payload
-    )
+    return any(
+        payload is not None for payload in (*before, members.get("value"))
+    ) and all(value is None for column, value in now if column.name in payload)
 
 
 def _differs(
@@ -96,7 +98,9 @@ def _differs(
     return (
         event.topic != members["topic"]
         or event.headers
-        != [one for one in headers_in(members) if not one[0].startswith("cdc.")]
+        != [
+            header for header in headers_in(members) if not header[0].startswith("cdc.")
+        ]
         or any(
             getattr(event, name) != from_json(members[name])
             for name in ("key", "value", "partition_key")
@@ -118,7 +122,7 @@ async def _rows(
         for table in selection.tables:
             mapper = config.mapping.bind(table.relation, table.name)
             columns = sql.SQL(", ").join(
-                sql.Identifier(one.name) for one in mapper.columns
+                sql.Identifier(column.name) for column in mapper.columns
             )
             query = sql.SQL("SELECT {}, xmin FROM {}").format(
                 columns, selected_rows(table, selection)

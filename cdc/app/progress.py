@@ -118,4 +118,4 @@ class RecentProgress:
     def samples(self) -> list[tuple[float, Sample]]:
         """Return how long ago each sample was taken, and the sample; oldest first."""
         now = self._clock()
-        return [(now - one.at_s, one) for one in self._samples]
+        return [(now - sample.at_s, sample) for sample in self._samples]

@@ -44,7 +44,7 @@ def plan_facts(plan: RecoveryPlan) -> dict[str, object]:
 
 def plan_lines(plan: RecoveryPlan) -> list[str]:
     """Return a plan as text."""
-    notes = [f"Note: {one}" for one in _notes(plan)]
+    notes = [f"Note: {note}" for note in _notes(plan)]
     if not plan.steps:
         return ["Nothing to recover.", *notes]
     counts = plan.counts
@@ -64,8 +64,8 @@ def plan_lines(plan: RecoveryPlan) -> list[str]:
         "Plan (running relays pause for it, and resume by themselves):",
         *(f"  {n}. {step.effect}" for n, step in enumerate(plan.steps, 1)),
         *([f"{events}."] if has_rows else []),
-        *(f"May repeat: {one}." for one in _may_repeat(plan)),
-        *(f"Cannot know: {one}." for one in _unknown(plan)),
+        *(f"May repeat: {events}." for events in _may_repeat(plan)),
+        *(f"Cannot know: {question}." for question in _unknown(plan)),
         *notes,
     ]
 

@@ -403,7 +403,7 @@ class Service:
             "remedy": found.remedy,
             "runbook": self.supervisor.runbook,
             "healthy": not problems,
-            "problems": [asdict(one) for one in problems],
+            "problems": [asdict(problem) for problem in problems],
             "troubles": list(self._sink.troubles),
             "confirmed_lsn": str(self._runtime.confirmed_lsn),
             "screen": self.screen(),

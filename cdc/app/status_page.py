@@ -122,15 +122,15 @@ def _findings_advice(health: Health, view: View | None) -> Iterator[Advice]:
     """Yield the relay's own findings, then the alarms about its source and server."""
     own = health.own_alarms
     shown = set(SERVER_KINDS)
-    for one in health.findings:
-        if one not in own:
-            shown.add(one.kind)
+    for finding in health.findings:
+        if finding not in own:
+            shown.add(finding.kind)
             continue
         yield Advice(
-            level=one.level.word,
-            text=plain(one.text),
-            remedies=[instruction(one.remedy)],
-            runbook=runbook(one.kind.alert.lower()),
+            level=finding.level.word,
+            text=plain(finding.text),
+            remedies=[instruction(finding.remedy)],
+            runbook=runbook(finding.kind.alert.lower()),
         )
     yield from advice_of(a for a in (view.alarms if view else ()) if a.kind in shown)
 
@@ -144,7 +144,7 @@ def _relay_advice(
 ) -> Iterator[Advice]:
     """Yield the remedy for the page's main problem, then the sink's other delays."""
     if mismatch is not None:
-        choices = [f"`{one}`: {what}" for one, what in mismatch.choices.items()]
+        choices = [f"`{command}`: {what}" for command, what in mismatch.choices.items()]
         known = facts(mismatch, round(now_s * 1000))
         more = runbook(mismatch.section)
         yield Advice(level=level.word, facts=known, remedies=choices, runbook=more)
@@ -177,15 +177,18 @@ def _events(status: Mapping[str, Any], samples: list[tuple[float, Sample]]) -> S
             label="Events per second",
             value=_show_count(samples[-1][1].rate if samples else 0),
             note="acknowledged",
-            curve=curve([(age_s, one.rate) for age_s, one in samples], _show_count),
+            curve=curve(
+                [(age_s, sample.rate) for age_s, sample in samples], _show_count
+            ),
         ),
-        _latency([(age_s, one.latency_s) for age_s, one in samples]),
+        _latency([(age_s, sample.latency_s) for age_s, sample in samples]),
         Figure(
             label="Oldest pending event",
             value=oldest,
             note="since its commit" if reads else "not streaming",
             curve=curve(
-                [(age_s, one.waits_s) for age_s, one in samples], show_precise_seconds
+                [(age_s, sample.waits_s) for age_s, sample in samples],
+                show_precise_seconds,
             ),
         ),
     ]
@@ -202,7 +205,7 @@ def _events(status: Mapping[str, Any], samples: list[tuple[float, Sample]]) -> S
 
 
 def _latency(points: list[tuple[float, float | None]]) -> Figure:
-    latest = next((one for one in reversed(points) if one[1] is not None), None)
+    latest = next((point for point in reversed(points) if point[1] is not None), None)
     value, note = "-", "from commit to acknowledgement"
     if latest is not None and latest[1] is not None:
         value = show_precise_seconds(latest[1])
@@ -220,14 +223,14 @@ def _parked(events: Sequence[Entry], count: int) -> Table:
         columns=["Event", "Time", "Key", "Type", "Topic", "Reason"],
         rows=[
             [
-                one.event_id or one.position,
-                iso_time(one.at_ms),
-                label(one.key) or "-",
-                one.event_type or "-",
-                one.topic or "unknown",
-                plain(one.reason),
+                entry.event_id or entry.position,
+                iso_time(entry.at_ms),
+                label(entry.key) or "-",
+                entry.event_type or "-",
+                entry.topic or "unknown",
+                plain(entry.reason),
             ]
-            for one in events
+            for entry in events
         ],
         is_prose=True,
     )

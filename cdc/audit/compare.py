@@ -44,7 +44,9 @@ FAULTS: Final = (
 )
 WITHHELD: Final = (Verdict.PARKED, Verdict.SKIPPED, Verdict.DISCARDED)
 UNCHECKED: Final = tuple(
-    one for one in Verdict if one not in (Verdict.VERIFIED, *FAULTS, *WITHHELD)
+    verdict
+    for verdict in Verdict
+    if verdict not in (Verdict.VERIFIED, *FAULTS, *WITHHELD)
 )
 
 
@@ -129,22 +131,22 @@ def judge(
     if len(copies) == 1 and copies[0][:3] == row[:3]:
         return Verdict.VERIFIED, copies
     is_sole_uuid = len(rows) == 1 and _UUID.fullmatch(row.event_id) is not None
-    matches = [one for one in copies if one[:3] == row[:3]]
+    matches = [copy for copy in copies if copy[:3] == row[:3]]
     unmatched = [
-        one
-        for one in copies
-        if (is_sole_uuid or one.topic == row.topic)
-        and all(one[:3] != other[:3] for other in rows)
+        copy
+        for copy in copies
+        if (is_sole_uuid or copy.topic == row.topic)
+        and all(copy[:3] != other[:3] for other in rows)
     ]
-    bare = [one for one in unmatched if one[1:3] == (row.content, NO_HEADERS)]
+    bare = [copy for copy in unmatched if copy[1:3] == (row.content, NO_HEADERS)]
     own = [
-        one for one in unmatched if is_sole_uuid or (one.position or "") >= own_since
+        copy for copy in unmatched if is_sole_uuid or (copy.position or "") >= own_since
     ]
-    if altered := [one for one in own if one.xid == row.xid and one not in bare]:
+    if altered := [copy for copy in own if copy.xid == row.xid and copy not in bare]:
         return Verdict.DIFFERENT, altered
     if matches or bare:
-        streamed = [one for one in matches + bare if one.position]
-        expected = 1 if is_sole_uuid else len({one.position for one in streamed})
+        streamed = [copy for copy in matches + bare if copy.position]
+        expected = 1 if is_sole_uuid else len({copy.position for copy in streamed})
         if len(streamed) > expected:
             return Verdict.DUPLICATED, streamed
         return (Verdict.VERIFIED, matches) if matches else (Verdict.HEADERLESS, bare)
@@ -159,7 +161,7 @@ def has_extra_copy(row: Row, rows: Sequence[Row], matches: Sequence[Copy]) -> bo
 
     Other outbox tables may have identical rows, each of which accounts for one record.
     """
-    if all(one.position for one in matches):
+    if all(copy.position for copy in matches):
         return False
     return len(matches) > sum(other[:3] == row[:3] for other in rows)
 
@@ -169,10 +171,12 @@ def first_copy(row: Row, copies: Sequence[Copy]) -> Copy | None:
 
     This record determines the row's place in the order of its key.
     """
-    streamed = [one for one in copies if one.position and one.content == row.content]
-    if len({(one.position, one.partition) for one in streamed}) != 1:
+    streamed = [
+        copy for copy in copies if copy.position and copy.content == row.content
+    ]
+    if len({(copy.position, copy.partition) for copy in streamed}) != 1:
         return None
-    return min(streamed, key=lambda one: one.offset)
+    return min(streamed, key=lambda copy: copy.offset)
 
 
 def overtaken(

@@ -84,7 +84,7 @@ class Heartbeat:
         return f"{self.host}, pid {self.pid}"
 
 
-_FIELDS: Final = [one.name for one in fields(Heartbeat) if one.name != "age_s"]
+_FIELDS: Final = [member.name for member in fields(Heartbeat) if member.name != "age_s"]
 
 
 async def send_heartbeats(
@@ -129,7 +129,7 @@ async def read_heartbeats(
         for query, age_s in await connection.rows(_HEARTBEATS, [prefix]):
             with suppress(ValueError, KeyError, TypeError):  # truncated by the server
                 facts = json.loads(query.removeprefix(prefix))
-                beat = Heartbeat(**{one: facts[one] for one in _FIELDS}, age_s=age_s)
+                beat = Heartbeat(**{name: facts[name] for name in _FIELDS}, age_s=age_s)
                 if not is_pooled or age_s <= time.monotonic() - began_at:
                     found[beat.host, beat.pid] = beat
         if time.monotonic() >= deadline:

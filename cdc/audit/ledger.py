@@ -168,7 +168,7 @@ class Ledger:
 
     def add_keys(self, topic: str, records: Iterable[Record]) -> None:
         """Remember each key's last record, including those of other producers."""
-        lasts = {(one.key, one.partition): one for one in records}
+        lasts = {(record.key, record.partition): record for record in records}
         self._database.executemany(
             "INSERT OR REPLACE INTO lasts VALUES (?, ?, ?, ?)",
             (
@@ -262,8 +262,8 @@ class Ledger:
     def firsts(self) -> Iterator[tuple[Row, Copy, str]]:
         """Yield each event's first record, sorted by key, partition and offset."""
         query = "SELECT * FROM firsts ORDER BY stream, copy_partition, copy_offset"
-        for one in self._database.execute(query):
-            yield _row(one[:_ROW_WIDTH]), _copy(one[_ROW_WIDTH:-1]), one[-1]
+        for values in self._database.execute(query):
+            yield _row(values[:_ROW_WIDTH]), _copy(values[_ROW_WIDTH:-1]), values[-1]
 
     def add_missing(self, row: Row) -> None:
         """Store the id of a row whose event is missing, for the replay command."""

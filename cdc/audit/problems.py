@@ -22,7 +22,7 @@ __all__ = ["Problem", "losses_of", "reporting"]
 
 def losses_of(position: Position) -> list[Problem]:
     """Return the event losses that are recorded in the relay's stored position."""
-    return [Problem(one.text, one.remedy) for one in position.losses.listed]
+    return [Problem(loss.text, loss.remedy) for loss in position.losses.listed]
 
 
 @asynccontextmanager

@@ -114,7 +114,7 @@ class Reconciliation:
         # A row's time may be ahead of its record's timestamp, so the read may have
         # started too late. Confirm each finding by reading its whole topic, allowing
         # for the clock skew and the updates that its records show.
-        suspects = [self._topics[one] for one in self._suspect_topics]
+        suspects = [self._topics[topic] for topic in self._suspect_topics]
         if suspects:
             partial = {topic: 0 for topic in suspects if starts[topic]}
             ledger.forget_records(partial)
@@ -256,7 +256,7 @@ class Reconciliation:
 
     def _earliest_ms(self, xid: int) -> int:
         if self._timeline is None:
-            marks = [(one.xmax, one.at_ms) for one in self._samples]
+            marks = [(sample.xmax, sample.at_ms) for sample in self._samples]
             if self._trusts_timestamps:
                 marks += [
                     (xid, at_ms - _LONG_TRANSACTION_MS)
@@ -286,7 +286,7 @@ class Reconciliation:
         if is_uncertain and verdict not in report.tolerated:
             self._suspect_topics.add(row.topic)
         if report.counts[verdict] <= self._limit:
-            places = sorted((one.partition, one.offset) for one in evidence)
+            places = sorted((copy.partition, copy.offset) for copy in evidence)
             report.findings.append(
                 Finding(
                     kind=verdict,

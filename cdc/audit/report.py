@@ -82,7 +82,9 @@ class Report:
     @property
     def violations(self) -> int:
         """The number of events for which the guarantee is violated."""
-        return self._total(one for one in FAULTS if one not in self.tolerated)
+        return self._total(
+            verdict for verdict in FAULTS if verdict not in self.tolerated
+        )
 
     @property
     def result(self) -> str:
@@ -104,7 +106,7 @@ class Report:
             "result": self.result,
             "rows": self.rows,
             "records_read": self.records_read,
-            "counts": {one.value: self.counts[one] for one in Verdict},
+            "counts": {verdict.value: self.counts[verdict] for verdict in Verdict},
             "replayed_copies": self.replayed_copies,
             "unchecked": self._total(UNCHECKED),
             "violations": self.violations,
@@ -121,16 +123,19 @@ class Report:
             ("Inconclusive", self.blind_spots),
             ("Warning", self.losses),
         ):
-            for one in problems:
-                yield from (f"{label}: {one.reason}", f"  -> {one.remedy}", "")
+            for problem in problems:
+                yield from (f"{label}: {problem.reason}", f"  -> {problem.remedy}", "")
         yield (
             f"Audit of {self.relay}, {self.scope}: {counted(self.rows, 'row')},"
             f" {counted(self.records_read, 'record')} read"
         )
         for title, verdicts in (
             ("Checked", (Verdict.VERIFIED, *FAULTS)),
-            ("Not delivered", [one for one in WITHHELD if self.counts[one]]),
-            ("Not checked", [one for one in UNCHECKED if self.counts[one]]),
+            (
+                "Not delivered",
+                [verdict for verdict in WITHHELD if self.counts[verdict]],
+            ),
+            ("Not checked", [verdict for verdict in UNCHECKED if self.counts[verdict]]),
         ):
             if verdicts:
                 yield from ("", title)
@@ -182,15 +187,15 @@ class Report:
         count = self.counts[verdict]
         meaning = self.tolerated.get(verdict, MEANINGS[verdict]) if count else ""
         yield f"  {verdict.replace('_', ' '):<13}{count:>11,}  {meaning}".rstrip()
-        listed = [one for one in self.findings if one.kind is verdict]
-        for one in listed:
+        listed = [finding for finding in self.findings if finding.kind is verdict]
+        for finding in listed:
             places = "".join(
                 f", partition {at['partition']} offset {at['offset']}"
-                for at in one.records
+                for at in finding.records
             )
-            yield f"    {one.id}  {one.topic or one.table}{places}"
+            yield f"    {finding.id}  {finding.topic or finding.table}{places}"
         if verdict in FAULTS and count > len(listed):
             yield f"    ... and {count - len(listed):,} more; see --limit"
 
     def _total(self, verdicts: Iterable[Verdict]) -> int:
-        return sum(self.counts[one] for one in verdicts)
+        return sum(self.counts[verdict] for verdict in verdicts)

@@ -47,7 +47,7 @@ _INSERT_COMMIT_TIME: Final = sql.SQL(
     " AND txid::text::numeric <= {}"
     " THEN pg_catalog.pg_xact_commit_timestamp(txid::xid) END"
 ).format(ROW_XID)
-_INSERT, _LAST_WRITE, _REWRITE = (one.value for one in Dating)
+_INSERT, _LAST_WRITE, _REWRITE = (dating.value for dating in Dating)
 _IF_ABSENT: Final = {
     Outcome.PUBLISHED: Verdict.MISSING.value,
     Outcome.UNKNOWN: Verdict.UNPROVEN.value,

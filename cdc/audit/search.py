@@ -159,7 +159,7 @@ class Search:
             ) as read:
                 records: list[Record] = await anext(read, [])
             self.records_read += len(records)
-            votes = [start.follows(one) for one in records[:_SAMPLE]]
+            votes = [start.follows(record) for record in records[:_SAMPLE]]
             if 2 * sum(votes) > len(votes):
                 low = at
             else:

@@ -85,17 +85,19 @@ class RelayStatus:
         The newest is used, because a frozen predecessor may still claim to be
         streaming.
         """
-        claims = [one for one in self.processes or () if one.state in _LEADING]
-        newest = min(claims, key=lambda one: one.age_s, default=None)
+        claims = [
+            process for process in self.processes or () if process.state in _LEADING
+        ]
+        newest = min(claims, key=lambda process: process.age_s, default=None)
         return newest if self.holder else None
 
     @property
     def standbys(self) -> list[Heartbeat]:
         """The processes that are ready to take over."""
         return [
-            one
-            for one in self.processes or ()
-            if one.state == State.STANDBY and one.age_s < STALE_S
+            process
+            for process in self.processes or ()
+            if process.state == State.STANDBY and process.age_s < STALE_S
         ]
 
     @property
@@ -107,8 +109,10 @@ class RelayStatus:
             return self.leader.state if self.leader.age_s < STALE_S else UNKNOWN
         if self.holder and self.holder.streams:
             return State.STREAMING
-        for one in sorted(self.processes, key=lambda one: one.state == State.STANDBY):
-            return UNKNOWN if one.state in _LEADING else one.state
+        for process in sorted(
+            self.processes, key=lambda process: process.state == State.STANDBY
+        ):
+            return UNKNOWN if process.state in _LEADING else process.state
         return State.STOPPED
 
     @property
@@ -178,7 +182,7 @@ async def read_status(
             try:
                 await probe.check_start(sink.positions)
             except (SlotGone, SlotLost):
-                alarms = [one for one in alarms if one.kind not in SLOT_GONE]
+                alarms = [alarm for alarm in alarms if alarm.kind not in SLOT_GONE]
                 raise
     processes = _process_problems(status, can_start=not obstacles)
     evidence = Evidence(
@@ -232,7 +236,7 @@ async def _read_stored(sink: Sink, status: RelayStatus) -> None:
         store.verify(status.position)
     log = store.log
     status.parked, status.skipped = len(log.events), len(log.skipped)
-    status.parked_reason = next((one.reason for one in log.entries.values()), "")
+    status.parked_reason = next((entry.reason for entry in log.entries.values()), "")
 
 
 def _process_problems(status: RelayStatus, *, can_start: bool) -> Iterator[Problem]:
@@ -245,12 +249,16 @@ def _process_problems(status: RelayStatus, *, can_start: bool) -> Iterator[Probl
         )
         return
     is_healthy = True
-    for one in [status.leader] if status.leader else status.processes:
-        reported = Readiness(one.state, one.ready, one.reason, one.remedy)
-        if one.age_s >= STALE_S:
-            reason = f"{one} has sent no heartbeat for {show_seconds(one.age_s)}"
+    for process in [status.leader] if status.leader else status.processes:
+        reported = Readiness(
+            process.state, process.ready, process.reason, process.remedy
+        )
+        if process.age_s >= STALE_S:
+            reason = (
+                f"{process} has sent no heartbeat for {show_seconds(process.age_s)}"
+            )
             yield Problem(reason, "restart it: it is frozen or cut off from Postgres")
-        elif obstacles := reported.obstacles(str(one)):
+        elif obstacles := reported.obstacles(str(process)):
             yield from obstacles
         else:
             continue

@@ -60,11 +60,11 @@ def status_lines(status: RelayStatus) -> Iterator[str]:
     yield field("state", status.state)
     yield field("leader", status.leader or holder or nobody)
     yield field("standbys", "; ".join(map(str, status.standbys)) or nobody)
-    for one in status.processes or ():
-        if one != status.leader and one not in status.standbys:
-            reason = f" ({one.reason})" if status.leader and one.reason else ""
-            age = show_seconds(one.age_s)
-            yield field("process", f"{one}: {one.state} {age} ago{reason}")
+    for process in status.processes or ():
+        if process != status.leader and process not in status.standbys:
+            reason = f" ({process.reason})" if status.leader and process.reason else ""
+            age = show_seconds(process.age_s)
+            yield field("process", f"{process}: {process.state} {age} ago{reason}")
     yield field("guarantee", status.delivery.replace("_", " "))
     yield field("lag", ", ".join(_lag(status)) or UNKNOWN)
     yield field("parked", UNKNOWN if status.parked is None else f"{status.parked:,}")

@@ -155,7 +155,7 @@ class Trace:
     @property
     def is_found(self) -> bool:
         """Whether at least one event is accounted for."""
-        return any(one.state != NOT_FOUND for one in self.events)
+        return any(event.state != NOT_FOUND for event in self.events)
 
     @property
     def has_undelivered(self) -> bool:
@@ -163,7 +163,7 @@ class Trace:
 
         If so, the relay's health is checked too, because it may show why.
         """
-        return any(one.state in (Outcome.PENDING, NOT_FOUND) for one in self.events)
+        return any(event.state in (Outcome.PENDING, NOT_FOUND) for event in self.events)
 
     async def run(self, sink: Sink, probe: SourceProbe) -> None:
         """Query the relay's stored state, the outbox, the sink and the inboxes."""
@@ -210,7 +210,7 @@ class Trace:
             for table in selection.tables:
                 if suffix := await self._condition(connection, table):
                     rows = [
-                        one async for rows in reader.read(table, suffix) for one in rows
+                        row async for rows in reader.read(table, suffix) for row in rows
                     ]
                     position = self._outcomes.position
                     self.events += [_of_row(r, table, position) for r in reversed(rows)]
@@ -278,7 +278,7 @@ class Trace:
             trusts_timestamps=not self.config.mapping.columns.timestamp,
         )
         self.scans = search.scans
-        for event in [one for one in self.events if one.topic]:
+        for event in [event for event in self.events if event.topic]:
             await self._locate(search, reader, event)
         if request.key is not None or not self.events:
             self._pruned_limit = request.last - len(self.events)
@@ -289,8 +289,10 @@ class Trace:
     async def _search_pruned(self, search: Search, reader: RecordReader) -> None:
         """Prepend the events that are in the sink but no longer in the outbox."""
         request = self.request
-        topics = sorted({one.topic for one in self.events if one.topic}) or [
-            one for one in await reader.topics() if one.startswith(request.topic_prefix)
+        topics = sorted({event.topic for event in self.events if event.topic}) or [
+            topic
+            for topic in await reader.topics()
+            if topic.startswith(request.topic_prefix)
         ]
         key = None if request.key is None else request.key.encode()
         for start in self._starts(_time_in(request.event_id or "")):
@@ -349,7 +351,11 @@ class Trace:
         """Return the points from which to search the sink, the most likely first."""
         if self.request.since_ms is not None:
             return [Start(max(0, self.request.since_ms))]
-        times = [Start(max(0, time_ms - one)) for one in _MARGINS_MS] if time_ms else []
+        times = (
+            [Start(max(0, time_ms - margin_ms)) for margin_ms in _MARGINS_MS]
+            if time_ms
+            else []
+        )
         return [*times[:1], *([Start(xid=xid)] if xid else []), *times[1:], Start()]
 
     def _on_record(self, topic: str, record: Record) -> None:
@@ -388,20 +394,22 @@ class Trace:
     def _find(
         self, event_id: str, key: bytes | None, topic: str | None = None
     ) -> TracedEvent | None:
-        for one in self.events:
-            has_same_key_and_topic = one.key == key and topic in (None, one.topic)
-            if one.id == event_id and (has_same_key_and_topic or is_unique(event_id)):
-                return one
+        for event in self.events:
+            has_same_key_and_topic = event.key == key and topic in (None, event.topic)
+            if event.id == event_id and (has_same_key_and_topic or is_unique(event_id)):
+                return event
         return None
 
     async def _add_groups(self, reader: RecordReader) -> None:
-        records = [one for event in self.events for one in event.records]
-        for topic in {one.topic for one in records}:
+        records = [record for event in self.events for record in event.records]
+        for topic in {record.topic for record in records}:
             groups = sorted((await reader.group_offsets(topic)).items())
-            for one in records:
-                if one.topic == topic:
+            for record in records:
+                if record.topic == topic:
                     for group, offsets in groups:
-                        one.groups[group] = offsets.get(one.partition, 0) > one.offset
+                        record.groups[group] = (
+                            offsets.get(record.partition, 0) > record.offset
+                        )
 
     async def _add_consumers(self, target: Target) -> None:
         async with await connect(target) as connection:
@@ -412,7 +420,7 @@ class Trace:
                 # An inbox may still have the id after the row and the record are
                 # deleted.
                 states = await consumer_states(connection, event_id, ())
-                if any(one.at for one in states):
+                if any(state.at for state in states):
                     event = TracedEvent(id=event_id, key=None, state=Outcome.PUBLISHED)
                     event.reason, event.consumers = "according to an inbox", states
                     self.events.append(event)

@@ -24,19 +24,19 @@ def trace_document(trace: Trace) -> dict[str, Any]:
         "relay": trace.config.name,
         "events": [
             {
-                "id": one.id,
-                "key": as_json(one.key),
-                "state": one.state,
-                "reason": one.reason,
-                "remedy": one.remedy,
-                "table": one.table,
-                "topic": one.topic,
-                "written_at": iso_time(one.written_ms) if one.written_ms else None,
-                "committed_at": one.committed,
-                "records": one.records,
-                "consumers": one.consumers,
+                "id": event.id,
+                "key": as_json(event.key),
+                "state": event.state,
+                "reason": event.reason,
+                "remedy": event.remedy,
+                "table": event.table,
+                "topic": event.topic,
+                "written_at": iso_time(event.written_ms) if event.written_ms else None,
+                "committed_at": event.committed,
+                "records": event.records,
+                "consumers": event.consumers,
             }
-            for one in trace.events
+            for event in trace.events
         ],
         "searched": {
             "tables": [str(table) for table in trace.config.source.tables],
@@ -87,10 +87,15 @@ def _event(event: TracedEvent) -> Iterator[str]:
     yield field("committed", event.committed or earliest or "time unknown")
     if event.topic and not event.records:
         yield field("topic", event.topic)
-    for one in event.records:
-        place = f"topic {one.topic}, partition {one.partition}, offset {one.offset}"
-        yield field("record", place + f" (replay {one.replay})" * bool(one.replay))
-        for group, has_passed in one.groups.items():
+    for record in event.records:
+        place = (
+            f"topic {record.topic}, partition {record.partition},"
+            f" offset {record.offset}"
+        )
+        yield field(
+            "record", place + f" (replay {record.replay})" * bool(record.replay)
+        )
+        for group, has_passed in record.groups.items():
             yield field("group", f"{group}: {'passed' if has_passed else 'not yet'}")
     for state in event.consumers:
         at = f" at {iso_time(state.at.timestamp() * 1000)}" if state.at else ""
@@ -111,12 +116,14 @@ def _scans(trace: Trace) -> Iterator[str]:
         scans = list(group)
         start = iso_time(since_ms) if since_ms else "the beginning"
         start = f"around transaction {xid}" if xid else start
-        end = " to the end" * all(one.is_complete for one in scans)
-        numbers = ", ".join(str(one.partition) for one in scans)
-        count = sum(one.records for one in scans)
+        end = " to the end" * all(scan.is_complete for scan in scans)
+        numbers = ", ".join(str(scan.partition) for scan in scans)
+        count = sum(scan.records for scan in scans)
         read = f"{counted(count, 'record')} from {start}{end}"
         text = f"{topic}, partition {numbers}: {read}"
         yield field("topic", text)
-    has_all = trace.events and all(one.records and one.table for one in trace.events)
-    if not has_all and not all(one.is_complete for one in trace.scans):
+    has_all = trace.events and all(
+        event.records and event.table for event in trace.events
+    )
+    if not has_all and not all(scan.is_complete for scan in trace.scans):
         yield "The search was limited; use --since TIME, or raise --max-records."

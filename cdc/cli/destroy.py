@@ -45,9 +45,9 @@ def destroy(
     teardown = run_to_end(job.plan())
     echo(
         f"relay {name}" + (":" if teardown.removals else ": nothing to remove"),
-        *(f"  remove {one.what}" for one in teardown.removals),
-        *(f"  keep {one}" for one in teardown.kept),
-        *(f"  warning: {one}" for one in teardown.obstacles if force),
+        *(f"  remove {removal.what}" for removal in teardown.removals),
+        *(f"  keep {item}" for item in teardown.kept),
+        *(f"  warning: {obstacle}" for obstacle in teardown.obstacles if force),
     )
     if not force:
         refuse_obstacles(teardown)

@@ -155,10 +155,13 @@ def _from_table(
     if unmapped:
         echo(
             "Columns that are not published, and the settings that publish them:",
-            *_indented(f"{', '.join(one.columns)}  {one.setting}" for one in unmapped),
+            *_indented(
+                f"{', '.join(feature.columns)}  {feature.setting}"
+                for feature in unmapped
+            ),
             err=err,
         )
-    for column in (name for one in unmapped for name in one.schedules):
+    for column in (name for feature in unmapped for name in feature.schedules):
         print_warning(
             f"{column} looks like a schedule, and is ignored: every event is"
             " published at once, when its transaction commits"
@@ -226,7 +229,9 @@ def _show(plan: Plan, settings: Settings, *, upgrade: bool, asks: bool) -> None:
 
     if asks and (objects := [step.creates for step in plan.steps if step.creates]):
         echo("New objects in the database:", *_indented(objects))
-    if altering := [one for step in plan.steps if step.alters for one in step.sql]:
+    if altering := [
+        statement for step in plan.steps if step.alters for statement in step.sql
+    ]:
         lines = "\n".join(altering).split("\n")
         echo("Statements on existing tables:", *_indented(lines))
     if any(step.adds_columns for step in plan.tables):
@@ -234,13 +239,15 @@ def _show(plan: Plan, settings: Settings, *, upgrade: bool, asks: bool) -> None:
             "new columns change the result of SELECT *, which breaks prepared"
             " statements and INSERT ... SELECT * that use it"
         )
-    for warning in (one for step in plan.steps for one in step.warnings):
+    for warning in (warning for step in plan.steps for warning in step.warnings):
         print_warning(warning)
     # With a single obstacle, try anyway: a managed service may allow more than its
     # catalog shows. An upgrade needs only ownership.
-    obstacles = [one for step in plan.steps for one in step.obstacles]
+    obstacles = [obstacle for step in plan.steps for obstacle in step.obstacles]
     if len(obstacles) > 1 and not upgrade:
-        arguments = [one for one in sys.argv[1:] if one not in {"--yes", "-y"}]
+        arguments = [
+            argument for argument in sys.argv[1:] if argument not in {"--yes", "-y"}
+        ]
         echo("What is missing:", *_indented(dict.fromkeys(obstacles)), err=True)
         raise RequirementMissing(
             f"{address(target_of(settings))} is not ready, and nothing was changed",

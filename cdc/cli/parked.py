@@ -140,13 +140,13 @@ def _skipped(
         )
     found = run_to_end(place.skipped(names, discards=action is Action.DISCARD))
     if action is Action.DISCARD:
-        done = [one.position for one in found]
+        done = [entry.position for entry in found]
         _print_answer(action, {"done": done, "left": {}, "waits": ""}, as_json=as_json)
     elif as_json or action is Action.SHOW:
-        print_json([one.facts() for one in found])
+        print_json([entry.facts() for entry in found])
     elif found:
-        for one in found:
-            echo(_line(one.facts(), one.at_ms))
+        for entry in found:
+            echo(_line(entry.facts(), entry.at_ms))
         echo(
             "to publish one: cdc replay --id ID",
             "to let their rows be pruned: cdc parked discard --skipped --all --yes",
@@ -177,11 +177,11 @@ def _shortened(value: Any) -> Any:
 
 
 def _print(found: list[dict[str, Any]]) -> None:
-    for one in found:
-        echo(_line(one, one["timestamp_ms"]))
+    for event in found:
+        echo(_line(event, event["timestamp_ms"]))
     if not found:
         echo("no event is parked")
-    rejected = [one for one in found if not one["behind"]]
+    rejected = [event for event in found if not event["behind"]]
     if rejected and (blocked := len(found) - len(rejected)):
         # A busy key blocks so many events that the cause scrolls out of view.
         first = rejected[0]
@@ -190,7 +190,7 @@ def _print(found: list[dict[str, Any]]) -> None:
             f" the oldest is {first['position']}: {first['reason']}",
             err=True,
         )
-    _advise([one["position"] for one in rejected])
+    _advise([event["position"] for event in rejected])
 
 
 def _line(event: dict[str, Any], at_ms: int) -> str:
@@ -245,7 +245,9 @@ def _print_left(left: dict[str, str], not_compared: dict[str, str]) -> None:
     """Print why events stay parked, and only count those that they block."""
     from cdc.parking.release import WAITS_FOR_EARLIER
 
-    rejected = [one for one, reason in left.items() if reason != WAITS_FOR_EARLIER]
+    rejected = [
+        position for position, reason in left.items() if reason != WAITS_FOR_EARLIER
+    ]
     for position in rejected:
         echo(f"{position} stays parked: {left[position]}")
         if why := not_compared.get(position):

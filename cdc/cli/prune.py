@@ -59,10 +59,10 @@ def prune(
     configure_logging(settings, only_errors=True)
     done = run_to_end(prune_once(settings, keep_s, dry_run=dry_run))
     if as_json:
-        print_json([one.facts() for one in done])
+        print_json([result.facts() for result in done])
         return
-    for one in done:
-        for line in one.lines(dry_run=dry_run):
+    for result in done:
+        for line in result.lines(dry_run=dry_run):
             echo(line)
 
 

@@ -31,11 +31,11 @@ def runbook(
     if not name:
         introduction, *others = sections()
         echo(*introduction.lines(), "")
-        echo(*(f"cdc runbook {one.names[0]}" for one in others))
+        echo(*(f"cdc runbook {section.names[0]}" for section in others))
         return
     wanted = " ".join(name)
     if (section := find(wanted)) is None:
-        near = " or ".join(f"`cdc runbook {one}`" for one in similar(wanted))
+        near = " or ".join(f"`cdc runbook {name}`" for name in similar(wanted))
         raise SettingsError(
             f"the runbook has no section {wanted}",
             hint=f"try {near}" if near else "`cdc runbook` lists them",

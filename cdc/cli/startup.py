@@ -114,11 +114,11 @@ def confirm(question: str, *, yes: bool) -> None:
 
 def choose(subject: str, choices: Sequence[str]) -> str:
     """Ask for one of the choices, by number or by name."""
-    numbered = {str(number): one for number, one in enumerate(choices, 1)}
+    numbered = {str(number): choice for number, choice in enumerate(choices, 1)}
     listed = ", ".join(
-        f"[{number}] {one or 'none'}" for number, one in numbered.items()
+        f"[{number}] {choice or 'none'}" for number, choice in numbered.items()
     )
-    answers = numbered | {one or "none": one for one in choices}
+    answers = numbered | {choice or "none": choice for choice in choices}
     while True:
         answer = typer.prompt(printable(f"{subject}? {listed}"), err=True).strip()
         if answer in answers:

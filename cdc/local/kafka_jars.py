@@ -170,8 +170,17 @@ def _fetch_with_jgo(coordinates: list[str], part: Path) -> None:
     maven = MavenContext(resolver=PythonResolver(), repo_cache=repository)
     wanted = [maven.create_dependency(Coordinate.parse(item)) for item in coordinates]
     ours, theirs = maven.resolver.resolve(wanted)
-    needed = [*ours, *(one for one in theirs if one.scope in {"compile", "runtime"})]
+    needed = [
+        *ours,
+        *(
+            dependency
+            for dependency in theirs
+            if dependency.scope in {"compile", "runtime"}
+        ),
+    ]
     with ThreadPoolExecutor(_PARALLEL_DOWNLOADS) as downloads:
-        for jar in downloads.map(lambda one: one.artifact.resolve(), needed):
+        for jar in downloads.map(
+            lambda dependency: dependency.artifact.resolve(), needed
+        ):
             jar.rename(part / jar.name)
     shutil.rmtree(repository)

@@ -156,7 +156,10 @@ class ColumnMapping:
 
     def rename_remedy(self, names: Sequence[str]) -> str:
         """Return what to set if a table has none of a group of required columns."""
-        roles = {one.name: getattr(self.columns, one.name) for one in fields(Columns)}
+        roles = {
+            member.name: getattr(self.columns, member.name)
+            for member in fields(Columns)
+        }
         settings = " ".join(
             f"CDC_OUTBOX__COLUMNS__{role.upper()}="
             + shell_command(",".join([*map(quoted_column, listed), "OTHER_NAME"]))
@@ -173,7 +176,7 @@ class ColumnMapping:
     def _placeholders(self) -> list[tuple[Template, str]]:
         named = (template for _, template in (*self.record_headers, *self.envelope))
         templates = [self.topic, *named, self.schema_route]
-        return [(one, name) for one in templates for name in one.columns]
+        return [(template, name) for template in templates for name in template.columns]
 
     @property
     def topic_role(self) -> tuple[str, ...] | None:

@@ -135,22 +135,24 @@ def _align(values: list[Any], untyped: tuple[object, ...]) -> None:
     of them have becomes null in the others. A member whose values are all among
     ``untyped`` has no schema, and is dropped.
     """
-    objects = [one for one in values if isinstance(one, dict)]
+    objects = [value for value in values if isinstance(value, dict)]
     names = dict.fromkeys(
-        name for one in objects for name in one if one[name] not in untyped
+        name for members in objects for name in members if members[name] not in untyped
     )
     if len(names) * len(objects) > _MAX_PADDING * (
         len(objects) + sum(map(len, objects))
     ):
         raise ValueError("padding would grow quadratically")
-    for one in objects:
-        members = {name: one.get(name) for name in names}
-        one.clear()
-        one.update(members)
+    for record in objects:
+        members = {name: record.get(name) for name in names}
+        record.clear()
+        record.update(members)
     for name in names:
-        if nested := [one[name] for one in objects if type(one[name]) in (dict, list)]:
+        if nested := [
+            members[name] for members in objects if type(members[name]) in (dict, list)
+        ]:
             _align(nested, untyped)
-    if arrays := [one for one in values if isinstance(one, list) and one]:
+    if arrays := [value for value in values if isinstance(value, list) and value]:
         items = [item for array in arrays for item in _uniform(array, untyped)]
         _align(items, untyped)
 

@@ -54,14 +54,14 @@ class Envelope:
         self._is_raw = value_format == "raw"
         self._route = route
         self._has_tombstones = has_tombstones
-        self._names = [connect_json.string(one.name.encode()) for one in members]
+        self._names = [connect_json.string(member.name.encode()) for member in members]
         self._encoders = [
             connect_json.encoder(
-                one.type,
-                expands=value_format == "json_expanded" and one is members[0],
+                member.type,
+                expands=value_format == "json_expanded" and member is members[0],
                 keeps_nulls=keeps_nulls,
             )
-            for one in members
+            for member in members
         ]
         self._schema = b""
         if value_format == "json_schema":
@@ -95,7 +95,9 @@ class Envelope:
 
 def struct_schema(members: dict[str, str], name: str = "") -> str:
     """Return the Connect schema of an envelope, given the schema of each member."""
-    fields = [json.loads(schema) | {"field": one} for one, schema in members.items()]
+    fields = [
+        json.loads(schema) | {"field": member} for member, schema in members.items()
+    ]
     struct = {"type": "struct", "fields": fields, "optional": False}
     return connect_json.compact_schema(
         json.dumps(struct | {"name": name} if name else struct)
@@ -105,7 +107,7 @@ def struct_schema(members: dict[str, str], name: str = "") -> str:
 def _default_schema(members: Sequence[Member]) -> str:
     return struct_schema(
         {
-            one.name: connect_json.schema_of(one.type, is_optional=True)
-            for one in members
+            member.name: connect_json.schema_of(member.type, is_optional=True)
+            for member in members
         }
     )

@@ -132,7 +132,7 @@ class EventBatch:
     @property
     def refused(self) -> int:
         """The number of rejected events."""
-        return sum(not one.topic for one in self.events) if self.has_refused else 0
+        return sum(not event.topic for event in self.events) if self.has_refused else 0
 
 
 def batch_of(events: list[Event]) -> EventBatch:

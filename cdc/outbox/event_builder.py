@@ -247,7 +247,9 @@ class RowMapper:
             headers.append(("type", type_name))
         own = None if column is None else self._row_headers(sent(column) or b"")
         if self._templates:
-            rendered = [(one.name, one.render(values)) for one in self._templates]
+            rendered = [
+                (template.name, template.render(values)) for template in self._templates
+            ]
             headers += rendered
             size += size_of(rendered)
         if own:

@@ -125,7 +125,7 @@ class Binder:
 
     def headers(self) -> tuple[HeaderTemplate, ...]:
         """Return the templates of the configured headers."""
-        return tuple(self._header(*one) for one in self._mapping.record_headers)
+        return tuple(self._header(*header) for header in self._mapping.record_headers)
 
     def envelope(self) -> Envelope | None:
         """Return the encoder that wraps the payload, if the mapping has an envelope."""
@@ -136,7 +136,7 @@ class Binder:
         return Envelope(
             [
                 Member(PAYLOAD, self._columns[payload.at].type, payload.read),
-                *(self._member(*one) for one in mapping.envelope),
+                *(self._member(*member) for member in mapping.envelope),
             ],
             value_format=encoding.value_format,
             schema=encoding.value_schema,

@@ -410,7 +410,9 @@ class Parking:
         if not batch.has_refused:
             return await self._sink.publish(batch)
         rejected = [
-            one for one in batch.events if isinstance(one, RejectedEvent) and one.reason
+            event
+            for event in batch.events
+            if isinstance(event, RejectedEvent) and event.reason
         ]
         await self._keep(rejected)
         events = [event for event in batch.events if event.topic]
@@ -464,4 +466,4 @@ class Retry:
 
 
 def _after(first: str, found: Mapping[str, str]) -> dict[str, str]:
-    return {position: one for position, one in found.items() if position > first}
+    return {position: value for position, value in found.items() if position > first}

@@ -175,7 +175,7 @@ class XidRange(NamedTuple):
         recent = max(
             [
                 stored.coverage.horizon or 0,
-                *(one.xmax for one in stored.coverage.samples),
+                *(sample.xmax for sample in stored.coverage.samples),
             ]
         )
         top = recent + _MAX_XID_LEAD

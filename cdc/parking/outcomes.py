@@ -85,7 +85,7 @@ class Outcomes:
         self.position = position
         recorded = (log.entries | log.skipped | log.settled).values()
         self.entries = sorted(
-            (one for one in recorded if one.outcome is not Outcome.PUBLISHED),
+            (entry for entry in recorded if entry.outcome is not Outcome.PUBLISHED),
             key=attrgetter("position"),
         )
         self._unlisted = log.unlisted
@@ -129,7 +129,9 @@ class Outcomes:
 
     def named(self, event_id: str) -> list[Entry]:
         """Return all entries with an id."""
-        return [one for some in self._by_id.get(event_id, {}).values() for one in some]
+        return [
+            entry for some in self._by_id.get(event_id, {}).values() for entry in some
+        ]
 
     def entry_of(self, event_id: str, key: bytes | None) -> Entry | None:
         """Return the record that a row's event was parked, skipped or discarded.
@@ -154,14 +156,16 @@ class Outcomes:
 
     def held_rows(self) -> HeldRows:
         """Return the rows of parked and skipped events, which must not be pruned."""
-        ids = {one.event_id for one in self.entries if one.outcome in _HELD}
+        ids = {entry.event_id for entry in self.entries if entry.outcome in _HELD}
         return HeldRows(tuple(sorted(ids)), self._unlisted_since(), self._null_ids())
 
     def _null_ids(self) -> tuple[NullIds, ...]:
-        unmapped = [one for one in self.entries if one.table and not one.event_id]
-        rows = Counter((one.table, one.xid) for one in unmapped)
+        unmapped = [
+            entry for entry in self.entries if entry.table and not entry.event_id
+        ]
+        rows = Counter((entry.table, entry.xid) for entry in unmapped)
         found: dict[tuple[str, int], NullIds] = {}
-        for entry in (one for one in unmapped if one.outcome in _HELD):
+        for entry in (entry for entry in unmapped if entry.outcome in _HELD):
             written, span = (entry.table, entry.xid), including(None, entry)
             since = 0 if self.position is None else span.full(self.position)[0]
             found.setdefault(written, NullIds(entry, rows[written], since))

@@ -147,10 +147,10 @@ class Refusals:
             return [self._sorted(event) for event in events]
         keys, limit = self._held_keys, min(self._limits.values(), default=sys.maxsize)
         return [
-            self._sorted(one)
-            if one.key in keys or one.size_bytes >= limit or not one.topic
-            else one
-            for one in events
+            self._sorted(event)
+            if event.key in keys or event.size_bytes >= limit or not event.topic
+            else event
+            for event in events
         ]
 
     def _sorted(self, event: Event) -> Event:

@@ -29,9 +29,9 @@ class Rejections:
     def learn(self, rejection: RecordRefused) -> bool:
         """Record a rejection; return whether it names an event that was not known."""
         known = len(self.reasons)
-        for one in (*rejection.others, rejection):
-            if one.event_position:
-                self.reasons[one.event_position] = str(one)
+        for error in (*rejection.others, rejection):
+            if error.event_position:
+                self.reasons[error.event_position] = str(error)
         if isinstance(rejection, RecordTooLarge) and rejection.limit_bytes:
             self.limits[rejection.topic] = rejection.limit_bytes
         return len(self.reasons) > known

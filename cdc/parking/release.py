@@ -104,7 +104,7 @@ class Release:
         await self._discard(unwanted - ahead - self.in_flight)
         sent: set[str] = set()
         async for events in self._due({*self._failed, *ahead}):
-            positions = {position_of(one.headers) for one in events}
+            positions = {position_of(event.headers) for event in events}
             sent |= positions
             self.in_flight |= positions
             now_us = time.time_ns() // 1000
@@ -174,9 +174,9 @@ class Release:
                 if position in positions
             ]
             await self._store.settle(entries, Outcome.DISCARDED)
-            for one in entries:
+            for entry in entries:
                 _log.warning(
-                    "event_discarded", position=one.position, event_id=one.event_id
+                    "event_discarded", position=entry.position, event_id=entry.event_id
                 )
 
     async def _due(self, stays: set[str]) -> AsyncGenerator[list[Event], None]:
@@ -255,7 +255,7 @@ class Release:
             with suppress(SinkDenied):
                 async with self._reader as reader:
                     async for some in reader.event_positions(topic, since_ms=since_ms):
-                        found |= {one for one in some if one[0] in self._log.events}
+                        found |= {pair for pair in some if pair[0] in self._log.events}
         return found
 
     async def _answer(self) -> None:
@@ -282,7 +282,7 @@ class Release:
             )  # answers that no command collected
             if not self.in_flight:
                 orphans = log.corrections.keys() - log.events.keys()
-                obsolete += [CORRECTION + one for one in orphans]
+                obsolete += [CORRECTION + position for position in orphans]
                 obsolete += [BEGAN] * (log.began_ms is not None)
             await self._store.record_failures(self._failed)
             await self._store.write([*((name, None) for name in obsolete), *answers])

@@ -221,12 +221,12 @@ class ParkingStore:
         leaves no event parked twice.
         """
         parked = {
-            position_of(one.headers): document_of(one)
-            for one in rejected
-            if not one.is_skipped
+            position_of(event.headers): document_of(event)
+            for event in rejected
+            if not event.is_skipped
         }
         await self._park(dict(sorted([*parked.items(), *moved])), replaced)
-        await self._skip([one.entry() for one in rejected if one.is_skipped])
+        await self._skip([event.entry() for event in rejected if event.is_skipped])
         for event in rejected:
             if not event.is_behind:
                 _report(event)
@@ -249,10 +249,12 @@ class ParkingStore:
         if not entries:
             return
         now_ms = time.time_ns() // 1_000_000
-        settled = [one._replace(outcome=outcome, at_ms=now_ms) for one in entries]
-        documents = [(SETTLED + one.position, one.document()) for one in settled]
+        settled = [entry._replace(outcome=outcome, at_ms=now_ms) for entry in entries]
+        documents = [(SETTLED + entry.position, entry.document()) for entry in settled]
         await self.write([*self._marker(), *documents])
-        await self.release(self.log.events.keys() & {one.position for one in entries})
+        await self.release(
+            self.log.events.keys() & {entry.position for entry in entries}
+        )
 
     async def trim(self, passed: str) -> None:
         """Delete the oldest records of finished events, to limit the store's size.
@@ -262,7 +264,9 @@ class ParkingStore:
         ``cdc.position`` ``passed`` are affected, since the stream cannot resend those.
         """
         log, span = self.log, self.log.forgotten
-        passed_ones = (one for one in log.settled.values() if one.position < passed)
+        passed_ones = (
+            entry for entry in log.settled.values() if entry.position < passed
+        )
         old = [*islice(passed_ones, max(0, len(log.settled) - MAX_DISCARDED))]
         for entry in old:
             span = (
@@ -285,7 +289,7 @@ class ParkingStore:
         fulfilled = [
             (name, None)
             for name, positions in log.wanted("park").items()
-            if all(one in log.events or one in new for one in positions)
+            if all(position in log.events or position in new for position in positions)
         ]
         removal = self._removal(self._records_of(replaced))
         await self.write([*new.items(), *fulfilled, *removal])
@@ -322,7 +326,7 @@ class ParkingStore:
             return exc
         try:
             await self.write(
-                (SETTLED + one.position, one.document()) for one in entries
+                (SETTLED + entry.position, entry.document()) for entry in entries
             )
         except (SinkDenied, RequirementMissing) as exc:
             return exc

@@ -98,28 +98,34 @@ def with_attachments(position: Position, trees: PartitionTrees | None) -> Positi
     evidence = trees.evidence
     # A transaction that is still open may yet attach a partition.
     covered = tuple(
-        one._replace(since=min(one.since, trees.xmin))
-        if one.table in trees.added_by
-        else one
-        for one in position.coverage.covered
+        table._replace(since=min(table.since, trees.xmin))
+        if table.table in trees.added_by
+        else table
+        for table in position.coverage.covered
     )
     found = {
         xid: _attachment(position, xid, evidence)
-        for one in covered
-        for xid in trees.added_by.get(one.table, ())
-        if xid >= one.since
+        for table in covered
+        for xid in trees.added_by.get(table.table, ())
+        if xid >= table.since
     }
     check = PartitionCheck(
         restarted_us=evidence.restarted_us,
         restarted_before=_restarted_before(position, evidence),
         xmin=trees.xmin,
         created=tuple(
-            sorted(xid for xid, one in found.items() if not one and xid >= trees.xmin)
+            sorted(
+                xid
+                for xid, attachment in found.items()
+                if not attachment and xid >= trees.xmin
+            )
         ),
     )
     return position.with_coverage(
         covered=covered,
-        attachments=tuple(sorted(one for one in found.values() if one)),
+        attachments=tuple(
+            sorted(attachment for attachment in found.values() if attachment)
+        ),
         partition_check=check,
     )
 

@@ -91,8 +91,10 @@ def with_gaps(position: Position, gaps: Mapping[int, Iterable[Gap]]) -> Position
     most = _max_gaps_per_table(position)
     return position.with_coverage(
         covered=tuple(
-            one._replace(gaps=_joined([*one.gaps, *gaps.get(one.table, ())], most))
-            for one in position.coverage.covered
+            table._replace(
+                gaps=_joined([*table.gaps, *gaps.get(table.table, ())], most)
+            )
+            for table in position.coverage.covered
         )
     )
 
@@ -196,7 +198,9 @@ def unproven_between(position: Position, first: int, last: int) -> Position:
     therefore has no end until the relay has recorded a server snapshot in which
     transaction ``last`` has ended.
     """
-    ended = next((one for one in position.coverage.samples if one.xmin > last), None)
+    ended = next(
+        (sample for sample in position.coverage.samples if sample.xmin > last), None
+    )
     end, latest = NO_END, None
     if ended is not None:
         end, latest = ended.xmax, _at(ended.at_ms)
@@ -205,7 +209,7 @@ def unproven_between(position: Position, first: int, last: int) -> Position:
     new = Gap(first, end, latest)
     covered, most = [], _max_gaps_per_table(position)
     for table in position.coverage.covered:
-        others = [one for one in table.gaps if one.end != NO_END or one.first < first]
+        others = [gap for gap in table.gaps if gap.end != NO_END or gap.first < first]
         gaps = (*others, new) if ended is None else _joined([*others, new], most)
         covered.append(table._replace(gaps=gaps))
     return position.with_coverage(covered=tuple(covered))
@@ -238,9 +242,9 @@ def carried_over(
     """
     coverage, found = position.coverage, []
     attached = [
-        _at(one.at_ms) if one.at_ms else None
-        for one in coverage.attachments or ()
-        if one.end
+        _at(attachment.at_ms) if attachment.at_ms else None
+        for attachment in coverage.attachments or ()
+        if attachment.end
     ]
     for table in position.identity.tables:
         if table.name not in tables or table.oid not in coverage.by_table:
@@ -248,7 +252,9 @@ def carried_over(
         times = [*(gap.latest for gap in gaps_of(position, table.oid)), *attached]
         if not times:
             found.append(Covered(tables[table.name], next_xid, ()))
-        elif all(one and one.time for one in times) and (last := reduce(_later, times)):
+        elif all(limit and limit.time for limit in times) and (
+            last := reduce(_later, times)
+        ):
             found.append(Covered(tables[table.name], next_xid, (Gap(0, 1, last),)))
     return tuple(found)
 

@@ -96,7 +96,7 @@ def passed(position: Position, still_open: Collection[int]) -> Passed:
     if running is None or running.xids[:1] != (horizon,):
         return Passed(horizon)
     # The sample is gone if the relay has moved to another WAL history or source.
-    limits = [one.xmax for one in coverage.samples if one.lsn == running.lsn]
+    limits = [sample.xmax for sample in coverage.samples if sample.lsn == running.lsn]
     if not limits or running.lsn > position.end_lsn:
         return Passed(horizon)
     if len(running.xids) == _MAX_RUNNING:
@@ -135,7 +135,7 @@ def rewound(position: Position, lsn: Lsn) -> Position:
     horizon need not fall below it. That matters after a quiet period, when the
     snapshots from the time of that event have been dropped.
     """
-    samples = tuple(one for one in position.coverage.samples if one.lsn <= lsn)
+    samples = tuple(sample for sample in position.coverage.samples if sample.lsn <= lsn)
     horizon, stored = horizon_at(position, lsn), position.coverage.horizon
     last = position.last_transaction
     if stored and last and last.end_lsn <= lsn:

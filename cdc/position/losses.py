@@ -27,7 +27,7 @@ def lost_topics(
 ) -> tuple[LostTopic, ...]:
     """Return the stored and the newly noticed lost topics, sorted by name."""
     by_time = sorted({**dict(known.lost_topics), **noticed}.items(), key=itemgetter(1))
-    return tuple(sorted(LostTopic(*one) for one in by_time[-MAX_LOST_TOPICS:]))
+    return tuple(sorted(LostTopic(*pair) for pair in by_time[-MAX_LOST_TOPICS:]))
 
 
 def with_lost_topics(position: Position, noticed: Mapping[str, int]) -> Position:

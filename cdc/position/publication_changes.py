@@ -123,7 +123,7 @@ def with_current_owner(
     before 0.4.0, which has no owner.
     """
     updated = dict(before)
-    for part in filter(lambda one: one.startswith(OWNER), now):
+    for part in filter(lambda name: name.startswith(OWNER), now):
         updated[part] = now[part]
         owner, options = now[part].split(" ", 1)
         old_owner, _, old_options = before.get(part, "").partition(" ")

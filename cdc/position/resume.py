@@ -62,11 +62,15 @@ def resumed(
     skipped, overlap = position.recovery.skipped, position.recovery.overlap
     if server.timeline != position.identity.timeline:
         switch = server.switches.get(position.identity.timeline)
-        samples = tuple(one for one in samples if switch is None or one.lsn <= switch)
+        samples = tuple(
+            sample for sample in samples if switch is None or sample.lsn <= switch
+        )
         horizon = horizon_at(position.with_coverage(samples=samples), end_lsn)
         # After a timeline switch, other transactions may reuse the LSNs to be skipped.
         if switch is not None:
-            skipped = tuple(one for one in skipped if one < switch)
+            skipped = tuple(
+                skipped_lsn for skipped_lsn in skipped if skipped_lsn < switch
+            )
             overlap = overlap and overlap._replace(until=min(overlap.until, switch))
     # Rows excluded by an earlier row filter are below the horizon but in no gap, so a
     # changed filter invalidates the coverage.
@@ -251,8 +255,10 @@ class ResumeFilter:
         """Stop filtering if every commit from ``lsn`` on is new."""
         overlap = self._overlap
         is_new = lsn >= self._end_lsn and (overlap is None or lsn >= overlap.until)
-        is_new = is_new and all(lsn > one for one in self._position.recovery.skipped)
-        is_new = is_new and all(lsn >= one for one in self._position.epoch_starts)
+        is_new = is_new and all(
+            lsn > skipped_lsn for skipped_lsn in self._position.recovery.skipped
+        )
+        is_new = is_new and all(lsn >= start for start in self._position.epoch_starts)
         if self._last_transaction is None and is_new:
             self.is_open = True
 

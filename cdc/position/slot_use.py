@@ -112,21 +112,25 @@ class SlotUse:
         """
         theirs = [table for table in self.tables if not table.is_ours]
         names = {slot.name for slot in self.other_slots}
-        served = [one for one in self.publications if one.name in names]
-        with_publication = {one.name for one in served}
+        served = [
+            publication
+            for publication in self.publications
+            if publication.name in names
+        ]
+        with_publication = {publication.name for publication in served}
         spare = sum(
             slot.plugin == self.slot.plugin and slot.name not in with_publication
             for slot in self.other_slots
         )
         if self.publication is None:
-            listed = {oid for one in served for oid in one.listed}
+            listed = {oid for publication in served for oid in publication.listed}
             theirs = [table for table in theirs if table.oid not in listed]
             return theirs if len(theirs) > spare else []
         oids = {table.oid for table in theirs}
         needs = [
-            oids if one.is_open_ended else oids.intersection(one.listed)
-            for one in self.publications
-            if one.name not in names
+            oids if publication.is_open_ended else oids.intersection(publication.listed)
+            for publication in self.publications
+            if publication.name not in names
         ]
         if sum(map(bool, needs)) <= spare:
             return []
@@ -144,7 +148,7 @@ class SlotUse:
         WAL.
         """
         slot, ours = self.slot, [table for table in self.tables if table.is_ours]
-        by_name = {one.name: one for one in self.publications}
+        by_name = {publication.name: publication for publication in self.publications}
         own, namesake = by_name.get(self.publication or ""), by_name.get(slot.name)
         is_missing = not ours or (self.publication is not None and own is None)
         is_older = (
@@ -169,7 +173,8 @@ class SlotUse:
         else:
             # It was created in advance, perhaps for a table that was there before ours.
             is_foreign = is_missing or (
-                not is_older and any(one.is_older and one.has_rows for one in theirs)
+                not is_older
+                and any(table.is_older and table.has_rows for table in theirs)
             )
         first = f"{theirs[0].schema}.{theirs[0].name}"
         return f"no other slot serves table {first}" if is_foreign else ""

@@ -232,7 +232,7 @@ class SourceMismatch(OperatorNeeded):
                 and server.slot_at <= history_end(position, server)
             )
         # Older servers give no invalidation reason; an empty one matches any.
-        earlier = (one.startswith(self.loss) for one in position.recovery.recovered)
+        earlier = (cause.startswith(self.loss) for cause in position.recovery.recovered)
         return RecoveryDiagnosis(
             cause=self.cause,
             is_same_history=self.is_same_history,

@@ -62,7 +62,7 @@ class PublishedIds:
         self._known = known
         self._since_ms, self._boundary, self._on_read = reading or ReadBack()
         self._epoch = max(epochs)
-        self._own_epochs = {f"{one:04X}" for one in epochs}
+        self._own_epochs = {f"{epoch:04X}" for epoch in epochs}
         self._run_id = run_id.encode()
         self._newer = newer
         self._is_compacted: dict[str, bool] = {}

@@ -92,7 +92,11 @@ def boundary_of(position: Position, survey: Survey) -> Boundary | None:
     transaction ended. Returns None if there is none, or if the rows' timestamps are
     much older than that snapshot.
     """
-    samples = [one for one in position.coverage.samples if one.xmax <= survey.first_xid]
+    samples = [
+        sample
+        for sample in position.coverage.samples
+        if sample.xmax <= survey.first_xid
+    ]
     # Rows that were copied from another table have new transactions, but old times.
     if not samples or survey.oldest_ms < samples[-1].at_ms - _OPEN_TRANSACTION_MS:
         return None

@@ -63,7 +63,7 @@ class ReplayRequest:
     def check(self) -> None:
         """Raise SettingsError for bounds that are missing, empty or contradictory."""
         is_bounded = any(
-            one is not None for one in (self.since, self.until, self.key, self.ids)
+            bound is not None for bound in (self.since, self.until, self.key, self.ids)
         )
         if self.unproven and (is_bounded or self.table):
             raise SettingsError("--unproven cannot be combined with other bounds")
@@ -85,7 +85,7 @@ class ReplayRequest:
             "the list": ids,
         }
         return ", ".join(
-            f"{name} {one}" for name, one in parts.items() if one is not None
+            f"{name} {bound}" for name, bound in parts.items() if bound is not None
         )
 
 
@@ -141,7 +141,9 @@ async def _attempt(
 
 def _only(table: str, config: RelayConfig) -> RelayConfig:
     tables = config.source.tables
-    chosen = tuple(one for one in tables if table in (str(one), one.name))
+    chosen = tuple(
+        candidate for candidate in tables if table in (str(candidate), candidate.name)
+    )
     if len(chosen) != 1:
         raise SettingsError(
             f"--table {table} does not name one outbox table",
@@ -166,7 +168,11 @@ async def _absent_ids(
                     f" {piece.table}",
                     hint="choose one with --table",
                 )
-    return [one for one in ids if one not in tables and _as_uuid(one) not in tables]
+    return [
+        event_id
+        for event_id in ids
+        if event_id not in tables and _as_uuid(event_id) not in tables
+    ]
 
 
 def _as_uuid(text: str) -> str:

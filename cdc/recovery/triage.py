@@ -267,7 +267,7 @@ class Triage:
         rows = [row for row in chunk if row.reason or row.entry]
         self.recovered += [row.entry for row in rows if row.entry and not row.reason]
         rejected, moved, followers = [], [], dict[str, str]()
-        for row in (one for one in rows if one.reason):
+        for row in (row for row in rows if row.reason):
             outcome, entry, head = self._outcome(row), row.entry, self.head(row)
             self._count_withheld(row, outcome)
             if self._positions is None or (entry and not self._must_move(entry, head)):
@@ -278,12 +278,14 @@ class Triage:
             if entry is not None:
                 moved.append(entry.position)
                 followers |= zip(self._followers(entry), self._positions, strict=False)
-        if not all(one.is_skipped for one in rejected):
+        if not all(event.is_skipped for event in rejected):
             await self.store.create()
         documents = await self._moved(followers, rejected[0]) if followers else []
         await self.store.keep(rejected, replaced=[*moved, *followers], moved=documents)
         self._rejections.reasons.clear()
-        self._require_recorded(one for one in rejected if one.reason == ORDER_UNKNOWN)
+        self._require_recorded(
+            event for event in rejected if event.reason == ORDER_UNKNOWN
+        )
 
     def _require_recorded(self, undecided: Iterable[RejectedEvent]) -> None:
         """Raise unless the parking store lists these events as skipped.
@@ -401,7 +403,10 @@ def _free_positions(store: ParkingStore, stream: StreamState) -> Iterator[str]:
     number = max(0, stream.stream_at - 1)
     epoch, log = stream.position.epoch_at(stream.stream_at), store.log
     used = map(EventPosition.parse, (*log.events, *log.skipped, *log.settled))
-    last = max((one.ordinal for one in used if one[:2] == (epoch, number)), default=0)
+    last = max(
+        (position.ordinal for position in used if position[:2] == (epoch, number)),
+        default=0,
+    )
     return (str(EventPosition(epoch, number, index)) for index in count(last + 1))
 
 

@@ -183,8 +183,8 @@ class Attempt(ABC):
         try:
             await relay.run(grace_s=grace_s)
         finally:
-            for one in monitors:
-                one.cancel()
+            for task in monitors:
+                task.cancel()
             await asyncio.gather(*monitors, return_exceptions=True)
 
     async def _give_way(self) -> None:

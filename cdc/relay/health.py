@@ -227,7 +227,7 @@ class Health:
     def problems(self) -> list[Problem]:
         """Everything that is wrong, each reason once; empty for a healthy relay."""
         found = [*self.obstacles, *(Problem(f.text, f.remedy) for f in self.findings)]
-        return list({one.reason: one for one in found}.values())
+        return list({problem.reason: problem for problem in found}.values())
 
     @property
     def level(self) -> Level:
@@ -237,7 +237,7 @@ class Health:
             level = Level.CRITICAL
         elif self.is_blocked or (self.obstacles and self.state not in _TRANSIENT):
             level = Level.WARNING
-        return max([level, *(one.level for one in self.findings)])
+        return max([level, *(finding.level for finding in self.findings)])
 
     @property
     def own_alarms(self) -> list[Finding]:
@@ -246,13 +246,16 @@ class Health:
             Finding(
                 Kind.CONSUMER,
                 Level.CRITICAL,
-                f"the relay has stopped: {one.reason}",
-                one.remedy,
+                f"the relay has stopped: {obstacle.reason}",
+                obstacle.remedy,
             )
-            for one in self.obstacles[:1]
+            for obstacle in self.obstacles[:1]
             if self.state in OPERATOR
         ]
-        return [*stops, *(one for one in self.findings if one.kind in _OWN_KINDS)]
+        return [
+            *stops,
+            *(finding for finding in self.findings if finding.kind in _OWN_KINDS),
+        ]
 
 
 def assess(evidence: Evidence) -> Health:
@@ -274,7 +277,7 @@ def _undelivered(evidence: Evidence) -> Iterator[Finding]:
     if rows := evidence.losses.deleted_rows:
         yield Finding(Kind.ROWS_DELETED, Level.CRITICAL, rows.text, rows.remedy)
     if topics := evidence.losses.lost_topics:
-        text = "; ".join(one.text for one in topics)
+        text = "; ".join(topic.text for topic in topics)
         yield Finding(Kind.TOPIC_LOST, Level.CRITICAL, text, topics[0].remedy)
     if evidence.parked:
         events = counted(evidence.parked, "event is", "events are")

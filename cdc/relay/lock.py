@@ -151,7 +151,7 @@ async def mark_tables(replication: Connection, tables: Sequence[TableName]) -> N
     with the key (-1, hash of its name).
     """
     lock = sql.SQL("pg_catalog.pg_try_advisory_lock_shared(-1, {})")
-    locks = [lock.format(one) for one in _digests(tables[:_MAX_MARKED_TABLES])]
+    locks = [lock.format(digest) for digest in _digests(tables[:_MAX_MARKED_TABLES])]
     statement = sql.SQL("SELECT {}").format(sql.SQL(", ").join(locks))
     await replication.row(statement, limit_s=_ANSWER_LIMIT_S)
 

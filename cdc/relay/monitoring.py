@@ -49,7 +49,8 @@ def backlog_alarm(
     ``waiting`` is the subject of its text. The ``active`` alarms provide hysteresis.
     """
     was = max(
-        (one.level for one in active if one.kind is Kind.BACKLOG), default=Level.OK
+        (alarm.level for alarm in active if alarm.kind is Kind.BACKLOG),
+        default=Level.OK,
     )
     level = parse_age_threshold(config.polling.backlog_age).level(age_s, was)
     text = f"{waiting} waiting, the oldest for {show_seconds(age_s)}"

@@ -60,7 +60,7 @@ class Pruning:
 
     def stalled_s(self) -> float:
         """Return how long the pruning of any table has been stalled; 0 if none is."""
-        return max(one.lasted_s(time.monotonic()) for one in self._stalls.values())
+        return max(stall.lasted_s(time.monotonic()) for stall in self._stalls.values())
 
     def alarm(self) -> Finding | None:
         """Return the alarm for the first table that has been stalled for too long."""

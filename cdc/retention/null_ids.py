@@ -56,10 +56,14 @@ async def changed_in(
 
     Those are the ones that now have fewer rows with a NULL id than were recorded.
     """
-    oids = [one.table for one in position.coverage.covered if one.table != table.oid]
+    oids = [
+        covered.table
+        for covered in position.coverage.covered
+        if covered.table != table.oid
+    ]
     # Unless another table has the recorded name, it may be this table's former name.
     others = {str(TableName(*name)) for name in await connection.rows(_NAMES, [oids])}
-    ours = [one for one in held if one.first.table not in others]
+    ours = [group for group in held if group.first.table not in others]
     writer = sql.SQL("CASE WHEN {} THEN txid::xid ELSE xmin END").format(_HAS_TXID)
     if not ours:
         return []
@@ -73,7 +77,7 @@ async def changed_in(
             id=sql.Identifier(id_column),
             version=ROW_XID,
             start=start,
-            xids=[one.first.xid for one in ours],
+            xids=[group.first.xid for group in ours],
         )
 
     found: Counter[int] = Counter()
@@ -81,19 +85,21 @@ async def changed_in(
         counting = partial(query, partition.table_name)
         async for xid, rows in scan(connection, partition.oid, counting):
             found[xid] += rows
-    return [one for one in ours if found[one.first.xid] < one.rows]
+    return [group for group in ours if found[group.first.xid] < group.rows]
 
 
 def may_be_one_of(changed: Sequence[NullIds], table: Table) -> sql.Composable:
     """Return the condition for a row that these transactions may have written."""
     if not changed:
         return sql.SQL("false")
-    is_later = sql.SQL("{} >= {}").format(ROW_XID, min(one.since for one in changed))
+    is_later = sql.SQL("{} >= {}").format(
+        ROW_XID, min(group.since for group in changed)
+    )
     if not has_txid(table):
         return is_later
     return sql.SQL(
         "CASE WHEN {} THEN txid::xid::text::int8 = ANY ({}::int8[]) ELSE {} END"
-    ).format(_HAS_TXID, [one.first.xid for one in changed], is_later)
+    ).format(_HAS_TXID, [group.first.xid for group in changed], is_later)
 
 
 def warning_for(changed: NullIds, table: Table) -> str:

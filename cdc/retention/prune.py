@@ -281,7 +281,10 @@ class _TablePruner:
                 routes.append((partition, Route(table.table_name, bounds or "true")))
         await require_privileges(
             self._connection,
-            dict.fromkeys(one.root if route else one.oid for one, route in routes),
+            dict.fromkeys(
+                partition.root if route else partition.oid
+                for partition, route in routes
+            ),
             privileges=["SELECT", "DELETE"],
         )
         return routes

@@ -41,7 +41,9 @@ _WORDS: Final[Mapping[str, str]] = {
 
 def no_such_setting(name: str, where: str) -> str:
     """Report an unknown setting, and suggest the closest name."""
-    if inside := [one for one in all_names() if one.startswith(f"{name.upper()}__")]:
+    if inside := [
+        known for known in all_names() if known.startswith(f"{name.upper()}__")
+    ]:
         return f"{name} ({where}): no such setting; it is the group of {inside[0]}"
     near = difflib.get_close_matches(name.upper(), all_names(), n=1, cutoff=0.6)
     meant = f"; did you mean {near[0]}?" if near else ""

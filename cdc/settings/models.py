@@ -342,7 +342,10 @@ else:
     _SinkGroups = create_model(
         "SinkGroups",
         __base__=Group,
-        **{one.group: (one.settings, one.settings()) for one in sink_kinds().values()},
+        **{
+            kind.group: (kind.settings, kind.settings())
+            for kind in sink_kinds().values()
+        },
     )
 
 

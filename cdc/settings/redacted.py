@@ -68,7 +68,11 @@ def _leaves(
         if isinstance(value, BaseModel):
             yield from _leaves(value, here)
         else:
-            own = (one for one in field.metadata if isinstance(one, PartlySecret))
+            own = (
+                annotation
+                for annotation in field.metadata
+                if isinstance(annotation, PartlySecret)
+            )
             yield here, value, next(own, _POSTGRES.get(here, _WHOLE))
 
 

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
     from cdc.settings.loading import RawSettings
 
-_ADDRESSES: Final = {DSN, *(one.address_setting for one in sink_kinds().values())}
+_ADDRESSES: Final = {DSN, *(kind.address_setting for kind in sink_kinds().values())}
 """The settings that hold server addresses. An import never conflicts with them, because
 a Debezium connector may reach the same servers under other names.
 """
@@ -91,7 +91,7 @@ def _extended(
         table: Any = document
         for group in [*groups, key] if is_table else groups:
             spelled = next(
-                (one for one in table if key_name(one) == group.upper()), group
+                (key for key in table if key_name(key) == group.upper()), group
             )
             if spelled not in table:
                 table[spelled] = new_table()

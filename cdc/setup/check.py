@@ -43,7 +43,9 @@ async def check_all(
     if queues:
         with_queues(sink)
     results = await check(config.target, config.source, source.check)
-    is_connected = _passed(one for one in results if one.name == "postgres.connection")
+    is_connected = _passed(
+        result for result in results if result.name == "postgres.connection"
+    )
     of_sink = await sink.check(constant_topics(settings))
     position = None
     if is_well := _passed(of_sink):
@@ -71,7 +73,7 @@ async def check_all(
 
 
 def _passed(results: Iterable[CheckResult]) -> bool:
-    return all(one.status is not Status.FAILURE for one in results)
+    return all(result.status is not Status.FAILURE for result in results)
 
 
 async def _check_leader(config: RelayConfig, sink: Sink) -> list[CheckResult]:
@@ -138,5 +140,8 @@ async def _to_be_parked(sink: Sink, relay: str) -> list[str]:
     except (CdcError, SlotError):
         return []
     return [
-        event for one in requests if one["ask"] == "park" for event in one["events"]
+        event
+        for request in requests
+        if request["ask"] == "park"
+        for event in request["events"]
     ]

@@ -77,10 +77,10 @@ def _parsed(text: str) -> TableName:
 def _resolved(wanted: TableName, text: str, existing: list[TableName]) -> TableName:
     for fold in (str, str.casefold):
         found = sorted(
-            one
-            for one in existing
-            if fold(one.name) == fold(wanted.name)
-            and fold(wanted.schema) in {_ANY_SCHEMA, fold(one.schema)}
+            table
+            for table in existing
+            if fold(table.name) == fold(wanted.name)
+            and fold(wanted.schema) in {_ANY_SCHEMA, fold(table.schema)}
         )
         if len(found) > 1:
             raise SettingsError(
@@ -89,7 +89,7 @@ def _resolved(wanted: TableName, text: str, existing: list[TableName]) -> TableN
             )
         if found:
             return found[0]
-    names = {one.name: one for one in existing}
+    names = {table.name: table for table in existing}
     near = near_match(wanted.name, names)
     raise RequirementMissing(
         f"table {text} does not exist",
@@ -156,7 +156,9 @@ def _extra_columns(
     """Return the user's settings for columns that init never proposes, to keep them."""
     names = ["CDC_OUTBOX__COLUMNS__PARTITION", "CDC_OUTBOX__COLUMNS__TIMESTAMP"]
     # Keep headers only if all are column references: constant text may be a secret.
-    if all(re.fullmatch(r"\{[^{}]+\}", one) for one in current[_HEADERS].values()):
+    if all(
+        re.fullmatch(r"\{[^{}]+\}", template) for template in current[_HEADERS].values()
+    ):
         names.append(_HEADERS)
     return {name: current[name] for name in names if name in given and current[name]}
 
@@ -182,7 +184,7 @@ def _roles(
             choices[by_name(validated({}))[names[role]]] = ""
         if (answer := ask(names[role], list(choices))) is not None:
             return choices[answer]
-        options = (f"{names[role]}={shell_command(one)}" for one in choices)
+        options = (f"{names[role]}={shell_command(choice)}" for choice in choices)
         doubt = "ambiguous" if columns[1:] else "only a guess"
         problems.append(f"the {role} column is {doubt}: set {' or '.join(options)}")
         return ""

@@ -47,17 +47,19 @@ async def script(settings: Settings, *, upgrade: bool) -> list[str]:
     plan = await (
         read_plan(settings, upgrade=True) if upgrade else _printable_plan(settings)
     )
-    statements = dict.fromkeys(one for step in plan.steps for one in step.sql)
+    statements = dict.fromkeys(
+        statement for step in plan.steps for statement in step.sql
+    )
     return [
-        comment(" ".join(one.split())) if _ANY_ROLE in one else one
-        for one in statements
+        comment(" ".join(statement.split())) if _ANY_ROLE in statement else statement
+        for statement in statements
     ]
 
 
 async def upgrade_script(settings: Settings) -> list[str]:
     """Return only the SQL that the outbox tables still need."""
     plan = await read_plan(settings, upgrade=True)
-    pending = [one for step in plan.tables if step.run for one in step.sql]
+    pending = [statement for step in plan.tables if step.run for statement in step.sql]
     return pending or [comment(UP_TO_DATE)]
 
 

@@ -188,7 +188,7 @@ class RowChecks:
         return row.xid >= max(
             [
                 position.coverage.horizon or 0,
-                *(one.xmax for one in position.coverage.samples),
+                *(sample.xmax for sample in position.coverage.samples),
             ]
         )
 

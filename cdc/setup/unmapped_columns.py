@@ -61,7 +61,7 @@ def unmapped_columns(
         used |= _ORDERING.keys()
     found: dict[str, Unmapped] = {}
     rest = []
-    for name in (one for one in types if one not in used):
+    for name in (column for column in types if column not in used):
         setting, value = _own_setting(name, types[name], mapping, topic_setting)
         if setting and setting not in found:
             found[setting] = Unmapped([name], f"{setting}={shell_command(value)}", [])
@@ -99,7 +99,7 @@ def _own_setting(
 
 
 def _as_headers(names: list[str], mapping: EventMapping) -> str:
-    headers = {one: template.text for one, template in mapping.record_headers}
+    headers = {header: template.text for header, template in mapping.record_headers}
     for name in names:
         # W3C trace context has lower-case names, and id and type are reserved.
         plain = normalized_name(name)

@@ -83,7 +83,7 @@ class _Outbox:
 
     async def verify(self, *, blocked: Sequence[str] = ()) -> int:
         """Wait for the events and check their order; count the duplicates."""
-        expected = [one for one in self.expected if one not in blocked]
+        expected = [event_id for event_id in self.expected if event_id not in blocked]
 
         async def complete() -> Sequence[str]:
             ids = await self._destination.received()

@@ -209,10 +209,16 @@ class _MemoryReader(RecordReader):
         del partition
         yield [
             Record(
-                one.event_id, one.key, one.value, one.headers, one.timestamp_ms, 0, at
+                event.event_id,
+                event.key,
+                event.value,
+                event.headers,
+                event.timestamp_ms,
+                0,
+                at,
             )
-            for at, one in enumerate(self._sink.events)
-            if one.topic == topic and one.timestamp_ms >= since_ms
+            for at, event in enumerate(self._sink.events)
+            if event.topic == topic and event.timestamp_ms >= since_ms
         ]
 
     async def topics(self) -> list[str]:

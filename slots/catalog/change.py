@@ -209,7 +209,7 @@ async def _call(
     query = sql.SQL("SELECT {}::text FROM pg_catalog.{}({})").format(
         sql.Identifier(returns) if returns else sql.NULL,
         sql.Identifier(function),
-        sql.SQL(", ").join(sql.Literal(one) for one in arguments),
+        sql.SQL(", ").join(sql.Literal(argument) for argument in arguments),
     )
     with permitted():
         row = await connection.row(query)

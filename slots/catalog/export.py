@@ -124,12 +124,14 @@ async def _blockers(connection: Connection, began_at: float) -> str:
     async with connection.within(_ANSWER_LIMIT_S):
         reading = await read(connection)
     old = [
-        one for one in reading.blockers if one.open_s is None or one.open_s >= waited_s
+        blocker
+        for blocker in reading.blockers
+        if blocker.open_s is None or blocker.open_s >= waited_s
     ]
     if not old:
         return "the last of them has just ended"
     rest = f"; {len(old) - _NAMED} more" if len(old) > _NAMED else ""
-    return "; ".join(describe_blocker(one) for one in old[:_NAMED]) + rest
+    return "; ".join(describe_blocker(blocker) for blocker in old[:_NAMED]) + rest
 
 
 async def _stop(replication: Connection, creation: asyncio.Task[Exported]) -> None:

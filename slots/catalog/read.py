@@ -169,8 +169,8 @@ async def read(
                 **_typed(found["server"]), free_disk_bytes=directory.free_bytes()
             ),
             written=directory.written,
-            slots=tuple(_slot(one, relay_slots) for one in found["slots"]),
-            blockers=tuple(Blocker(**one) for one in found["blockers"]),
+            slots=tuple(_slot(row, relay_slots) for row in found["slots"]),
+            blockers=tuple(Blocker(**row) for row in found["blockers"]),
             blocker_count=found["blocker_count"],
         )
 

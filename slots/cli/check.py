@@ -108,9 +108,9 @@ def _check(
         sample_slots(target, sample_s=sample_s, limit_s=limit_s)
     )
     slots = diagnoses(reading, history, limits, names or ())
-    found = [(one, "server") for one in server_health(reading, limits)]
+    found = [(finding, "server") for finding in server_health(reading, limits)]
     found += [(_missing(name), name) for name in names or () if not reading.slot(name)]
-    found += [(one, slot.slot.name) for slot in slots for one in slot.findings]
+    found += [(finding, slot.slot.name) for slot in slots for finding in slot.findings]
     numbers = " ".join(_numbers(slot, limits) for slot in slots)
     raise typer.Exit(_report(found, _healthy_summary(slots), numbers))
 
@@ -151,8 +151,8 @@ def _report(found: Iterable[_Found], well: str, numbers: str = "") -> int:
     worst_first = sorted(found, key=lambda pair: -pair[0].level)
     level = worst_first[0][0].level if worst_first else Level.OK
     text = "; ".join(
-        f"{one.level.word}: {subject}: {one.text} ({one.remedy})"
-        for one, subject in worst_first
+        f"{finding.level.word}: {subject}: {finding.text} ({finding.remedy})"
+        for finding, subject in worst_first
     )
     # In plugin output, "|" starts the performance data and a newline ends the line.
     line = " ".join((text or well).replace("|", "/").split())
@@ -163,7 +163,7 @@ def _report(found: Iterable[_Found], well: str, numbers: str = "") -> int:
 def _healthy_summary(slots: Sequence[Diagnosis]) -> str:
     if not slots:
         return "there are no replication slots"
-    most = max(slots, key=lambda one: one.retained_bytes or 0)
+    most = max(slots, key=lambda diagnosis: diagnosis.retained_bytes or 0)
     count = counted(len(slots), "slot")
     size = show_bytes(most.retained_bytes or 0)
     return f"{count}, most WAL retained by {most.slot.name}: {size}"
@@ -178,8 +178,8 @@ def _numbers(found: Diagnosis, limits: Limits) -> str:
     if left is not None and bounds.is_off:
         bounds, scale = limits.budget, retained + left.safe_bytes
     first, second = (
-        "" if one is None else f"{one * scale:.0f}"
-        for one in (bounds.warning, bounds.critical)
+        "" if bound is None else f"{bound * scale:.0f}"
+        for bound in (bounds.warning, bounds.critical)
     )
     numbers = f"'{name}_retained'={retained}B;{first};{second};0;"
     lag = found.lag_bytes
@@ -253,9 +253,9 @@ def _of_primary(primary: Reading, slots: Sequence[Slot]) -> Iterator[_Found]:
     awaited = primary.server.synchronized_standby_slots or ()
     if not awaited:
         physical = ", ".join(
-            one.name
-            for one in primary.slots
-            if one.active and not one.is_logical and not one.temporary
+            slot.name
+            for slot in primary.slots
+            if slot.active and not slot.is_logical and not slot.temporary
         )
         yield _found(
             "server",

@@ -155,7 +155,9 @@ def command(
                 inspect.Parameter(option, kind, default=default, annotation=annotation)
             )
         command.__signature__ = inner.replace(parameters=parameters)  # type: ignore[attr-defined]
-        command.__annotations__ = {one.name: one.annotation for one in parameters}
+        command.__annotations__ = {
+            parameter.name: parameter.annotation for parameter in parameters
+        }
         app.command(name, epilog=f"Example: {example}")(command)
         return function
 

@@ -77,12 +77,12 @@ def slot_table(found: Iterable[Diagnosis], *, width: int) -> Table:
             no_wrap=title != "slot",
             overflow="fold" if title == "slot" else "ellipsis",
         )
-    for one in found:
-        cells = {title: _text(show(one)) for title, show in columns.items()}
+    for diagnosis in found:
+        cells = {title: _text(show(diagnosis)) for title, show in columns.items()}
         if not is_wide:
-            cells["consumer"] = _text(_consumer(one))
-        cells["slot"].stylize(f"bold {_COLOURS[one.level]}")
-        cells["verdict"].stylize(_COLOURS[one.level])
+            cells["consumer"] = _text(_consumer(diagnosis))
+        cells["slot"].stylize(f"bold {_COLOURS[diagnosis.level]}")
+        cells["verdict"].stylize(_COLOURS[diagnosis.level])
         table.add_row(*cells.values())
     return table
 
@@ -91,15 +91,17 @@ def finding_lines(
     reading: Reading, found: Iterable[Diagnosis], limits: Limits
 ) -> list[Text]:
     """Return the server's findings and the worst finding of each unhealthy slot."""
-    lines = [(one, "server", "") for one in server_health(reading, limits)]
+    lines = [(finding, "server", "") for finding in server_health(reading, limits)]
     for diagnosis in found:
         if diagnosis.findings:
             name, rest = diagnosis.slot.name, len(diagnosis.findings) - 1
             more = f" (+{rest} more: `slots show {name}`)" if rest else ""
-            first = max(diagnosis.findings, key=lambda one: one.level)
+            first = max(diagnosis.findings, key=lambda finding: finding.level)
             lines.append((first, name, more))
     lines.sort(key=lambda line: -line[0].level)
-    return [_finding_line(one, subject).append(more) for one, subject, more in lines]
+    return [
+        _finding_line(finding, subject).append(more) for finding, subject, more in lines
+    ]
 
 
 def slot_details(found: Diagnosis) -> RenderableType:
@@ -137,7 +139,7 @@ def slot_details(found: Diagnosis) -> RenderableType:
         grid.add_row(*map(_text, pair))
     style = f"bold {_COLOURS[found.level]}"
     verdict = Text(f"\nverdict: {found.level.word}", style=style)
-    return Group(grid, verdict, *(_finding_line(one) for one in found.findings))
+    return Group(grid, verdict, *(_finding_line(finding) for finding in found.findings))
 
 
 def cause_lines(found: Diagnosis) -> list[Text]:
@@ -235,7 +237,7 @@ def listing(
         "schema_version": SCHEMA_VERSION,
         "server": server | {"open_write_transactions": reading.blocker_count},
         "findings": _findings(server_health(reading, limits)),
-        "slots": [one_slot(one) for one in found],
+        "slots": [one_slot(diagnosis) for diagnosis in found],
     }
 
 
@@ -279,7 +281,9 @@ def explanation(
 
 def _record(record: Any) -> dict[str, Any]:
     """Return a dataclass's fields as JSON values."""
-    return {one.name: _value(getattr(record, one.name)) for one in fields(record)}
+    return {
+        member.name: _value(getattr(record, member.name)) for member in fields(record)
+    }
 
 
 def _value(value: object) -> object:
@@ -291,12 +295,12 @@ def _value(value: object) -> object:
 def _findings(found: Iterable[Finding]) -> list[dict[str, str]]:
     return [
         {
-            "alarm": one.kind.value,
-            "level": one.level.word,
-            "text": one.text,
-            "remedy": one.remedy,
+            "alarm": finding.kind.value,
+            "level": finding.level.word,
+            "text": finding.text,
+            "remedy": finding.remedy,
         }
-        for one in found
+        for finding in found
     ]
 
 
@@ -341,19 +345,21 @@ def _flag(value: bool | None) -> str:
 
 
 _COLUMNS: Final[dict[str, Callable[[Diagnosis], str]]] = {
-    "slot": lambda one: one.slot.name,
-    "plugin": lambda one: one.slot.plugin or one.slot.slot_type,
-    "database": lambda one: one.slot.database or "-",
+    "slot": lambda diagnosis: diagnosis.slot.name,
+    "plugin": lambda diagnosis: diagnosis.slot.plugin or diagnosis.slot.slot_type,
+    "database": lambda diagnosis: diagnosis.slot.database or "-",
     "consumer": _consumer_and_place,
-    "status": lambda one: _status(one.slot),
-    "retained": lambda one: show_bytes(one.retained_bytes),
-    "lag": lambda one: show_bytes(one.lag_bytes),
-    "gap": lambda one: show_bytes(one.gap_bytes),
-    "left": lambda one: show_bytes(one.budget.safe_bytes if one.budget else None),
-    "xmin age": lambda one: show_count(one.slot.oldest_xmin_age),
-    "growth": lambda one: show_rate(one.trend.growth_bytes_s),
-    "loss in": lambda one: show_short_seconds(one.time_to_loss_s),
-    "verdict": lambda one: one.level.word,
+    "status": lambda diagnosis: _status(diagnosis.slot),
+    "retained": lambda diagnosis: show_bytes(diagnosis.retained_bytes),
+    "lag": lambda diagnosis: show_bytes(diagnosis.lag_bytes),
+    "gap": lambda diagnosis: show_bytes(diagnosis.gap_bytes),
+    "left": lambda diagnosis: show_bytes(
+        diagnosis.budget.safe_bytes if diagnosis.budget else None
+    ),
+    "xmin age": lambda diagnosis: show_count(diagnosis.slot.oldest_xmin_age),
+    "growth": lambda diagnosis: show_rate(diagnosis.trend.growth_bytes_s),
+    "loss in": lambda diagnosis: show_short_seconds(diagnosis.time_to_loss_s),
+    "verdict": lambda diagnosis: diagnosis.level.word,
 }
 _NARROW: Final = (
     *("slot", "consumer", "status", "retained", "lag", "left", "loss in", "verdict"),
@@ -364,8 +370,10 @@ _NUMBERS: Final = frozenset(
 
 
 def _plots(found: Sequence[Diagnosis], history: History, width: int) -> Table:
-    kept = {one.slot.name: history.samples(one.slot.name) for one in found}
-    spans = [one[-1].at_s - one[0].at_s for one in kept.values() if one]
+    kept = {
+        diagnosis.slot.name: history.samples(diagnosis.slot.name) for diagnosis in found
+    }
+    spans = [samples[-1].at_s - samples[0].at_s for samples in kept.values() if samples]
     over = show_short_seconds(max(spans, default=0.0))
     room = (width - max(map(len, kept)) - _PLOT_LABELS_WIDTH) // 2
     bars = max(_SHORTEST_PLOT, min(_LONGEST_PLOT, room))
@@ -380,7 +388,7 @@ def _plots(found: Sequence[Diagnosis], history: History, width: int) -> Table:
         ]
         table.add_row(
             name,
-            plot([one.size for one in samples], bars),
+            plot([sample.size for sample in samples], bars),
             show_bytes(samples[-1].size if samples else None),
             plot(rates, bars),
             show_rate(rates[-1] if rates else None),

@@ -188,7 +188,7 @@ def existing(reading: Reading, name: str) -> Slot:
     """Return the named slot, or raise SlotMissing."""
     slot = reading.slot(name)
     if slot is None:
-        there = ", ".join(one.name for one in reading.slots) or "none"
+        there = ", ".join(slot.name for slot in reading.slots) or "none"
         hint = f"existing slots: {there}"
         if belongs_to_relay(Slot(name=name, slot_type=LOGICAL), relay_slots()):
             hint += f"; {_RELAYS}"

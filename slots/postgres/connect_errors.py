@@ -138,13 +138,13 @@ def refusal(
     """
     attempts = _attempts(text)
     by_message = [_by_message(message) for _, message in attempts]
-    known = [one for one in by_message if one is not None]
-    if not any(one.error_class.retryable for one in known):
+    known = [cause for cause in by_message if cause is not None]
+    if not any(cause.error_class.retryable for cause in known):
         answers = [_by_code(code, replication=replication) for code in codes()]
         # A pooler can be recognized only by its messages, not by its SQLSTATEs.
-        poolers = [one for one in known if one.hint == _POOLER]
+        poolers = [cause for cause in known if cause.hint == _POOLER]
         known = [*poolers, *answers] if answers else known
-    worth_retry = [one for one in known if one.error_class.retryable]
+    worth_retry = [cause for cause in known if cause.error_class.retryable]
     found = next(iter(worth_retry or known), _Classification(ServerUnavailable))
     if len(attempts) == 1:
         message = attempts[0][1]
@@ -191,8 +191,8 @@ def _bare(text: str) -> str:
 
     With sslmode=prefer, a failure is reported once with TLS and once without.
     """
-    parts = [_ADVICE.sub("", _SEVERITY.sub("", one)) for one in _PREFIX.split(text)]
-    return "; ".join(dict.fromkeys(one.strip() for one in parts if one.strip()))
+    parts = [_ADVICE.sub("", _SEVERITY.sub("", part)) for part in _PREFIX.split(text)]
+    return "; ".join(dict.fromkeys(part.strip() for part in parts if part.strip()))
 
 
 def refusal_codes(conninfo: str, text: str, *, limit_s: float) -> list[str]:

@@ -62,7 +62,9 @@ class PooledConnection(Connection):
         """Change settings for this and later transactions; return the old values."""
         before = {name: self._settings.get(name, _UNSET) for name in settings}
         changed = self._settings | dict(settings)
-        self._settings = {name: one for name, one in changed.items() if one != _UNSET}
+        self._settings = {
+            name: value for name, value in changed.items() if value != _UNSET
+        }
         # Not set_config(): SET TRANSACTION SNAPSHOT must come before any query.
         self._set_local = _set_local(self._settings, self)
         # One statement is cheaper, which matters for a query that runs all the time.

@@ -138,7 +138,7 @@ class Diagnosis:
     @property
     def level(self) -> Level:
         """The highest level that was found."""
-        return max((one.level for one in self.findings), default=Level.OK)
+        return max((finding.level for finding in self.findings), default=Level.OK)
 
     @property
     def retained_bytes(self) -> int | None:

@@ -154,7 +154,7 @@ def describe_blocker(blocker: Blocker) -> str:
         open_s is not None and f"open for {show_seconds(open_s)}",
         query_s is not None and f"latest query {show_seconds(query_s)} ago",
     )
-    return ", ".join(one for one in known if one)
+    return ", ".join(part for part in known if part)
 
 
 def describe_consumer(slot: Slot) -> str:
@@ -165,7 +165,7 @@ def describe_consumer(slot: Slot) -> str:
         slot.active_user and f"user {slot.active_user}",
         slot.active_address and f"from {slot.active_address}",
     )
-    return ", ".join(one for one in known if one)
+    return ", ".join(part for part in known if part)
 
 
 def standby_problem(reading: Reading, name: str) -> str | None:

@@ -281,7 +281,9 @@ class Reading:
         position = slot.position
         if slot.is_lost or position is None:
             return None
-        return next((one.at for one in self.written if one.wal > position), None)
+        return next(
+            (sample.at for sample in self.written if sample.wal > position), None
+        )
 
     def gap_bytes(self, slot: Slot) -> int | None:
         """Return the WAL that is confirmed, but still retained."""

@@ -140,8 +140,8 @@ class History:
         self._at, self._wal = server.at, wal
         if not self._written:
             self._has_past = bool(reading.written)
-            for one in reading.written:
-                _keep(self._written, Sample(one.at.timestamp(), one.wal))
+            for sample in reading.written:
+                _keep(self._written, Sample(sample.at.timestamp(), sample.wal))
         if wal:
             _keep(self._written, Sample(server.at.timestamp(), wal))
         self._past = {
@@ -257,7 +257,7 @@ def is_replaced(before: Slot, now: Slot, *, has_restarted: bool) -> bool:
     """
     if before.is_lost and not now.is_lost:
         return True
-    if any(getattr(before, one) != getattr(now, one) for one in _KIND):
+    if any(getattr(before, name) != getattr(now, name) for name in _KIND):
         return True
     if has_restarted or before.statistics_reset_at != now.statistics_reset_at:
         return False
@@ -291,7 +291,7 @@ def _rate(samples: deque[Sample], window_s: float, step_s: float) -> float | Non
     if not samples:
         return None
     newest = samples[-1]
-    oldest = next(one for one in samples if newest.at_s - one.at_s <= window_s)
+    oldest = next(sample for sample in samples if newest.at_s - sample.at_s <= window_s)
     if step_s and newest.at_s - oldest.at_s >= 2 * step_s:
         first_s, last_s = oldest.at_s, newest.at_s
         newest = _smallest_sample(samples, last_s - step_s, last_s)
@@ -303,8 +303,8 @@ def _rate(samples: deque[Sample], window_s: float, step_s: float) -> float | Non
 
 
 def _smallest_sample(samples: deque[Sample], from_s: float, to_s: float) -> Sample:
-    found = (one for one in samples if from_s <= one.at_s <= to_s)
-    return min(found, key=lambda one: one.size)
+    found = (sample for sample in samples if from_s <= sample.at_s <= to_s)
+    return min(found, key=lambda sample: sample.size)
 
 
 def _span_s(samples: deque[Sample]) -> float:

@@ -144,7 +144,9 @@ def keys_of(arrivals: Sequence[Arrival], *, by_key: bool) -> list[str]:
     """Return the messages' ordering keys, or none if parking ignores keys."""
     if not by_key:
         return []
-    return sorted({key for one in arrivals for key in ordering_keys(one.message)})
+    return sorted(
+        {key for arrival in arrivals for key in ordering_keys(arrival.message)}
+    )
 
 
 def count_failure(

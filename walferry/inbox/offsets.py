@@ -184,7 +184,9 @@ class OffsetInbox:
     def _assign(self, beginnings: Mapping[Any, int]) -> Steps[dict[Any, int]]:
         starts = {}
         # Lock in a fixed order, or two consumers could deadlock.
-        for given in sorted(beginnings, key=lambda one: (one.topic, one.partition)):
+        for given in sorted(
+            beginnings, key=lambda start: (start.topic, start.partition)
+        ):
             place = given.topic, given.partition
             values = (self._consumer, *place)
             [row] = yield Query(_ASSIGN.format(**self._tables), values)

@@ -65,10 +65,10 @@ def is_disconnect(error: object) -> bool:
 
 def _decisive(error: object) -> BaseException | None:
     """Return the outermost cause that is known to be transient or permanent."""
-    for one in causes(error):
-        is_marked = isinstance(one, TransientError | PermanentError)
-        if is_marked or _is_busy(one) or _is_disconnect(one):
-            return one
+    for cause in causes(error):
+        is_marked = isinstance(cause, TransientError | PermanentError)
+        if is_marked or _is_busy(cause) or _is_disconnect(cause):
+            return cause
     return None
 
 

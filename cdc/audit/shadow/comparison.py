@@ -68,8 +68,8 @@ _GUESSES: Final = (
     "r.key = o.key AND r.topic = o.topic",
 )
 _HAS_RECORD: Final = " OR ".join(
-    f"EXISTS (SELECT 1 FROM records r WHERE {one})"  # noqa: S608 - made of constants
-    for one in (_BY_ID, _BY_CONTENT)
+    f"EXISTS (SELECT 1 FROM records r WHERE {condition})"  # noqa: S608 - made of constants
+    for condition in (_BY_ID, _BY_CONTENT)
 )
 _TOPICS: Final = f"""
 SELECT topic, min(has), max(has), min(CASE WHEN has THEN xid END),
@@ -249,16 +249,23 @@ class _Comparison:
         )
 
     def _add_records(self, topic: str, records: Collection[Record]) -> None:
-        for one in records:
-            if dict(one.headers).keys() & {"cdc.position", "cdc.replay"}:
+        for record in records:
+            if dict(record.headers).keys() & {"cdc.position", "cdc.replay"}:
                 continue  # written by walferry
-            shape = shape_of(topic, one.key, one.value, one.headers, self._ignored)
+            shape = shape_of(
+                topic, record.key, record.value, record.headers, self._ignored
+            )
             self._database.execute(
                 "INSERT INTO records VALUES (?, ?, ?, ?, ?, ?, ?)",
                 (
                     # Debezium Server writes headers as JSON.
-                    *(one.event_id.strip('"') or None, topic, one.key, shape.digest),
-                    *(one.partition, int(one.offset), marshal.dumps((*shape,))),
+                    *(
+                        record.event_id.strip('"') or None,
+                        topic,
+                        record.key,
+                        shape.digest,
+                    ),
+                    *(record.partition, int(record.offset), marshal.dumps((*shape,))),
                 ),
             )
         self._report.records_read += len(records)
@@ -267,9 +274,12 @@ class _Comparison:
     async def judge(self) -> None:
         reader, report = self._reader, self._report
         counts = {
-            one: len(await reader.partitions(one, None)) for one in self._oldest_ms
+            topic: len(await reader.partitions(topic, None))
+            for topic in self._oldest_ms
         }
-        thinned = {one for one in self._incomplete if await self._may_lack_records(one)}
+        thinned = {
+            topic for topic in self._incomplete if await self._may_lack_records(topic)
+        }
         rows = "SELECT rowid, id, xid, partition_key, shape FROM outbox"
         for number, event_id, xid, key, stored in self._database.execute(rows):
             if number % _PAIRED_PER_STEP == 0:
@@ -281,7 +291,10 @@ class _Comparison:
             if records := self._records_of(number, ours.topic):
                 # One equal copy suffices: others may predate a change of settings.
                 place, found = min(
-                    ((place, [*differences(ours, one)]) for place, one in records),
+                    (
+                        (place, [*differences(ours, record)])
+                        for place, record in records
+                    ),
                     key=lambda pair: len(pair[1]),
                 )
                 report.add_pair(event_id, place, found)

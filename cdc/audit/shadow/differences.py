@@ -90,7 +90,7 @@ def _values(shape: Shape, header: str) -> list[bytes | None]:
 
 
 def _listed(values: list[bytes | None]) -> str:
-    return ", ".join(_excerpt(one, 0) for one in values) if values else "(absent)"
+    return ", ".join(_excerpt(value, 0) for value in values) if values else "(absent)"
 
 
 def _excerpts(one: bytes | None, other: bytes | None) -> tuple[str, str]:

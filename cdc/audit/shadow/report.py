@@ -69,8 +69,8 @@ class ShadowReport:
     ) -> None:
         """Count a row whose record is at ``place``."""
         self.counts["different" if found else "equal"] += 1
-        for one in found:
-            self._list(id=event_id, **place, **one._asdict())
+        for example in found:
+            self._list(id=event_id, **place, **example._asdict())
 
     def add_unpaired(self, event_id: str, topic: str | None, verdict: str) -> None:
         """Count a row that has no record."""
@@ -101,7 +101,7 @@ class ShadowReport:
             "result": self.result,
             "rows": self.rows,
             "records_read": self.records_read,
-            "counts": {one: self.counts[one] for one in _MEANINGS},
+            "counts": {kind: self.counts[kind] for kind in _MEANINGS},
             "differences": dict(parts),
             "findings": self.findings,
         }
@@ -128,13 +128,13 @@ class ShadowReport:
         listed = [
             f for f in self.findings if (f["part"], f["header"]) == (part, header)
         ]
-        for one in listed[:_EXAMPLES]:
+        for example in listed[:_EXAMPLES]:
             if part in _FAULTS:
-                yield f"  {one['id']}  {one['topic'] or ''}".rstrip()
+                yield f"  {example['id']}  {example['topic'] or ''}".rstrip()
                 continue
-            yield f"  {one['id']}  {one['topic']} [{one['partition']}] @{one['offset']}"
-            yield f"    walferry  {one['walferry']}"
-            yield f"    found     {one['found']}"
+            yield "  {id}  {topic} [{partition}] @{offset}".format_map(example)
+            yield f"    walferry  {example['walferry']}"
+            yield f"    found     {example['found']}"
         if part in _REMEDIES:
             option = "" if header is None else shell_command("--ignore-header", header)
             yield f"  -> {_REMEDIES[part]}{option}"

@@ -230,4 +230,4 @@ class Coverage:
     @cached_property
     def attachments_by_xid(self) -> Mapping[int, Attachment]:
         """The entries of ``attachments``, by xid."""
-        return {one.xid: one for one in self.attachments or ()}
+        return {attachment.xid: attachment for attachment in self.attachments or ()}

@@ -34,12 +34,12 @@ def members_of(record: Any) -> dict[str, Any]:
     The fields of a nested group, such as ``Position.identity``, go to the top level.
     """
     members = {}
-    for one in fields(record):
-        value = getattr(record, one.name)
+    for member in fields(record):
+        value = getattr(record, member.name)
         if isinstance(value, _GROUPS):
             members.update(members_of(value))
         else:
-            members[_OLD_NAMES.get(one.name, one.name)] = _plain(value)
+            members[_OLD_NAMES.get(member.name, member.name)] = _plain(value)
     return members
 
 
@@ -50,7 +50,7 @@ def _plain(value: Any) -> Any:
     if isinstance(value, TransactionSample):
         value = value[:4]  # older releases read exactly four members
     if isinstance(value, tuple):
-        return [_plain(one) for one in value]
+        return [_plain(item) for item in value]
     if isinstance(value, Unfinished):
         return members_of(value)
     return dict(value) if isinstance(value, Mapping) else value
@@ -88,15 +88,15 @@ def _value(kind: Any, found: Any) -> Any:
     if type(None) in parts:
         return None if found is None else _value(parts[0], found)
     if get_origin(kind) is tuple:
-        return tuple(_value(parts[0], one) for one in _value(list, found))
+        return tuple(_value(parts[0], item) for item in _value(list, found))
     if get_origin(kind) is Mapping:
-        return {name: _value(str, one) for name, one in _value(dict, found).items()}
+        return {name: _value(str, item) for name, item in _value(dict, found).items()}
     if kind is Unfinished:
         return record_of(kind, _value(dict, found))
     if issubclass(kind, tuple):
         types = _hints(kind).values()
         members = zip(types, _completed(kind, _value(list, found)), strict=True)
-        return kind(*(_value(type_, one) for type_, one in members))
+        return kind(*(_value(type_, item) for type_, item in members))
     if type(found) is not (str if kind is Lsn else kind):
         raise TypeError(f"{found!r} is not of type {kind.__name__}")
     return Lsn.parse(found) if kind is Lsn else found

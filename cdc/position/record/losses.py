@@ -167,7 +167,7 @@ class KnownLosses:
     def listed(self) -> list[Outage | SkippedRows | DeletedRows | LostTopic]:
         """Every loss, each with its ``text`` and ``remedy``."""
         found = self.outage, self.skipped_rows, self.deleted_rows, *self.lost_topics
-        return [one for one in found if one is not None]
+        return [loss for loss in found if loss is not None]
 
 
 def _utc(at_ms: int) -> str:

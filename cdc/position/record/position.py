@@ -185,8 +185,8 @@ class Position:
             members["last_stop"] = stop[:_OLD_STOP_FIELDS]
             members["last_stop_details"] = stop[_OLD_STOP_FIELDS:]
         if self.polling.poll is None:
-            for one in fields(PollingState):
-                del members[one.name]
+            for member in fields(PollingState):
+                del members[member.name]
         else:
             members["version"] = POLLING_VERSION
         return json.dumps(members, separators=(",", ":")).encode()

@@ -226,10 +226,10 @@ class Copies:
         return self._origin(row) in _PASSED
 
     def _origin(self, row: Insert) -> Origin:
-        gaps = [one for one in self._gaps if one.first <= row.xid < one.end]
-        if any(one.latest == COPIED for one in gaps):
+        gaps = [gap for gap in self._gaps if gap.first <= row.xid < gap.end]
+        if any(gap.latest == COPIED for gap in gaps):
             return Origin.GAP_OF_COPIES
-        if any(one.latest for one in gaps):
+        if any(gap.latest for gap in gaps):
             return Origin.DATED_GAP
         if self._selects_unpolled and not row.is_in_gap:
             return Origin.UNPOLLED

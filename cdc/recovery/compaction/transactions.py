@@ -70,9 +70,9 @@ class Transactions:
         self._is_polled = position.polling.poll is not None
         self._epochs = tuple(f"{epoch:04X}-" for epoch in position.own_epochs)
         self._resnapshots = {
-            one.run_id.encode(): one.follows
-            for one in position.coverage.resnapshots
-            if one.epoch in position.own_epochs
+            resnapshot.run_id.encode(): resnapshot.follows
+            for resnapshot in position.coverage.resnapshots
+            if resnapshot.epoch in position.own_epochs
         }
         # A record past the stored position is normally newer than every row in a gap.
         # That does not hold for the rows of a skipped transaction, nor for a polled row
@@ -84,7 +84,7 @@ class Transactions:
         self._passed_below = (
             (position.coverage.horizon or 0) if position.recovery.given_up else NO_END
         )
-        self._skipped = {one.position: one.key for one in skipped}
+        self._skipped = {entry.position: entry.key for entry in skipped}
         self._skipped_keys = set(self._skipped.values())
         self._newest: dict[tuple[str, bytes | None], str] = {}
 
@@ -131,14 +131,14 @@ class Transactions:
     def _precedes_record(self, topic: str, key: bytes | None, xid: int) -> bool:
         """Return whether xids prove that a row is older than a record of its key."""
         known = self._known
-        gaps = [one for one in self._gaps if one.first <= xid < one.end]
+        gaps = [gap for gap in self._gaps if gap.first <= xid < gap.end]
         # Rows that predate the relay's use of their table may have committed at any
         # LSN.
-        was_passed = bool(gaps) and all(one.first for one in gaps)
+        was_passed = bool(gaps) and all(gap.first for gap in gaps)
         has_pending = known.count(("pending", topic, key))
         if was_passed and xid < self._passed_below and has_pending:
             return True
-        ends = [one.end for one in gaps]
+        ends = [gap.end for gap in gaps]
         if self._horizon is not None and (xid >= self._horizon or not ends):
             # A row below the horizon was published, and is only selected because it was
             # updated. But if its key's record is older, it is a new row with a copied
@@ -147,7 +147,7 @@ class Transactions:
             return xid < self._horizon and (newest == _UNKNOWN or _reaches(newest, xid))
         # A row outside all gaps was rewritten. It was inserted no later than its xid,
         # and before the end of the last gap.
-        end = max(ends or [min(one.end, xid) for one in self._gaps], default=NO_END)
+        end = max(ends or [min(gap.end, xid) for gap in self._gaps], default=NO_END)
         return end != NO_END and _reaches(known.count(("last", topic, key)), end)
 
 
@@ -202,5 +202,6 @@ async def followed_by(
         return first
     # Transactions below this had ended before any selected one did.
     return max(
-        (one.xmin for one in position.coverage.samples if one.xmax <= first), default=0
+        (sample.xmin for sample in position.coverage.samples if sample.xmax <= first),
+        default=0,
     )

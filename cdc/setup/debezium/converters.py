@@ -40,8 +40,8 @@ class ConverterUnknown(SettingsError):
     choices = tuple(FORMATS)
 
     def __init__(self, side: str, *others: str) -> None:
-        options = " and ".join(f"{one}.converter" for one in (side, *others))
-        flags = " and ".join(f"--{one}-converter" for one in (side, *others))
+        options = " and ".join(f"{part}.converter" for part in (side, *others))
+        flags = " and ".join(f"--{part}-converter" for part in (side, *others))
         super().__init__(
             f"the connector inherits {options} from its Kafka Connect worker",
             hint=f"pass the worker's file with --worker FILE, or {flags}"
@@ -117,7 +117,9 @@ def check_header_converter(
 
 
 def _kind_of(name: str) -> str:
-    return next((kind for one, kind in _KINDS.items() if is_class(name, one)), "")
+    return next(
+        (kind for converter, kind in _KINDS.items() if is_class(name, converter)), ""
+    )
 
 
 def _inherit(report: Report, option: str, worker: dict[str, str]) -> str:

@@ -30,7 +30,7 @@ def server_report(given: dict[str, str]) -> Report:
     """Start the report for a Debezium Server, keeping its option names for display."""
     report = Report({})
     for name, value in given.items():
-        prefix = next((one for one in _PREFIXES if name.startswith(one)), None)
+        prefix = next((prefix for prefix in _PREFIXES if name.startswith(prefix)), None)
         if prefix is not None:
             _add(report, _PREFIXES[prefix] + name.removeprefix(prefix), name, value)
         elif not name.startswith(_FORMAT):

@@ -59,7 +59,7 @@ def read_connectors(text: str) -> list[Options]:
 def read_worker(text: str) -> Options:
     """Return a worker's options: its properties, or a Strimzi ``KafkaConnect``."""
     documents = _documents(text, "worker")
-    for node in (one for document in documents for one in _mappings(document)):
+    for node in (mapping for document in documents for mapping in _mappings(document)):
         spec = node.get("spec")
         if node.get("kind") == "KafkaConnect" and isinstance(spec, dict):
             brokers = {"bootstrap.servers": spec.get("bootstrapServers")}
@@ -175,7 +175,7 @@ def _flat(mapping: Any) -> Options:
                 for key in reversed(value)
             ]
         elif isinstance(value, list):
-            options[name] = ",".join(one for one in value if isinstance(one, str))
+            options[name] = ",".join(item for item in value if isinstance(item, str))
         elif value is not None:
             options[name] = (
                 value.strip() if isinstance(value, str) else json.dumps(value)

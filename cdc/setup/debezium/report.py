@@ -123,7 +123,9 @@ class Report:
         """Return the options that have no verdict yet."""
         decided = self._verdicts.keys() | self._errors.keys()
         return [
-            one for one in self.options if one.startswith(prefix) and one not in decided
+            option
+            for option in self.options
+            if option.startswith(prefix) and option not in decided
         ]
 
     def raise_rejections(self) -> None:
@@ -134,19 +136,24 @@ class Report:
     def finish(self) -> Translation:
         """Return the result; raise Unsupported, naming every rejected option."""
         errors = self._errors.items()
-        verdicts = self._verdicts | {one: f"unsupported: {why}" for one, why in errors}
+        verdicts = self._verdicts | {
+            option: f"unsupported: {why}" for option, why in errors
+        }
         lines = [
-            f"{self.spellings.get(one, one)}"
-            f"{'' if one in self.options else ' (not set)'}: {verdicts[one]}"
-            for one in self.options | verdicts
-            if one in verdicts
+            f"{self.spellings.get(option, option)}"
+            f"{'' if option in self.options else ' (not set)'}: {verdicts[option]}"
+            for option in self.options | verdicts
+            if option in verdicts
         ]
         if errors:
             listed = "; ".join(
-                f"{self.spellings.get(one, one)}: {why}" for one, why in errors
+                f"{self.spellings.get(option, option)}: {why}" for option, why in errors
             )
             # Other rejections may follow from the default that replaced a placeholder.
-            if any(why == unresolved(self.options.get(one, "")) for one, why in errors):
+            if any(
+                why == unresolved(self.options.get(option, ""))
+                for option, why in errors
+            ):
                 raise Unsupported(
                     f"cannot import these Debezium options: {listed}",
                     lines,

@@ -97,7 +97,7 @@ def translate_router(report: Report) -> Router:
         router.prefix + "table.field.event.type",
         f"the type is only published through {PLACEMENT}",
     )
-    for option in (router.prefix + one for one in _ON_UPDATE):
+    for option in (router.prefix + option for option in _ON_UPDATE):
         if report.options.get(option, "").lower() == "fatal":
             report.warn(option, "walferry skips an UPDATE, and does not stop")
         else:
@@ -132,7 +132,9 @@ def ignore_unknown(report: Report, router: Router) -> None:
 
 def _find(report: Report) -> Router:
     prefixes = [f"transforms.{name}." for name in items(report.get("transforms"))]
-    routers = [one for one in prefixes if is_class(report.get(one + "type"), ROUTER)]
+    routers = [
+        prefix for prefix in prefixes if is_class(report.get(prefix + "type"), ROUTER)
+    ]
     if not routers:
         report.raise_rejections()
         raise SettingsError(

@@ -39,9 +39,13 @@ partitions.
 
 def translate_database(report: Report) -> None:
     """Translate the connection to Postgres."""
-    given = {one: report.options[one] for one in _LIBPQ if one in report.options}
+    given = {
+        option: report.options[option] for option in _LIBPQ if option in report.options
+    }
     unknown = next(filter(None, map(unresolved, given.values())), "")
-    dsn = " ".join(f"{_LIBPQ[one]}={_quoted(value)}" for one, value in given.items())
+    dsn = " ".join(
+        f"{_LIBPQ[option]}={_quoted(value)}" for option, value in given.items()
+    )
     for option, value in given.items():
         if unknown:
             reason = unresolved(value) or unknown
@@ -86,10 +90,14 @@ def translate_slot(report: Report) -> None:
 
 def translate_producer(report: Report, worker: dict[str, str]) -> None:
     """Translate the worker's producer and the connector's overrides of it."""
-    inherited = [one for one in worker if one == "bootstrap.servers"]
-    inherited += [one for one in worker if one.startswith("producer.")]
-    sources = {one.removeprefix("producer."): f"worker {one}" for one in inherited}
-    sources |= {one.removeprefix(_OVERRIDE): one for one in report.undecided(_OVERRIDE)}
+    inherited = [option for option in worker if option == "bootstrap.servers"]
+    inherited += [option for option in worker if option.startswith("producer.")]
+    sources = {
+        option.removeprefix("producer."): f"worker {option}" for option in inherited
+    }
+    sources |= {
+        option.removeprefix(_OVERRIDE): option for option in report.undecided(_OVERRIDE)
+    }
     for name, option in sources.items():
         if option not in report.options:
             report.options[option] = worker[option.removeprefix("worker ")]
@@ -104,7 +112,7 @@ def _translate_producer_option(report: Report, name: str, option: str) -> None:
         suffix, accepted = _PRODUCER[name]
         setting = f"CDC_KAFKA__{suffix}"
         # Java accepts a listener name in front of each broker.
-        value = ",".join(one.rpartition("://")[2] for one in items(value))
+        value = ",".join(item.rpartition("://")[2] for item in items(value))
         if reason := unresolved(report.options[option]):
             report.defer(option, f"set {setting}, or {reason}")
         elif re.fullmatch(accepted, value):

@@ -64,12 +64,12 @@ def select_tables(
 
 
 def _outboxes(report: Report, router: Router, tables: Sequence[Table]) -> list[Table]:
-    option = next((one for one in _FILTERS if one in report.options), _INCLUDE)
+    option = next((option for option in _FILTERS if option in report.options), _INCLUDE)
     publication = report.settings.get("CDC_SLOT__PUBLICATION")
     published = [table for table in tables if publication in table.publications]
     captured = [table for table in published or tables if _is_captured(report, table)]
     outboxes, others = [], []
-    for table in (_without_excluded_columns(report, one) for one in captured):
+    for table in (_without_excluded_columns(report, table) for table in captured):
         missing = sorted(set(router.columns.values()) - table.columns.keys())
         if not missing and _is_routed(report, router, table):
             outboxes.append(table)
@@ -104,13 +104,17 @@ def _without_excluded_columns(report: Report, table: Table) -> Table:
 
 def _is_captured(report: Report, table: Table) -> bool:
     texts = {"table": table.identifier, "schema": table.name.schema}
-    return all(_passes(report, one, texts[one.partition(".")[0]]) for one in _FILTERS)
+    return all(
+        _passes(report, option, texts[option.partition(".")[0]]) for option in _FILTERS
+    )
 
 
 def _passes(report: Report, option: str, text: str) -> bool:
     """Return whether an include or exclude list lets a name through."""
     patterns = items(report.get(option))
-    is_match = any(_matches(report, option, f"(?i){one}", text) for one in patterns)
+    is_match = any(
+        _matches(report, option, f"(?i){pattern}", text) for pattern in patterns
+    )
     return not patterns or is_match == option.endswith(("include.list", "whitelist"))
 
 

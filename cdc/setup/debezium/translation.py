@@ -201,9 +201,10 @@ def translate(
 def _outbox_connector(found: list[dict[str, str]]) -> Report:
     """Start the report for the file's only Postgres outbox connector."""
     reports = [
-        server_report(one) if SERVER_CLASS in one else Report(one) for one in found
+        server_report(options) if SERVER_CLASS in options else Report(options)
+        for options in found
     ]
-    postgres = [one for one in reports if is_class(one.get(CLASS), _CONNECTOR)]
+    postgres = [report for report in reports if is_class(report.get(CLASS), _CONNECTOR)]
     if not postgres:
         name = reports[0].get(CLASS).rpartition(".")[2]
         if not name:
@@ -213,9 +214,9 @@ def _outbox_connector(found: list[dict[str, str]]) -> Report:
             hint="walferry replaces only Debezium's connector for Postgres",
         )
     routing = {
-        frozenset(one.options.items()): one
-        for one in postgres
-        if any(is_class(value, ROUTER) for value in one.options.values())
+        frozenset(report.options.items()): report
+        for report in postgres
+        if any(is_class(value, ROUTER) for value in report.options.values())
     }
     if len(routing) > 1:
         raise SettingsError(

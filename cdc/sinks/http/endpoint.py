@@ -43,7 +43,7 @@ class Endpoint:
         """Return path and query; raise RecordRefused if a value escapes the path."""
         path = self.path
         if "{" in path:
-            path = "/".join(_segment(one, event) for one in path.split("/"))
+            path = "/".join(_segment(segment, event) for segment in path.split("/"))
         return path + self.query
 
 

@@ -31,8 +31,8 @@ def signing_keys(secrets: str) -> list[bytes]:
     """Decode comma- or space-separated secrets; raise ValueError if malformed."""
     try:
         keys = [
-            base64.b64decode(one + "=" * (-len(one) % 4), validate=True)
-            for one in encoded_keys(secrets)
+            base64.b64decode(key + "=" * (-len(key) % 4), validate=True)
+            for key in encoded_keys(secrets)
         ]
     except ValueError:
         keys = []

@@ -47,7 +47,7 @@ class DiskWork:
     async def _in_thread(self, work: Callable[[], T]) -> T:
         """Run ``work`` in a thread. On a timeout, the thread keeps running."""
         working = asyncio.ensure_future(asyncio.to_thread(work))
-        self._working = {one for one in self._working if not one.done()} | {working}
+        self._working = {task for task in self._working if not task.done()} | {working}
         try:
             async with asyncio.timeout(_LIMIT_S):
                 return await asyncio.shield(working)

@@ -72,7 +72,7 @@ class SidecarPositions(DiskWork):
 
         """
         stored = await self.list_positions()
-        return next((one for one in stored if one.name == name), None)
+        return next((position for position in stored if position.name == name), None)
 
     async def list_positions(self) -> list[StoredPosition]:
         """Return every relay's position; raises the same errors as :meth:`read`."""

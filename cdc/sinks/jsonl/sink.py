@@ -196,7 +196,9 @@ class JsonlSink(Sink):
 
 def _chunks(events: Sequence[Event]) -> Iterator[bytes]:
     """Yield the encoded lines, joining small events and splitting large ones."""
-    for is_large, group in groupby(events, lambda one: one.size_bytes > LARGE_BYTES):
+    for is_large, group in groupby(
+        events, lambda event: event.size_bytes > LARGE_BYTES
+    ):
         if is_large:
             for event in group:
                 yield from dump_chunks(_members(event, lambda value: value))

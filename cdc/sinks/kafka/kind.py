@@ -37,7 +37,9 @@ def _naming(_settings: KafkaSettings, outbox: OutboxNaming) -> Naming:
 
 
 def _location(settings: KafkaSettings) -> Location:
-    brokers = sorted(one.strip() for one in settings.bootstrap_servers.split(","))
+    brokers = sorted(
+        address.strip() for address in settings.bootstrap_servers.split(",")
+    )
     return Location(",".join(brokers), settings.state_topic)
 
 

@@ -80,7 +80,7 @@ class KafkaReader(RecordReader):
         """Yield a partition's records from an offset on."""
         async with aclosing(self._client.tail(topic, partition, offset)) as chunks:
             async for chunk in chunks:
-                yield [_record(one, partition) for one in chunk]
+                yield [_record(record, partition) for record in chunk]
 
     async def ids(self, topic: str, *, since_ms: int) -> AsyncIterator[list[str]]:
         """Yield the event ids of a topic's records, skipping records without an id."""
@@ -92,7 +92,7 @@ class KafkaReader(RecordReader):
         starts = await self._starts(topic)
         if not starts:
             return Retained(exists=False)
-        floors = [one.first_ms or now_ms() for one in starts if one.is_truncated]
+        floors = [start.first_ms or now_ms() for start in starts if start.is_truncated]
         policy = (await self._configs(topic)).get(CLEANUP)
         return Retained(
             floor_ms=max(floors, default=None),

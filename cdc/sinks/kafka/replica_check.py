@@ -31,7 +31,8 @@ async def check_replicas(
     wanted = client.wanted_replicas(brokers)
     replicas = {
         name: {
-            n: one.replicas for n, one in client.connections.partitions(name).items()
+            n: partition.replicas
+            for n, partition in client.connections.partitions(name).items()
         }
         for name in sorted(topics)
     }
@@ -47,7 +48,9 @@ async def check_replicas(
         for number, ids in sorted(replicas[name].items()):
             # Start at another broker each time, to spread the new replicas.
             at = len(plan) % len(brokers)
-            spare = [one for one in brokers[at:] + brokers[:at] if one not in ids]
+            spare = [
+                broker for broker in brokers[at:] + brokers[:at] if broker not in ids
+            ]
             more = spare[: max(0, wanted - len(ids))]
             plan.append({"topic": name, "partition": number, "replicas": [*ids, *more]})
     document = json.dumps({"version": 1, "partitions": plan}, separators=(",", ":"))

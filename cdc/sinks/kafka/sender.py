@@ -130,7 +130,9 @@ class Sender:
                 hint="none needed: its events are sent again",
             ) from exc
         finally:
-            delivery.sent += [one.outcome for one, count in counts if one.count > count]
+            delivery.sent += [
+                batch.outcome for batch, count in counts if batch.count > count
+            ]
 
     async def _has_same_partitions(self, name: str) -> bool:
         if not await self.producer.connections.force_metadata_update():

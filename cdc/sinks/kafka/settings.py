@@ -25,7 +25,7 @@ _BROKER: Final = re.compile(r"(\[[^\s/@\]]+\]|[^\s/@:]*)(:\d{1,5})?|[0-9A-Fa-f:.
 
 
 def _brokers(text: str) -> None:
-    if not all(_BROKER.fullmatch(one.strip()) for one in text.split(",")):
+    if not all(_BROKER.fullmatch(address.strip()) for address in text.split(",")):
         raise ValueError(
             "must be host:port, comma-separated, without scheme, user and password (set"
             " those in CDC_KAFKA__SECURITY_PROTOCOL and CDC_KAFKA__SASL__...)"

@@ -87,7 +87,7 @@ class Broker:
         connection = await connect(*await self.login())
         hosts = sorted(
             self._address.hosts,
-            key=lambda one: f"{one[0]}:{one[1]}" != connection.where,
+            key=lambda node: f"{node[0]}:{node[1]}" != connection.where,
         )
         self._address = replace(self._address, hosts=tuple(hosts))
         return connection

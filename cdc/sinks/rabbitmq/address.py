@@ -63,8 +63,8 @@ def parse_url(url: str, ports: Mapping[str, int] = PORTS) -> Address:
         )
     return Address(
         hosts=tuple(
-            _host(one.strip(), ports[found["scheme"]])
-            for one in found["hosts"].split(",")
+            _host(host.strip(), ports[found["scheme"]])
+            for host in found["hosts"].split(",")
         ),
         is_tls=found["scheme"] == "amqps",
         # As in RabbitMQ's own clients, an empty path means the default virtual host.

@@ -224,7 +224,7 @@ def _item(value: Any, name: str) -> bytes:
         case float() if not math.isfinite(value):
             raise ValueError(f"{name} must be a finite number")
         case list():
-            return b"A" + _sized(_item(one, name) for one in value)
+            return b"A" + _sized(_item(item, name) for item in value)
         case dict():
             return b"F" + _table(value, name)
     return _SIMPLE[type(value)](value)

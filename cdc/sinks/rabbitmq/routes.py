@@ -285,7 +285,7 @@ class Routes:
             message = self.sent.pop(tag, None)
             return [] if message is None else [message]
         tags = list(takewhile(tag.__ge__, self.sent))
-        return [self.sent.pop(one) for one in tags]
+        return [self.sent.pop(tag) for tag in tags]
 
     def _settle(self, message: Message, now: float, delivered: list[Message]) -> None:
         """Record the broker's response to a message, and update its route's state.
@@ -333,15 +333,15 @@ class Routes:
         route.failed_tag = message.tag
         in_flight = () if self._is_probe(message) else self.sent.values()
         aggregates = set()
-        for one in sorted({*route.sent, *in_flight}, key=_TAG_OF):
-            if one.tag >= message.tag and (
-                one.route == message.route or one.aggregate in aggregates
+        for sent in sorted({*route.sent, *in_flight}, key=_TAG_OF):
+            if sent.tag >= message.tag and (
+                sent.route == message.route or sent.aggregate in aggregates
             ):
-                if one.aggregate is not None:
-                    aggregates.add(one.aggregate)
-                if not one.is_recalled:
-                    self._waiting.add(replace(one, tag=0, is_settled=False))
-                    one.is_recalled = True
+                if sent.aggregate is not None:
+                    aggregates.add(sent.aggregate)
+                if not sent.is_recalled:
+                    self._waiting.add(replace(sent, tag=0, is_settled=False))
+                    sent.is_recalled = True
 
     def _forget_idle(self) -> None:
         queued = {message.route for message in self._queue}

@@ -156,10 +156,12 @@ class WaitingMessages:
 
         Their ``aggregate`` is always None, so no per-aggregate order needs updating.
         """
-        line = [self.messages[one] for one in sorted(self.by_route.pop(route, ()))]
-        if kept := [one.number for one in line if one.is_mandatory]:
+        line = [
+            self.messages[number] for number in sorted(self.by_route.pop(route, ()))
+        ]
+        if kept := [message.number for message in line if message.is_mandatory]:
             self.by_route[route] = kept
-        dropped = [one for one in line if not one.is_mandatory]
+        dropped = [message for message in line if not message.is_mandatory]
         for message in dropped:
             self.remove(message)
         return dropped

@@ -45,7 +45,7 @@ async def check_server(
             ]
             name = "redis.keys"
             found += await _check_commands(connection, keys, settings)
-            found += [await _check_stream(connection, keys, one) for one in topics]
+            found += [await _check_stream(connection, keys, topic) for topic in topics]
     except CdcError as exc:
         found.append(failure(name, str(exc), exc.hint))
     return found
@@ -192,8 +192,8 @@ async def _require(connection: Connection, *lines: str, keys: Sequence[str]) -> 
 
     In them, ``@`` stands for the first key.
     """
-    commands = [[keys[0] if w == "@" else w for w in one.split()] for one in lines]
+    commands = [[keys[0] if w == "@" else w for w in line.split()] for line in lines]
     script = ("EVAL", scripts.PROBE, len(keys), *keys, msgpack.packb(commands))
     if refused := await connection.ask(*script):
-        command, reply = (one.decode(errors="replace") for one in refused)
+        command, reply = (part.decode(errors="replace") for part in refused)
         raise error_of(connection.where, f"{reply} ({command} in a script)")

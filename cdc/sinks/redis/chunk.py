@@ -93,7 +93,11 @@ class Chunk:
         self._pack()
 
     def _pack(self) -> None:
-        keys = {one[1]: one[0] for one in self._commands if one[0] != "PUBLISH"}
+        keys = {
+            command[1]: command[0]
+            for command in self._commands
+            if command[0] != "PUBLISH"
+        }
         streams = [key for key, command in keys.items() if command == "XADD"]
         content = self._commands, self._positions, streams, [*self._task_topics]
         # Redis' MessagePack decoder predates the type for binary data.

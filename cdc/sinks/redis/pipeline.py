@@ -91,7 +91,7 @@ class Pipeline:
         return (
             not self._must_drain
             and len(self._pending) < MAX_REQUESTS
-            and sum(one.size for one in self._pending) < MAX_BYTES
+            and sum(append.size for append in self._pending) < MAX_BYTES
             and self._memory.has_allowance(size)
         )
 

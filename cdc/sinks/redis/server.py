@@ -74,7 +74,7 @@ class Server:
             re.match(r"db(\d+):.*\bexpires=([1-9]\d*)", f"{name}:{value}")
             for name, value in self.fields.items()
         )
-        return {int(one[1]): int(one[2]) for one in found if one}
+        return {int(match[1]): int(match[2]) for match in found if match}
 
     @property
     def key_count(self) -> int:

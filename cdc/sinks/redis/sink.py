@@ -143,7 +143,11 @@ class RedisSink(Sink):
         """Why delivery is delayed: Redis is short of memory, or slow to persist."""
         if self._session is None:
             return ()
-        return [one for one in (self._memory.trouble, self._barrier.trouble) if one]
+        return [
+            trouble
+            for trouble in (self._memory.trouble, self._barrier.trouble)
+            if trouble
+        ]
 
     @property
     def appends_once(self) -> bool:

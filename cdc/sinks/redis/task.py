@@ -111,8 +111,8 @@ class Task:
     def _bound(self, members: Iterable[bytes]) -> list[str]:
         transport, key = self._transport, self._header.routing_key
         stored = (
-            tuple(one.decode(errors="replace").split(transport.separator, 2))
-            for one in members
+            tuple(member.decode(errors="replace").split(transport.separator, 2))
+            for member in members
         )
         queues = set()
         for binding in (*transport.bindings, *stored):

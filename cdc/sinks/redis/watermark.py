@@ -44,7 +44,7 @@ class Watermark:
         """Return the watermark after append number ``serial`` to these topics."""
         known = self.topics | dict.fromkeys(topics, serial)
         if len(known) > _MAX_TOPICS:
-            known = dict(sorted(known.items(), key=lambda one: one[1])[-_MAX_TOPICS:])
+            known = dict(sorted(known.items(), key=lambda item: item[1])[-_MAX_TOPICS:])
         return replace(self, serial=serial, topics=known)
 
     def lost_topics(self, serial: int) -> list[str]:

@@ -102,7 +102,9 @@ CREATE TABLE IF NOT EXISTS {} (
             if self.before_send is not None:
                 self.before_send()
             with _as_sink():
-                if any(len(one or b"") > LARGE_BYTES for one in latest.values()):
+                if any(
+                    len(document or b"") > LARGE_BYTES for document in latest.values()
+                ):
                     await self._transact(
                         partial(large_documents.write, latest, _APPEND_LOCK_KEY)
                     )

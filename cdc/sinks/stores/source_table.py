@@ -409,4 +409,6 @@ def tables_of(sink: Sink) -> list[SourceTable]:
 
 def setup_sql_of(sink: Sink, role: str) -> list[str]:
     """Return the setup SQL for those stores of a sink that are tables."""
-    return [one for table in tables_of(sink) for one in table.setup_sql(role)]
+    return [
+        statement for table in tables_of(sink) for statement in table.setup_sql(role)
+    ]

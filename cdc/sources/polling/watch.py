@@ -75,7 +75,9 @@ class BacklogWatch:
             await self.close()
             self._backlog = None
             self._failing_since = self._failing_since or time.monotonic()
-            found = [one for one in self.findings() if one.kind is Kind.BACKLOG]
+            found = [
+                finding for finding in self.findings() if finding.kind is Kind.BACKLOG
+            ]
             if level := READING_FAILED.level(time.monotonic() - self._failing_since):
                 text = f"the backlog cannot be measured: {exc}"
                 remedy = exc.hint or "cdc check"

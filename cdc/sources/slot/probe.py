@@ -37,7 +37,11 @@ class SlotProbe:
         names = [self.config.source.slot]
         reading = await catalog.read(connection, names)
         for slot in diagnoses(reading, History(is_continuous=False), limits, names):
-            alarms = [one for one in slot.findings if one.kind is not Kind.INACTIVE]
+            alarms = [
+                finding
+                for finding in slot.findings
+                if finding.kind is not Kind.INACTIVE
+            ]
             return Lag(wal_bytes=slot.lag_bytes), alarms
         return Lag(), ()
 

@@ -135,9 +135,9 @@ class SlotWatch(Watch):
     def findings(self) -> list[Finding]:
         """Return the slot's alarms, except inactivity, which the relay explains."""
         return [
-            Finding(one.kind, one.level, one.text, one.remedy)
-            for one in (self.latest.alarms if self.latest else ())
-            if one.kind is not Kind.INACTIVE
+            Finding(alarm.kind, alarm.level, alarm.text, alarm.remedy)
+            for alarm in (self.latest.alarms if self.latest else ())
+            if alarm.kind is not Kind.INACTIVE
         ]
 
     def sections(self) -> list[Section]:

@@ -135,7 +135,10 @@ async def read_table_positions(
     found: list[StoredPosition] = []
     for table in await connection.rows(_POSITION_TABLES):
         rows = await connection.rows(_POSITIONS.format(sql.Identifier(*table), slot))
-        found += [StoredPosition(name, term, one.encode()) for name, term, one in rows]
+        found += [
+            StoredPosition(name, term, document.encode())
+            for name, term, document in rows
+        ]
     return found
 
 
@@ -147,7 +150,9 @@ async def read_slot_use(connection: Connection, config: SourceConfig) -> SlotUse
         return None
     asked = {
         "slot": config.slot,
-        "ours": [one.oid for one in (await read_catalog(connection, config)).tables],
+        "ours": [
+            table.oid for table in (await read_catalog(connection, config)).tables
+        ],
         "columns": json.dumps(config.required_columns),
     }
     return SlotUse(

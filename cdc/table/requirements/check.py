@@ -76,7 +76,9 @@ async def check(
 
 def _tls(connection: Connection) -> CheckResult:
     pgconn = connection.pgconn
-    sslmode = next((one.val for one in pgconn.info if one.keyword == b"sslmode"), None)
+    sslmode = next(
+        (option.val for option in pgconn.info if option.keyword == b"sslmode"), None
+    )
     return check_tls(
         connection.info.hostaddr or connection.info.host,
         sslmode=(sslmode or b"prefer").decode(),

@@ -71,7 +71,7 @@ def _payload(
     elif (
         column.type in TEXT_TYPES
         and values
-        and all(one.isdigit() and int(one) >= _FIRST_USER_OID for one in values)
+        and all(value.isdigit() and int(value) >= _FIRST_USER_OID for value in values)
     ):
         detail = f"{subject} holds only numbers, which may refer to large objects"
         yield warning(_NAME, detail, _NO_LARGE_OBJECTS)
@@ -86,14 +86,14 @@ def _other(
             yield failure(_NAME, f"{subject} cannot hold a JSON object", remedy)
         return
     if role == "timestamp" and any(
-        len(one) == _EPOCH_SECONDS_DIGITS and one.isdigit() for one in values
+        len(value) == _EPOCH_SECONDS_DIGITS and value.isdigit() for value in values
     ):
         form = "as milliseconds: dated 1970, the broker may delete its records at once"
     elif column.type == "bytea" and role != "key":
         form = "as hex digits after \\x"
     elif column.type in JSON_TYPES or column.type.endswith("[]"):
         form = "with its quotes and brackets"
-    elif column.type == "character" and any(one.endswith(b" ") for one in values):
+    elif column.type == "character" and any(value.endswith(b" ") for value in values):
         form = "padded with spaces"
     else:
         return

@@ -62,13 +62,15 @@ async def table_steps(
     ]
     if upgrade:
         # A view is rejected, with a better message, before any step runs.
-        tables = [one for one in catalog.tables if one.oid is None or is_table(one)]
+        tables = [
+            table for table in catalog.tables if table.oid is None or is_table(table)
+        ]
     else:
         # Events of several tables are only ordered if the tables share a sequence.
-        tables = [one for one in catalog.tables if one.oid is None]
+        tables = [table for table in catalog.tables if table.oid is None]
     steps += [
-        Step((), warnings=[f"{one.detail}: {one.remedy}"])
-        for one in await lock_warnings(catalog.connection, catalog.tables)
+        Step((), warnings=[f"{warning.detail}: {warning.remedy}"])
+        for warning in await lock_warnings(catalog.connection, catalog.tables)
     ]
     return steps + await _upgrade_steps(catalog, config, tables)
 
@@ -122,7 +124,9 @@ async def age_index_steps(catalog: Catalog, config: SourceConfig) -> list[Step]:
     """Return the steps of ``--upgrade`` that index existing tables by age."""
     pending = await pending_age_indexes(catalog.connection, config)
     tables = [table for table in catalog.existing if pending.get(table.table_name)]
-    statements = [one for table in tables for one in pending[table.table_name]]
+    statements = [
+        statement for table in tables for statement in pending[table.table_name]
+    ]
 
     async def plan_again(connection: Connection) -> set[str]:
         return set().union(*(await pending_age_indexes(connection, config)).values())

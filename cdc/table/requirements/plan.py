@@ -84,7 +84,9 @@ class Plan(NamedTuple):
     @property
     def pending(self) -> frozenset[str]:
         """The statements that executing the plan would run."""
-        return frozenset(one for step in self.steps if step.run for one in step.sql)
+        return frozenset(
+            statement for step in self.steps if step.run for statement in step.sql
+        )
 
     def require_within(self, approved: Plan | None) -> None:
         """Raise RequirementMissing if this plan runs a statement that was not approved.

@@ -117,7 +117,7 @@ def propose(
 
     """
     roles = dict(decided)
-    for rule in (one for one in _RULES if with_optional or not one.is_optional):
+    for rule in (rule for rule in _RULES if with_optional or not rule.is_optional):
         fitting = [name for name in _matches(rule, types) if name not in roles.values()]
         if rule.role in roles or not fitting or (rule.is_optional and fitting[1:]):
             continue

@@ -152,7 +152,9 @@ def is_date(text: str) -> bool:
 
 def parse_range(since: str | None, until: str | None) -> Bounds:
     """Read ``--since`` and ``--until``; raise SettingsError for an empty range."""
-    first, last = (None if one is None else parse_since(one) for one in (since, until))
+    first, last = (
+        None if bound is None else parse_since(bound) for bound in (since, until)
+    )
     start, end = first and first.value, last and last.value
     if isinstance(end, Lsn):
         raise SettingsError(

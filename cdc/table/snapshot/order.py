@@ -96,10 +96,12 @@ async def read_traits(connection: Connection, table: Table) -> Traits:
     ((readable, serials, was_updated, created_by),) = await connection.rows(
         _TRAITS, {"oid": table.oid}
     )
-    types = {name: one.type for name, one in table.columns.items() if name in readable}
+    types = {
+        name: column.type for name, column in table.columns.items() if name in readable
+    }
     is_sequenced = (types.get("txid"), types.get("seq")) == ("xid8", "bigint")
-    others = (one for one in serials if one != "seq" or not is_sequenced)
-    serial = next((one for one in others if one in readable), None)
+    others = (column for column in serials if column != "seq" or not is_sequenced)
+    serial = next((column for column in others if column in readable), None)
     return Traits(frozenset(readable), is_sequenced, serial, was_updated, created_by)
 
 

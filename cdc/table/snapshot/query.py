@@ -111,7 +111,9 @@ def outbox_table(
         what = "does not exist" if table.oid is None else "is not a table"
         raise RequirementMissing(f"{name} {what}", hint="correct CDC_OUTBOX__TABLES")
     # Use only streamed columns, so that the events match those from the WAL.
-    streamed = [one.name for one in table.columns.values() if one.is_streamed(config)]
+    streamed = [
+        column.name for column in table.columns.values() if column.is_streamed(config)
+    ]
 
     def mapped(group: tuple[str, ...]) -> str:
         for column in group:
@@ -229,7 +231,7 @@ def rows_query(
         restored_seq=selection.restored_seq,
     )
     return (_SORTED_ROWS if table.is_partitioned else _ROWS_BY_ADDRESS).format(
-        columns=_list(sql.Identifier(one.name) for one in table.relation.columns),
+        columns=_list(sql.Identifier(column.name) for column in table.relation.columns),
         xid=_inserted_by(table, selection.bounds.unproven),
         selected=selected_rows(table, selection),
         order=_list(order),
@@ -290,7 +292,7 @@ def event_query(
         return None
     order = bounding_order(tracks_commits=tracks_commits)
     return sql.SQL("SELECT {} FROM {} WHERE {} = {} ORDER BY {} LIMIT 1").format(
-        _list(sql.SQL("({})::text").format(one) for one in order),
+        _list(sql.SQL("({})::text").format(expression) for expression in order),
         rows_of(table),
         sql.Identifier(table.id_column),
         event.text,
@@ -388,13 +390,16 @@ def _of_ids(table: OutboxTable, ids: Collection[str]) -> sql.Composable:
     """
     if not ids or table.id_column is None:
         return sql.SQL("false")
-    kind, values = table.types[table.id_column], [one for one in ids if "\0" not in one]
+    kind, values = (
+        table.types[table.id_column],
+        [event_id for event_id in ids if "\0" not in event_id],
+    )
     condition = sql.SQL("pg_catalog.concat({0}) = ANY ({1}::text[])")
     if kind == "uuid":
         condition, values = sql.SQL("{0} = ANY ({1}::uuid[])"), [*_uuids(values)]
     elif kind in _INTEGERS:
-        numbers = [one for one in values if re.fullmatch("-?[0-9]{1,19}", one)]
-        values = [one for one in numbers if abs(int(one)) < 1 << 63]
+        numbers = [value for value in values if re.fullmatch("-?[0-9]{1,19}", value)]
+        values = [number for number in numbers if abs(int(number)) < 1 << 63]
         condition = sql.SQL("{0} = ANY ({1}::int8[])")
     elif kind in ("text", "character varying"):
         condition = sql.SQL("{0} = ANY ({1}::text[])")

@@ -54,8 +54,8 @@ async def has_restarted(
         last_value=await read_last_value(connection, sequences),
         or_lower_since=sql.Composed(
             [
-                _OR_LOWER_SINCE.format(txid=TXID, change=one, xid=ROW_XID)
-                for one in changes
+                _OR_LOWER_SINCE.format(txid=TXID, change=change, xid=ROW_XID)
+                for change in changes
             ]
         ),
         rows=rows_of(table),

@@ -146,7 +146,9 @@ class TableSummary:
     def left_out(self) -> LeftOut:
         """The rows that pass the row filter, but are outside the requested bounds."""
         groups = [
-            one for one in self.groups if one.is_published and not one.is_in_bounds
+            group
+            for group in self.groups
+            if group.is_published and not group.is_in_bounds
         ]
         end = max((group.last_xid + 1 for group in groups), default=0)
         if self.table.time_column is None:
@@ -159,7 +161,9 @@ class TableSummary:
     def is_interleaved(self) -> bool:
         """Whether an unselected row's ``seq`` is at least the lowest selected one."""
         first = _numbers(group.first_seq for group in self.selected)
-        others = _numbers(one.last_seq for one in self.groups if not one.is_selected)
+        others = _numbers(
+            group.last_seq for group in self.groups if not group.is_selected
+        )
         return bool(first and others) and max(others) >= min(first)
 
     @property
@@ -208,7 +212,9 @@ class Survey(NamedTuple):
         if not self.first_xid:
             return None
         by_txid = _FROM_TXID.format(str(self.first_xid))
-        found = {oid: by_txid for oid, one in self.extents.items() if one != _NO_ROWS}
+        found = {
+            oid: by_txid for oid, extent in self.extents.items() if extent != _NO_ROWS
+        }
         return self._replace(extents={**self.extents, **found})
 
 
@@ -301,8 +307,10 @@ def survey_of(
         ambiguities=[*filter(None, zones)],
         first_xid=min([xmax, *(group.first_txid for group in selected)]),
         # A partition that is attached after the scan gets a gap of its own.
-        extents={one.table.relation.oid or 0: one.extent for one in summaries},
-        restored_seq=max(_numbers(one.restored_seq for one in groups), default=0),
+        extents={
+            summary.table.relation.oid or 0: summary.extent for summary in summaries
+        },
+        restored_seq=max(_numbers(group.restored_seq for group in groups), default=0),
         may_have_copies=any(group.may_have_copies for group in groups),
         has_unsequenced=has_unsequenced,
     )

@@ -207,4 +207,6 @@ class Accumulator:
         return queued
 
     def _queued(self) -> list[RecordBatch]:
-        return [batch for one in self._waiting.values() for batch in one.queued]
+        return [
+            batch for partition in self._waiting.values() for batch in partition.queued
+        ]

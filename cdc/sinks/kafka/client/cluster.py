@@ -180,7 +180,9 @@ class KafkaClient:
 
         It lists the advertised addresses if none of them is a bootstrap server.
         """
-        given = {one.strip() for one in self.settings.bootstrap_servers.split(",")}
+        given = {
+            address.strip() for address in self.settings.bootstrap_servers.split(",")
+        }
         brokers = self.connections.cluster.brokers()
         advertised = {f"{broker.host}:{broker.port}" for broker in brokers}
         if not advertised or not advertised.isdisjoint(given):

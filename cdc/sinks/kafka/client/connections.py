@@ -179,7 +179,7 @@ class Connections(AIOKafkaClient):  # type: ignore[misc] # aiokafka has no types
 
     def transports(self) -> list[asyncio.Transport]:
         """Return the transports of the open connections."""
-        writers = [one._writer for one in self._conns.values()]  # noqa: SLF001
+        writers = [connection._writer for connection in self._conns.values()]  # noqa: SLF001
         return [writer.transport for writer in writers if writer is not None]
 
     def partitions(self, topic: str) -> Mapping[int, Any]:

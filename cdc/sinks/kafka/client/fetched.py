@@ -58,7 +58,7 @@ def unaborted_records(data: bytes, start: int) -> tuple[list[Any], int] | None:
         if batch.producer_id is None or not batch.validate_crc():
             return None
         if not batch.is_control_batch:
-            records += [one for one in batch if one.offset >= start]
+            records += [record for record in batch if record.offset >= start]
         following = batch.next_offset
     return (records, following) if following > start else None
 

@@ -42,7 +42,8 @@ HOST_NAME_REMEDY: Final = (
 def skips_host_name_check(settings: KafkaSettings) -> bool:
     """Return whether TLS is used with a remote broker without host name checks."""
     hosts = (
-        one.strip().rpartition(":") for one in settings.bootstrap_servers.split(",")
+        address.strip().rpartition(":")
+        for address in settings.bootstrap_servers.split(",")
     )
     return (
         settings.security_protocol.endswith("SSL")

@@ -146,7 +146,7 @@ def send_batches(
         response.add_done_callback(lambda _: timer.cancel())
 
     pending = connection._requests  # noqa: SLF001
-    if earlier := [one for *_, one in pending if not one.done()]:
+    if earlier := [future for *_, future in pending if not future.done()]:
         earlier[-1].add_done_callback(start_timer)
     else:
         start_timer()

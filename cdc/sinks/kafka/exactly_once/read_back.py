@@ -100,7 +100,7 @@ class ReadBack:
             leaders[_NO_LEADER if leader is None else leader].append(place)
         leaderless = leaders.pop(_NO_LEADER, [])
         results = await asyncio.gather(
-            *(self._read_leader(*one, unread) for one in leaders.items()),
+            *(self._read_leader(*leader, unread) for leader in leaders.items()),
             return_exceptions=True,
         )
         for result in results:

@@ -202,7 +202,7 @@ class ExactlyOnce:
             for place, start in starts.items()
             if place.topic not in denied
         }
-        compressed = {one.name for one in topics if lacks_codec(one.compression)}
+        compressed = {topic.name for topic in topics if lacks_codec(topic.compression)}
         unreadable = await self._read_back(unread, compressed & {*wanted}, limit_s)
         self._unread |= unread
         settings = self._producer.settings
@@ -365,7 +365,7 @@ class ExactlyOnce:
         if not published:
             return events
         count, own = topic.partitions, PARTITIONERS[self._producer.settings.partitioner]
-        return [one for one in events if published.must_send(one, count, own)]
+        return [event for event in events if published.must_send(event, count, own)]
 
     def has(self, event: Event) -> bool:
         """Return whether an event was found among an earlier run's records."""

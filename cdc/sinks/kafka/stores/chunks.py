@@ -36,7 +36,9 @@ class Manifest(NamedTuple):
 
     def join(self, key: bytes, chunks: Mapping[bytes, bytes]) -> bytes | None:
         """Return the document; None if a chunk is missing or damaged."""
-        document = b"".join(chunks.get(one, b"") for one in self.keys_for(key))
+        document = b"".join(
+            chunks.get(chunk_key, b"") for chunk_key in self.keys_for(key)
+        )
         return document if zlib.crc32(document) == self.crc32 else None
 
 

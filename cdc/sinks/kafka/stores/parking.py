@@ -161,7 +161,7 @@ class KafkaParking(CompactedTopic):
         if not 0 < manifest.chunks <= end:
             return None
         wanted = set(manifest.keys_for(key))
-        start = min(self._chunks[key].get(one, 0) for one in wanted)
+        start = min(self._chunks[key].get(chunk_key, 0) for chunk_key in wanted)
         chunks = {
             record.key: record.value or b""
             async for records in client.records(self._topic, PARTITION, start, end)

@@ -143,7 +143,9 @@ class KafkaPositions(CompactedTopic):
             start = 0 if stored > end else stored  # the topic was recreated
             chunks = client.plain_records(topic, partition, start, end, producer_ids)
             async for records in chunks:
-                newest = max(newest, *(position_of(one.headers) for one in records))
+                newest = max(
+                    newest, *(position_of(record.headers) for record in records)
+                )
         return newest
 
     async def write(self, kept: StoredPosition) -> None:

@@ -75,7 +75,7 @@ class PublishedOffsets:
         """Record the current producer id; return whether it is unchanged."""
         is_same = self.producer_ids[-1:] == [producer_id]
         if not is_same:
-            others = [one for one in self.producer_ids if one != producer_id]
+            others = [known for known in self.producer_ids if known != producer_id]
             self.producer_ids = [*others, producer_id][-_KNOWN_PRODUCERS:]
         return is_same
 
@@ -170,15 +170,17 @@ def parse(document: bytes | None) -> PublishedOffsets:
                 f" {version!r}, and this release reads version {VERSION}",
                 hint="upgrade walferry to the release that wrote them",
             )
-        topics = {name: TopicOffsets(*one) for name, one in found["topics"].items()}
+        topics = {
+            name: TopicOffsets(*offsets) for name, offsets in found["topics"].items()
+        }
         ids: dict[str, str | None] = {
-            name: one.topic_id for name, one in topics.items()
+            name: offsets.topic_id for name, offsets in topics.items()
         }
         ids |= found.get("topic_ids", {})
         return PublishedOffsets(
             topics,
-            [int(one) for one in found["producer_ids"]],
-            {name: one for name, one in ids.items() if one is not None},
+            [int(producer_id) for producer_id in found["producer_ids"]],
+            {name: topic_id for name, topic_id in ids.items() if topic_id is not None},
         )
     except (ValueError, KeyError, TypeError, AttributeError):
         return PublishedOffsets()

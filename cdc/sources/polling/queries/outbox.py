@@ -100,7 +100,7 @@ class PolledTable(NamedTuple):
         if not self.omitted:
             return sql.SQL("{} AS r").format(self.source)
         # Any names and values in these conditions are already quoted.
-        either = sql.SQL(" OR ".join(f"({one})" for one in self.omitted))
+        either = sql.SQL(" OR ".join(f"({condition})" for condition in self.omitted))
         return sql.SQL("(SELECT *, xmin FROM {} WHERE NOT ({})) AS r").format(
             self.source, either
         )
@@ -134,7 +134,9 @@ class Outbox:
 
     def of(self, poll: Poll) -> list[PolledTable]:
         """Return the tables that were part of a poll."""
-        return [one for one in self.tables if poll.covers(str(one.name), one.oid)]
+        return [
+            table for table in self.tables if poll.covers(str(table.name), table.oid)
+        ]
 
 
 async def describe(
@@ -147,7 +149,7 @@ async def describe(
     names = [table.table_name for table in tables]
     digest = sql.SQL("SELECT {}").format(_layout(names, sequences))
     ((layout,),) = await connection.rows(digest)
-    columns: dict[int, list[tuple[str, int]]] = {one.oid or 0: [] for one in tables}
+    columns: dict[int, list[tuple[str, int]]] = {table.oid or 0: [] for table in tables}
     for oid, name, type_oid in await connection.rows(_COLUMNS, [list(columns)]):
         columns[oid].append((name, type_oid))
     described = [
@@ -295,6 +297,6 @@ async def has_rows_in(
 
 def _layout(tables: Iterable[TableName], sequences: Iterable[int]) -> sql.Composed:
     return sql.SQL(_LAYOUT).format(
-        tables=[identifier(one).as_string() for one in tables],
+        tables=[identifier(table).as_string() for table in tables],
         sequences=list(sequences),
     )

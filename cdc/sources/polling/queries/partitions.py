@@ -69,7 +69,11 @@ async def selections(
         tried.append(untried[0])
         yield untried[0]
         found = await _without_later_partitions(connection, tables, poll)
-        untried = [one for one in found if one != list(tables) and one not in tried]
+        untried = [
+            selection
+            for selection in found
+            if selection != list(tables) and selection not in tried
+        ]
 
 
 async def as_counted(

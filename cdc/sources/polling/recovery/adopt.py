@@ -295,7 +295,7 @@ async def _rebuild(state: PollState) -> tuple[Position, list[str]]:
     events = sum(poll.events for poll in waiting)
     queued = counted(events, "unacknowledged event is", "unacknowledged events are")
     lines = [f"{queued} queued again"]
-    if len(covered) < len(state.outbox.tables) or any(one.gaps for one in covered):
+    if len(covered) < len(state.outbox.tables) or any(table.gaps for table in covered):
         lines.append(_UNPROVEN)
     return position.with_coverage(covered=covered), lines
 

@@ -174,7 +174,9 @@ async def _with_gaps_receipted(
 
 async def _plan(state: PollState, position: Position, newest: Poll) -> _Plan:
     """Find out whether rows with a copied ``txid`` must wait for older events."""
-    waiting = [one async for one in state.polls.after(position.end_lsn) if one.events]
+    waiting = [
+        poll async for poll in state.polls.after(position.end_lsn) if poll.events
+    ]
     since = waiting[0].prev if waiting else newest.now
     connection, config = state.connection, state.config
     gaps = await unpublished_in(connection, position, state.outbox.oids.values())

@@ -86,7 +86,7 @@ class PollingSetup:
         try:
             agreement = await self._check_stored_position(name, positions)
         except (CdcError, SlotError) as exc:
-            if any(one.detail == str(exc) for one in results):
+            if any(result.detail == str(exc) for result in results):
                 return results
             agreement = failure(name, str(exc), exc.hint)
         return [*results, agreement]
@@ -145,9 +145,9 @@ class PollingSetup:
         plan = await _plan(catalog, config, role)
         checks = await check_polling(catalog.connection, config) if catalog else []
         obstacles = [
-            f"{one.detail}: {one.remedy}"
-            for one in checks
-            if one.name == "polling.access" and one.status is Status.FAILURE
+            f"{result.detail}: {result.remedy}"
+            for result in checks
+            if result.name == "polling.access" and result.status is Status.FAILURE
         ]
         return plan._replace(access=[*plan.access, Step((), obstacles=obstacles)])
 

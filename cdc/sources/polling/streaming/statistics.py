@@ -56,8 +56,8 @@ class StatisticsReader:
         self._query = (
             sql.SQL(_READ)
             .format(
-                plain=[one.oid for one in tables if not one.is_partitioned],
-                partitioned=[one.oid for one in tables if one.is_partitioned],
+                plain=[table.oid for table in tables if not table.is_partitioned],
+                partitioned=[table.oid for table in tables if table.is_partitioned],
             )
             .as_bytes(state.connection)
         )

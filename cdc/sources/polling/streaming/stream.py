@@ -236,7 +236,9 @@ class PollStream:
 
     async def _read_partitions(self) -> None:
         state = self._state
-        if roots := [one.oid for one in state.outbox.tables if one.is_partitioned]:
+        if roots := [
+            table.oid for table in state.outbox.tables if table.is_partitioned
+        ]:
             self.on_partitions(await read_partition_trees(state.connection, roots))
 
     async def _poll(self) -> Poll | None:

@@ -50,7 +50,9 @@ async def count_copies(state: PollState, position: Position, polled: Visibility)
     They are recognized by their missing receipts, so the relay must have read all polls
     up to the snapshot ``polled``.
     """
-    copies = union_all([_copies(one, position, polled) for one in state.outbox.tables])
+    copies = union_all(
+        [_copies(table, position, polled) for table in state.outbox.tables]
+    )
     query = _COUNT.format(copies)
     ((count,),) = await state.connection.rows(query)
     return int(count)

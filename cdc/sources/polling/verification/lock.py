@@ -96,7 +96,7 @@ class TransactionLock:
         # Take the destination's lock first, so that whoever sees this relay publishing
         # also sees its destination.
         pairs = [destination, halves] if destination else [halves]
-        self._share = _SHARE % self._key + b"".join(_ANNOUNCE % one for one in pairs)
+        self._share = _SHARE % self._key + b"".join(_ANNOUNCE % pair for pair in pairs)
         self._share += self._is_wanted
         await self.confirm()
 

@@ -174,7 +174,7 @@ class PollState:
                 " cdc recover",
             )
         if stored is None:
-            polled = [TableIdentity(*one, 0) for one in newest.tables.items()]
+            polled = [TableIdentity(*table, 0) for table in newest.tables.items()]
             await require_own_tables(self.connection, self.config, polled)
             return ends
         if oldest.confirmed > stored.end_lsn:

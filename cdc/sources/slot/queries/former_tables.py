@@ -64,7 +64,9 @@ class FormerTables:
         """Return the options that stream the current tables and the former ones."""
         tables = (*self.config.source.tables, *self.replaced, *self.left)
         # wal2json filters by leaf partition, whose names are not known in advance.
-        names = [] if info.partitioned else [(one.schema, one.name) for one in tables]
+        names = (
+            [] if info.partitioned else [(table.schema, table.name) for table in tables]
+        )
         return wal2json.options(names)
 
     def check_insert(self, relation: Relation, begun: Begin | None) -> None:
@@ -87,7 +89,7 @@ async def read_former_tables(
     configured = {str(table): table for table in config.source.tables}
     replaced: dict[TableName, TableName] = {}
     left: dict[TableName, TableIdentity] = {}
-    for table in (one for one in former if one.oid in names):
+    for table in (table for table in former if table.oid in names):
         root = names[table.oid]
         leaves = {p.table_name for p in await read_partitions(connection, table.oid)}
         if table.name in configured:

@@ -304,7 +304,11 @@ def _named(position: Position, lsn: Lsn) -> tuple[Position, list[str]] | None:
     transaction = f"the transaction that commits at {commit_lsn}"
     if commit_lsn in position.recovery.skipped:
         return position, [f"{transaction} is already skipped: nothing to do"]
-    ahead = [one for one in position.recovery.skipped if one >= position.end_lsn]
+    ahead = [
+        skipped_lsn
+        for skipped_lsn in position.recovery.skipped
+        if skipped_lsn >= position.end_lsn
+    ]
     position = position.with_recovery(failed=None, skipped=(*ahead, commit_lsn))
     return interrupted(position), [f"{transaction} is skipped, and nothing else"]
 

@@ -95,7 +95,9 @@ def first_concurrent_xid(position: Position) -> int:
     Returns 0 if that is not known of any transaction.
     """
     horizon = position.coverage.horizon or 0
-    ended = (one.xmin for one in position.coverage.samples if one.xmax <= horizon)
+    ended = (
+        sample.xmin for sample in position.coverage.samples if sample.xmax <= horizon
+    )
     return max(ended, default=0)
 
 

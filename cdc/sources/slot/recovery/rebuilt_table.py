@@ -84,7 +84,11 @@ async def skip_copies(
     copies = [b.commit_lsn for b, rows in streamed.items() if rows == copied[b.xid]]
     if not copies:
         return position, []
-    ahead = [one for one in position.recovery.skipped if one >= position.end_lsn]
+    ahead = [
+        skipped_lsn
+        for skipped_lsn in position.recovery.skipped
+        if skipped_lsn >= position.end_lsn
+    ]
     copies = copies[:_MAX_SKIPPED]
     transactions = counted(len(copies), "transaction")
     return position.with_recovery(skipped=(*ahead, *copies)), [

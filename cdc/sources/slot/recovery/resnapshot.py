@@ -303,7 +303,7 @@ class Resnapshot:
         # Only a complete resnapshot can clear an outage, and only its own.
         is_alarm = outage is not None and (
             outage.until_ms != begun.began_at_ms
-            or any(one.end > horizon for one in left_out.values())
+            or any(gap.end > horizon for gap in left_out.values())
             or (bool(doubts) and is_foreign)
         )
         if outage is not None and (is_alarm or doubts):

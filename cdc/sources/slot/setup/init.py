@@ -112,14 +112,19 @@ async def init(
             # Check the tables first. The server would refuse to publish an unsuitable
             # one too, but its error suggests no remedy.
             found = coverage(catalog.existing, config, server.version)
-            refuse_failures(one for one in found if one.name.startswith("outbox."))
+            refuse_failures(
+                result for result in found if result.name.startswith("outbox.")
+            )
         steps = await plan(catalog, config, slot_timeout_s=slot_timeout_s)
         if not with_slot:
             steps = steps._replace(start=())
         steps.require_within(approved)
         if server.is_standby and (missing := steps._replace(start=()).pending):
             in_order = [
-                one for step in steps.steps for one in step.sql if one in missing
+                statement
+                for step in steps.steps
+                for statement in step.sql
+                if statement in missing
             ]
             raise RequirementMissing(
                 "the server is a standby, on which only the slot can be created",

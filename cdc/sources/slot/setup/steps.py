@@ -79,12 +79,14 @@ class ReplicationSetup:
     ) -> list[CheckResult]:
         """Compare the slot with the stored position."""
         config = self._config
-        failures = [one for one in results if one.status is Status.FAILURE]
-        if positions is None or any(one.name != SLOT_EXISTS for one in failures):
+        failures = [result for result in results if result.status is Status.FAILURE]
+        if positions is None or any(result.name != SLOT_EXISTS for result in failures):
             # Skip the comparison, since a mismatch may only be a symptom of these
             # failures. Still, their remedies must not suggest creating a slot when a
             # position is stored.
-            return [await _with_position(config, positions, one) for one in results]
+            return [
+                await _with_position(config, positions, result) for result in results
+            ]
         agreement = await _check_stored_position(config, positions)
         if not failures:
             return [*results, agreement]
@@ -97,7 +99,7 @@ class ReplicationSetup:
             judged = ok(missing.name, text)
         else:
             judged = missing
-        return [judged if one is missing else one for one in results]
+        return [judged if result is missing else result for result in results]
 
     async def init(self, positions: PositionStore, approved: Plan | None) -> list[str]:
         """Create outbox tables, publication and slot.
@@ -151,9 +153,9 @@ class ReplicationSetup:
         server = Step(
             ["-- The slot requires wal_level = logical, which takes a restart to set."],
             obstacles=[
-                f"{one.detail}: {one.remedy}"
-                for one in (requirements(catalog.server, source) if catalog else ())
-                if one.status is Status.FAILURE
+                f"{result.detail}: {result.remedy}"
+                for result in (requirements(catalog.server, source) if catalog else ())
+                if result.status is Status.FAILURE
             ],
         )
         return steps._replace(access=[server, Step([ensure_replication(role)])])

@@ -61,7 +61,9 @@ class Backfill:
         # again.
         lease = await lease.refreshed()
         covered = tuple(
-            one for one in added.coverage.covered if one.table in new.values()
+            covered
+            for covered in added.coverage.covered
+            if covered.table in new.values()
         )
         if not covered:
             return lease
@@ -80,7 +82,7 @@ class Backfill:
         if doubt:
             return
         connection = lease.connection
-        oids = {one.table for one in added.coverage.covered}
+        oids = {covered.table for covered in added.coverage.covered}
         tables = {name: oid for name, oid in info.tables.items() if oid in oids}
         source = replace(self._config.source, tables=tuple(tables))
         since_init = {

@@ -435,9 +435,9 @@ class ReplicationStream:
         self._count_idle_read(is_idle=bool(new) and not messages)
         if not messages:
             return False
-        has_rows = not all(one.startswith(_BOUNDARIES) for one in messages)
+        has_rows = not all(message.startswith(_BOUNDARIES) for message in messages)
         self._pacing.count(len(messages), size_bytes, has_rows=has_rows)
-        return any(one.startswith(_COMMITS) for one in messages)
+        return any(message.startswith(_COMMITS) for message in messages)
 
     def _count_idle_read(self, *, is_idle: bool) -> None:
         was_raised = self._idle_reads >= _IDLE_READS

@@ -63,7 +63,9 @@ async def record_additions(
     """Record new tables for the next start to backfill; return a line for each."""
     async with await connect(config.target) as connection:
         tables = await require_tables(connection, config.source)
-        new = new_tables(position, {one.table_name: one.oid or 0 for one in tables})
+        new = new_tables(
+            position, {table.table_name: table.oid or 0 for table in tables}
+        )
         if not new:
             return []
         async with positions:

@@ -163,7 +163,7 @@ class Lease(SlotState, LeaderLease):
         If no position is stored, ``first`` is used instead.
         """
         covered = (self.position() or first).coverage.covered
-        return not {one.table for one in covered}.issuperset(tables)
+        return not {coverage.table for coverage in covered}.issuperset(tables)
 
     def _verify(self, known: Position) -> None:
         try:

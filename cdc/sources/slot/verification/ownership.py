@@ -190,7 +190,7 @@ async def epoch_of_slot(
     """Return the highest epoch of the relays that could resume from our slot, or 0."""
     slot = await read_slot_place(connection, config.source.slot)
     found = await _resumable(connection, positions, slot) if slot else []
-    return max((one.epoch for one in found), default=0)
+    return max((position.epoch for position in found), default=0)
 
 
 async def refuse_successors_slot(
@@ -252,7 +252,7 @@ async def _owners(
 
     Positions are looked up in this relay's position store and in the source database.
     """
-    return {one.name for one in await _resumable(connection, positions, slot)}
+    return {position.name for position in await _resumable(connection, positions, slot)}
 
 
 async def _resumable(
@@ -262,11 +262,11 @@ async def _resumable(
     with suppress(PermissionDenied, RequirementMissing, SinkDenied):
         stored += await positions.list_positions()
     found = []
-    for one in stored:
-        if not one.name.endswith(additions_name("")):
+    for position in stored:
+        if not position.name.endswith(additions_name("")):
             with suppress(UnreadablePosition):
-                found.append(parse_stored(one))
-    return [one for one in found if slot.can_resume(one)]
+                found.append(parse_stored(position))
+    return [position for position in found if slot.can_resume(position)]
 
 
 async def _is_drained(

@@ -55,7 +55,7 @@ async def recreated_because(
     if slot_at is None or not _is_unverifiable(slot_at, known, server):
         return ""
     xmin = await oldest_catalog(connection, slot)
-    later = [one.xmax for one in known.coverage.samples if one.lsn >= slot_at]
+    later = [sample.xmax for sample in known.coverage.samples if sample.lsn >= slot_at]
     if xmin and later and xids.precedes(max(later), xmin):
         return f"it begins at transaction {xmin}, which the relay had not reached"
     try:
