@@ -28,7 +28,7 @@ _NOT_AS_LEFT: Final = "The database is not as the relay left it"
 
 def plan_facts(plan: RecoveryPlan) -> dict[str, object]:
     """Return a plan as JSON members."""
-    found, counts = plan.situation, plan.counts
+    found, counts = plan.assessment, plan.counts
     return {
         "cause": found.diagnosis.cause,
         "reason": _happened(plan),
@@ -51,14 +51,14 @@ def plan_lines(plan: RecoveryPlan) -> list[str]:
     verb = "skipped" if plan.skips else "published"
     events = f"Up to {counted(counts.published, 'event')} will be {verb}"
     if Step.RESNAPSHOT in plan.steps or (
-        Step.ACCEPT_GAP in plan.steps and not plan.situation.diagnosis.has_slot
+        Step.ACCEPT_GAP in plan.steps and not plan.assessment.diagnosis.has_slot
     ):
         events += ", plus any that are written meanwhile"
-    elif plan.situation.diagnosis.cause is not None and not plan.skips:
+    elif plan.assessment.diagnosis.cause is not None and not plan.skips:
         events += ", by this command or by the relay when it resumes"
     if counts.present:
         events += f"; the sink already has {counts.present:,} more"
-    has_rows = plan.steps != (Step.ACCEPT_LOSSES,) and plan.situation.position
+    has_rows = plan.steps != (Step.ACCEPT_LOSSES,) and plan.assessment.position
     return [
         *filter(None, [_happened(plan)]),
         "Plan (running relays pause for it, and resume by themselves):",
@@ -87,7 +87,7 @@ def summary_lines(result: RecoveryResult) -> list[str]:
 
 
 def _happened(plan: RecoveryPlan) -> str:
-    found = plan.situation
+    found = plan.assessment
     if found.diagnosis.cause is not None:
         return f"{_HAPPENED.get(found.diagnosis.cause, _NOT_AS_LEFT)}: {found.reason}."
     if not found.diagnosis.has_unproven:
@@ -111,7 +111,7 @@ def _may_repeat(plan: RecoveryPlan) -> Iterator[str]:
 
 
 def _unknown(plan: RecoveryPlan) -> Iterator[str]:
-    found = plan.situation
+    found = plan.assessment
     if found.diagnosis.cause is None:
         return
     if found.lacks_published:
@@ -125,7 +125,7 @@ def _unknown(plan: RecoveryPlan) -> Iterator[str]:
 
 
 def _notes(plan: RecoveryPlan) -> Iterator[str]:
-    found = plan.situation
+    found = plan.assessment
     if plan.unproven.rows and Step.REPLAY not in plan.steps:
         rows = counted(plan.unproven.rows, "earlier row")
         yield f"{rows} may never have been published; for those, run this again later"

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from cdc.parking.entry import Entry
     from cdc.position import SourceMismatch
     from cdc.relay.health import Health
-    from cdc.sinks import Taken
+    from cdc.sinks import TopicCount
     from slots.view import View
 
 SENTENCES: Final[Mapping[State, str]] = {
@@ -70,7 +70,7 @@ def relay_page(  # noqa: PLR0913 - one argument per part of the page
     *,
     mismatch: SourceMismatch | None,
     samples: list[tuple[float, Sample]],
-    taken: Mapping[str, Taken],
+    taken: Mapping[str, TopicCount],
     view: View | None,
     source: list[Section],
     now_s: float,
@@ -236,7 +236,7 @@ def _parked(events: Sequence[Entry], count: int) -> Table:
     )
 
 
-def _topics(taken: Mapping[str, Taken], now_s: float) -> Table:
+def _topics(taken: Mapping[str, TopicCount], now_s: float) -> Table:
     latest = sorted(taken, key=lambda name: -taken[name].at_s)[:_TOPICS]
     more = len(taken) - len(latest)
     return Table(

@@ -30,7 +30,7 @@ from cdc.recovery.row_rejections import RowRejections
 from cdc.relay.pump import Pump
 from cdc.sinks import Sender
 from cdc.sinks.custom import OwnSink
-from cdc.sinks.interface import Trouble
+from cdc.sinks.interface import DelayReason
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Callable
@@ -213,7 +213,7 @@ class RowDelivery:
         if left_s > 0:
             return left_s
         reason = next(iter(self._sink.troubles), self._last_error)
-        remedy = reason.remedy if isinstance(reason, Trouble) else ""
+        remedy = reason.remedy if isinstance(reason, DelayReason) else ""
         raise DeliveryStalled(
             f"nothing was acknowledged for {DELIVERY_LIMIT_S:g} s:"
             f" {reason or 'the sink does not say why'}",

@@ -34,7 +34,7 @@ from cdc.sinks.interface import (
     RejectionHandler,
     Sink,
     StoredPosition,
-    Taken,
+    TopicCount,
     Withdrawn,
     WriteInterval,
     remedies_of,
@@ -47,6 +47,7 @@ from cdc.sinks.sender import Sender
 Kept = StoredPosition
 Pace = WriteInterval
 ReadBack = PublishedIdReader
+Taken = TopicCount
 
 __all__ = [
     "BUILT_IN",
@@ -81,6 +82,7 @@ __all__ = [
     "Taken",
     "TellsPositions",
     "Throttled",
+    "TopicCount",
     "Withdrawn",
     "WriteInterval",
     "remedies_of",

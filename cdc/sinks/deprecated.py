@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
     from cdc.check_result import CheckResult
     from cdc.outbox import Event
-    from cdc.sinks.interface import ParkingPlace, Taken
+    from cdc.sinks.interface import ParkingPlace, TopicCount
 
 
 @runtime_checkable
@@ -48,7 +48,7 @@ class KnowsRepeats(Protocol):
 
 @runtime_checkable
 class CountsByTopic(Protocol):
-    taken: Mapping[str, Taken]
+    taken: Mapping[str, TopicCount]
 
 
 @runtime_checkable

@@ -66,7 +66,7 @@ class Withdrawn(SinkUncertain):
     """
 
 
-class Trouble(str):
+class DelayReason(str):
     """A line of ``Sink.troubles`` with a remedy, which ``cdc status`` shows."""
 
     __slots__ = ("remedy",)
@@ -230,7 +230,7 @@ class Sink(ABC):
     orders_across_topics: bool = False
     has_queues: bool = False
     max_event_bytes: int | None = None
-    taken: Mapping[str, Taken] = MappingProxyType({})
+    taken: Mapping[str, TopicCount] = MappingProxyType({})
     durability: str = ""
     lost_topics: Mapping[str, int] = MappingProxyType({})
     before_send: Callable[[], None] | None = None
@@ -357,7 +357,7 @@ async def remedies_of(sink: Sink) -> AsyncIterator[None]:
         raise
 
 
-class Taken(NamedTuple):
+class TopicCount(NamedTuple):
     """The number of events that a topic has acknowledged since the relay started."""
 
     events: int

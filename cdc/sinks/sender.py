@@ -22,7 +22,13 @@ from cdc.errors import RecordRefused, SinkUnavailable, SinkUncertain
 from cdc.outbox.event import position_of, reference_of
 from cdc.sinks.blame import LASTING_S, counts_against_event, is_rejected, stays_parked
 from cdc.sinks.failures import Busy, Throttled, TimedOut
-from cdc.sinks.interface import PartialDelivery, Sink, Taken, Trouble, Withdrawn
+from cdc.sinks.interface import (
+    DelayReason,
+    PartialDelivery,
+    Sink,
+    TopicCount,
+    Withdrawn,
+)
 from cdc.sinks.key_queues import MAX_TOPICS, OUTAGE_KEYS, KeyQueue, KeyQueues, Topic
 from slots.text import counted
 
@@ -179,7 +185,7 @@ class Sender(Sink):
 class _Session:
     """The queues and tasks of a sender, from entering it to leaving it."""
 
-    def __init__(self, sink: Sender, taken: dict[str, Taken]) -> None:
+    def __init__(self, sink: Sender, taken: dict[str, TopicCount]) -> None:
         self._sink = sink
         self._taken = taken
         self._loop = asyncio.get_running_loop()
@@ -351,7 +357,9 @@ class _Session:
     def _count(self, topic: str) -> None:
         before = self._taken.get(topic)
         if before is not None or len(self._taken) < MAX_TOPICS:
-            self._taken[topic] = Taken(before.events + 1 if before else 1, time.time())
+            self._taken[topic] = TopicCount(
+                before.events + 1 if before else 1, time.time()
+            )
 
     def _advance(self, queue: _Queue) -> None:
         if queue.failures and (delayed := self._delayed.get(queue.topic)):
@@ -485,11 +493,11 @@ class _Session:
                 _log.warning("delivery_delayed", trouble=trouble, remedy=trouble.remedy)
                 self._report_progress()
 
-    def _trouble(self, topic: Topic[_Batch]) -> Trouble:
+    def _trouble(self, topic: Topic[_Batch]) -> DelayReason:
         delayed = self._delayed[topic]
         queue, error = next(iter(delayed.items()))
         keys, event = counted(len(delayed), "key"), queue.events[0].event
-        return Trouble(
+        return DelayReason(
             f"retrying {keys}; event {event.event_id} of topic {event.topic}: {error}",
             "; ".join(filter(None, (error.hint, _way_past(self._sink, queue, error)))),
         )

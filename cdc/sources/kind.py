@@ -12,9 +12,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
     from cdc.parking.delivery import Parking
+    from cdc.recovery.assessment import RecoveryAssessment
     from cdc.recovery.progress import Progress
     from cdc.recovery.publisher import RowPublisher
-    from cdc.recovery.situation import Situation
     from cdc.relay.attempt import Attempt
     from cdc.relay.monitoring import Monitoring, SourceWatch
     from cdc.relay.source_probe import SourceProbe
@@ -76,7 +76,7 @@ class SourceKind(ABC):
     @abstractmethod
     async def diagnose(
         self, positions: PositionStore, bounds: Mapping[str, str], *, skips: bool
-    ) -> Situation:
+    ) -> RecoveryAssessment:
         """Find out whether the relay can continue; it may be running.
 
         ``bounds`` and ``skips`` are the operator's options for the recovery.

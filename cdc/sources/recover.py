@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING
 
 from cdc.errors import OperatorNeeded
 from cdc.position.diagnosis import MismatchCause, Step, steps_for
+from cdc.recovery.assessment import count_missing, count_unproven
 from cdc.recovery.progress import Progress
 from cdc.recovery.publisher import RowPublisher, suggesting_park
 from cdc.recovery.retries import with_restarts
-from cdc.recovery.situation import count_missing, count_unproven
 from cdc.relay.ownership import require_original
 from cdc.sources.pause import relays_paused
 from cdc.sources.registry import source_of
@@ -30,7 +30,7 @@ from slots.text import counted
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from cdc.recovery.situation import Situation
+    from cdc.recovery.assessment import RecoveryAssessment
     from cdc.settings import Settings
     from cdc.sinks import Sink
 
@@ -66,7 +66,7 @@ class RecoveryPlan:
 
     """
 
-    situation: Situation
+    assessment: RecoveryAssessment
     steps: tuple[Step, ...]
     missing: Progress
     unproven: Progress
@@ -146,7 +146,7 @@ class Recover:
             )
             found = replace(found, diagnosis=diagnosis, reason=found.reason or lost)
         return RecoveryPlan(
-            situation=found,
+            assessment=found,
             steps=self._steps(found),
             missing=missing,
             unproven=unproven,
@@ -154,7 +154,7 @@ class Recover:
             skips=request.skips,
         )
 
-    async def _diagnose(self, bounds: Mapping[str, str]) -> Situation:
+    async def _diagnose(self, bounds: Mapping[str, str]) -> RecoveryAssessment:
         positions, skips = sink_of(self._settings).positions, self._request.skips
         try:
             found = await self._source.diagnose(positions, bounds, skips=skips)
@@ -166,7 +166,7 @@ class Recover:
             )  # skipping needs no starting point
         return self._with_rejected_event(found)
 
-    def _with_rejected_event(self, found: Situation) -> Situation:
+    def _with_rejected_event(self, found: RecoveryAssessment) -> RecoveryAssessment:
         """Refuse, or skip, if the relay has stopped at an event that it cannot send."""
         stored = found.stored
         if found.reason or stored is None or (failed := stored.recovery.failed) is None:
@@ -191,7 +191,7 @@ class Recover:
             accept_at=Lsn(failed.commit_lsn + 1),
         )
 
-    def _steps(self, found: Situation) -> tuple[Step, ...]:
+    def _steps(self, found: RecoveryAssessment) -> tuple[Step, ...]:
         steps = steps_for(found.diagnosis, skips=self._request.skips)
         has_losses = found.stored is not None and found.stored.losses.listed
         if self._request.accepts_losses and (steps or has_losses):
@@ -220,14 +220,16 @@ class Recover:
             self._has_begun = True
             for step in steps:
                 await self._take(step, found, on_progress)
-            if plan.situation.diagnosis.polls:
+            if plan.assessment.diagnosis.polls:
                 positions = sink_of(self._settings).positions
                 after = await self._source.diagnose(positions, self._bounds, skips=True)
                 self.result.queued = after.queued
 
-    def _steps_left(self, plan: RecoveryPlan, found: Situation) -> tuple[Step, ...]:
+    def _steps_left(
+        self, plan: RecoveryPlan, found: RecoveryAssessment
+    ) -> tuple[Step, ...]:
         """Return the steps that are still needed; raise if the plan does not fit."""
-        planned = plan.situation.diagnosis
+        planned = plan.assessment.diagnosis
         now = replace(found.diagnosis, has_unproven=Step.REPLAY in plan.steps)
         steps = self._steps(replace(found, diagnosis=now))
         if not self._has_begun:
@@ -249,7 +251,10 @@ class Recover:
         return steps
 
     async def _take(
-        self, step: Step, found: Situation, on_progress: Callable[[Progress], None]
+        self,
+        step: Step,
+        found: RecoveryAssessment,
+        on_progress: Callable[[Progress], None],
     ) -> None:
         if step not in self._sinks:
             self._sinks[step] = sink_of(self._settings)

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 import structlog
 
 from cdc.errors import CdcError, RecordTooLarge, SinkUncertain
-from cdc.sinks.interface import Taken, Trouble, Withdrawn
+from cdc.sinks.interface import DelayReason, TopicCount, Withdrawn
 from cdc.sinks.kafka.client.batches import now_ms
 from cdc.sinks.kafka.rejections import larger_records
 from cdc.sinks.kafka.topic_queues import fail
@@ -133,7 +133,7 @@ class InFlight:
         now = asyncio.get_running_loop().time()
         if now > producer.quota.throttled_until + SILENCE_S:
             return ""
-        return Trouble(
+        return DelayReason(
             f"Kafka at {state.settings.bootstrap_servers} throttles client"
             f" {state.client_id}, which has reached a quota",
             _QUOTA_REMEDY,
@@ -204,7 +204,7 @@ class InFlight:
         self.events -= batch.count
         before = state.taken.get(batch.topic)
         events = batch.count + (before.events if before else 0)
-        state.taken[batch.topic] = Taken(events, time.time())
+        state.taken[batch.topic] = TopicCount(events, time.time())
         if state.is_silent:
             _log.info("broker_answers")
             state.is_silent = False

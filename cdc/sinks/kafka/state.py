@@ -10,7 +10,7 @@ from cdc.sinks.kafka.rejections import LearnedLimits
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from cdc.sinks.interface import Taken
+    from cdc.sinks.interface import TopicCount
     from cdc.sinks.kafka.settings import KafkaSettings
 
 
@@ -39,7 +39,7 @@ class SinkState:
     client_id: str
     before_send: Callable[[], None]
     learned: LearnedLimits = field(default_factory=LearnedLimits)
-    taken: dict[str, Taken] = field(default_factory=dict)
+    taken: dict[str, TopicCount] = field(default_factory=dict)
     lost_topics: dict[str, int] = field(default_factory=dict)
     max_message_bytes: dict[str, int] = field(default_factory=dict)
     is_silent: bool = False

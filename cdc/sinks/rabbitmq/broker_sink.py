@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
     from cdc.errors import CdcError, RecordRefused
     from cdc.outbox import Event
-    from cdc.sinks.interface import ParkingPlace, PositionStore, Taken
+    from cdc.sinks.interface import ParkingPlace, PositionStore, TopicCount
     from cdc.sinks.rabbitmq.link import Link
     from cdc.sinks.rabbitmq.settings import RabbitmqSettings
 
@@ -56,7 +56,7 @@ class BrokerSink(Sink):
         self.positions = positions
         self.parking = parking
         self.max_event_bytes = settings.max_message_bytes
-        self.taken: dict[str, Taken] = {}
+        self.taken: dict[str, TopicCount] = {}
         self.lost_topics = self._broker.losses.found
         self._watermarks = (
             positions if isinstance(positions, RabbitmqPositions) else None

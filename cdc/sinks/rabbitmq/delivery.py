@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING, Final
 
-from cdc.sinks.interface import PartialDelivery, Taken
+from cdc.sinks.interface import PartialDelivery, TopicCount
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -47,7 +47,7 @@ class BatchDelivery:
             self.done.exception()
 
 
-def count(taken: dict[str, Taken], arrived: Mapping[str, int]) -> None:
+def count(taken: dict[str, TopicCount], arrived: Mapping[str, int]) -> None:
     """Add the counts in ``arrived`` to ``taken``, the totals by routing key.
 
     Above ``MAX_COUNTED_KEYS``, the least recently used keys are evicted.
@@ -55,6 +55,6 @@ def count(taken: dict[str, Taken], arrived: Mapping[str, int]) -> None:
     now_s = time.time()
     for route, events in arrived.items():
         before = taken.pop(route, None)
-        taken[route] = Taken(events + (before.events if before else 0), now_s)
+        taken[route] = TopicCount(events + (before.events if before else 0), now_s)
         if len(taken) > MAX_COUNTED_KEYS:
             del taken[next(iter(taken))]

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator, Sequence
 
     from cdc.outbox import Event
-    from cdc.sinks import Taken
+    from cdc.sinks import TopicCount
     from cdc.sinks.rabbitmq.access import Broker
     from cdc.sinks.rabbitmq.connection import Connection
     from cdc.sinks.rabbitmq.waiting import Message
@@ -78,7 +78,7 @@ class Publisher:
         *,
         limit_s: float,
         before_send: Callable[[], None],
-        taken: dict[str, Taken],
+        taken: dict[str, TopicCount],
     ) -> None:
         self._connection = connection
         self._encode = encode

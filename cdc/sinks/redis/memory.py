@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 import structlog
 
-from cdc.sinks.interface import Trouble
+from cdc.sinks.interface import DelayReason
 from cdc.sinks.redis.remedies import MIB
 from cdc.sinks.redis.usage import Meter
 
@@ -100,6 +100,8 @@ class Memory:
         async with self._measuring:
             cause, remedy = await self.meter.explain(usage)
         is_new = remedy != getattr(self.trouble, "remedy", "")
-        self.trouble = Trouble(f"{self._connection.where} {reason}: {cause}", remedy)
+        self.trouble = DelayReason(
+            f"{self._connection.where} {reason}: {cause}", remedy
+        )
         if is_new:
             _log.warning("delivery_delayed", trouble=self.trouble, remedy=remedy)

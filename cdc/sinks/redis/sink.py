@@ -20,7 +20,7 @@ import structlog
 
 from cdc.check_result import Status
 from cdc.errors import RecordRefused, SettingsError, SinkUncertain
-from cdc.sinks.interface import Sink, Taken
+from cdc.sinks.interface import Sink, TopicCount
 from cdc.sinks.redis.barrier import Barrier
 from cdc.sinks.redis.checks import check_durability, check_server
 from cdc.sinks.redis.connection import connect
@@ -100,7 +100,7 @@ class RedisSink(Sink):
     ) -> None:
         self._settings = settings
         self._relay = relay
-        self._taken: dict[str, Taken] = {}
+        self._taken: dict[str, TopicCount] = {}
         self._tasks: set[asyncio.Task[Any]] = set()
         self._positions = positions
         self.positions = positions
@@ -240,7 +240,7 @@ class RedisSink(Sink):
             before = self._taken.get(topic)
             if before is not None or len(self._taken) < _MAX_TOPICS:
                 total = before.events + count if before else count
-                self._taken[topic] = Taken(total, time.time())
+                self._taken[topic] = TopicCount(total, time.time())
 
     async def _watch(
         self, connection: Connection, session: Session, trimming: Trimming

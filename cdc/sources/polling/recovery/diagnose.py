@@ -9,8 +9,8 @@ from cdc.errors import PollMismatch, RowsLeftBehind
 from cdc.outbox.event_position import EventPosition
 from cdc.position import MismatchCause
 from cdc.position.diagnosis import RecoveryDiagnosis
+from cdc.recovery.assessment import RecoveryAssessment
 from cdc.recovery.other_server import can_carry_over, carry_over, has_last_row
-from cdc.recovery.situation import Situation
 from cdc.sources.polling.backlog import measure
 from cdc.sources.polling.verification.state import LOST_HISTORY, inspect
 from cdc.table.snapshot.bounds import Bounds
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 async def diagnose(
     config: RelayConfig, positions: PositionStore, *, skips: bool
-) -> Situation:
+) -> RecoveryAssessment:
     """Compare the poll table with the stored position.
 
     Raises RowsLeftBehind if a replaced outbox table still has unpublished rows, because
@@ -38,13 +38,13 @@ async def diagnose(
         except PollMismatch as exc:
             if isinstance(exc, RowsLeftBehind) and not skips:
                 raise
-            found = Situation(
+            found = RecoveryAssessment(
                 diagnosis=RecoveryDiagnosis(cause=MismatchCause.DOUBT, polls=True),
                 reason=str(exc),
                 stored=stored,
             )
             return await _with_missing(state, found, stored) if stored else found
-        return Situation(
+        return RecoveryAssessment(
             stored=stored,
             position=stored and state.with_current_schema(stored),
             queued=(await measure(state, stored.end_lsn)).events if stored else 0,
@@ -63,8 +63,8 @@ async def _verify(state: PollState, positions: PositionStore) -> None:
 
 
 async def _with_missing(
-    state: PollState, found: Situation, stored: Position
-) -> Situation:
+    state: PollState, found: RecoveryAssessment, stored: Position
+) -> RecoveryAssessment:
     """Return ``found`` with the bounds of the rows that may be unpublished.
 
     Normally these are all rows. If the database was restored from a dump or copied, the

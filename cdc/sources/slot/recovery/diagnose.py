@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 
 from cdc.position import MismatchCause
 from cdc.position.diagnosis import RecoveryDiagnosis
+from cdc.recovery.assessment import RecoveryAssessment
 from cdc.recovery.other_server import has_last_row
-from cdc.recovery.situation import Situation
 from cdc.sources.slot.recovery.adopt import mismatch_of
 from cdc.sources.slot.recovery.completeness import deletes_rows, had_deletes
 from cdc.sources.slot.recovery.resnapshot_plan import plan_resnapshot
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 async def diagnose(
     config: RelayConfig, positions: PositionStore, bounds: Mapping[str, str]
-) -> Situation:
+) -> RecoveryAssessment:
     """Compare the server with the stored position, and return what is wrong.
 
     ``bounds`` holds the options, such as ``--since``, that select the rows if a
@@ -38,14 +38,14 @@ async def diagnose(
         known, server = state.position(), state.server
         if known is None and server.slot_at is None:
             reason = f"there is no usable slot {config.source.slot}, and no position"
-            found = Situation(
+            found = RecoveryAssessment(
                 diagnosis=RecoveryDiagnosis(
                     cause=MismatchCause.DROPPED, is_same_history=False
                 ),
                 reason=reason,
             )
         elif known is None:
-            return Situation()
+            return RecoveryAssessment()
         else:
             found = await _compared(state, known)
         if found.diagnosis.cause is None:
@@ -62,7 +62,7 @@ async def diagnose(
     )
 
 
-async def _compared(state: SlotState, known: Position) -> Situation:
+async def _compared(state: SlotState, known: Position) -> RecoveryAssessment:
     connection, config = state.connection, state.config
     mismatch = await mismatch_of(state, known)
     if mismatch is None:
@@ -74,7 +74,7 @@ async def _compared(state: SlotState, known: Position) -> Situation:
     if diagnosis.is_same_history and config.keep_s is None:
         tables = [table.oid for table in state.server.catalog.tables]
         deletes |= await had_deletes(connection, tables)
-    return Situation(
+    return RecoveryAssessment(
         diagnosis=replace(diagnosis, deletes_rows=deletes),
         reason=str(mismatch),
         stored=known,
@@ -84,10 +84,10 @@ async def _compared(state: SlotState, known: Position) -> Situation:
     )
 
 
-async def _with_matching_slot(state: SlotState, known: Position) -> Situation:
+async def _with_matching_slot(state: SlotState, known: Position) -> RecoveryAssessment:
     failed = known.recovery.failed
     if failed and not failed.is_decodable and known.end_lsn <= failed.commit_lsn:
-        return Situation(
+        return RecoveryAssessment(
             diagnosis=RecoveryDiagnosis(cause=MismatchCause.INVALIDATED),
             reason=f"the transaction that commits at {failed.commit_lsn} cannot be"
             " decoded",
@@ -96,4 +96,4 @@ async def _with_matching_slot(state: SlotState, known: Position) -> Situation:
         )
     # Only the stream can settle a doubt, and a starting relay lets it.
     position, doubt = await check_history(state, known)
-    return Situation(stored=known, position=None if doubt else position)
+    return RecoveryAssessment(stored=known, position=None if doubt else position)

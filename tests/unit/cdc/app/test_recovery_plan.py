@@ -5,8 +5,8 @@ from __future__ import annotations
 from cdc.app.recovery_plan import plan_facts, plan_lines
 from cdc.position import Outage
 from cdc.position.diagnosis import MismatchCause, RecoveryDiagnosis, Step
+from cdc.recovery.assessment import RecoveryAssessment
 from cdc.recovery.progress import Progress
-from cdc.recovery.situation import Situation
 from cdc.sources.recover import RecoveryPlan
 from slots.lsn import Lsn
 from tests.unit.cdc.position.positions import position
@@ -17,7 +17,7 @@ OUTAGE = Outage(Lsn(16), Lsn(16), 0, 60_000)
 def plan(cause: MismatchCause | None, step: Step) -> RecoveryPlan:
     stored = position().with_losses(outage=OUTAGE)
     return RecoveryPlan(
-        situation=Situation(
+        assessment=RecoveryAssessment(
             diagnosis=RecoveryDiagnosis(cause=cause), stored=stored, position=stored
         ),
         steps=(step,),

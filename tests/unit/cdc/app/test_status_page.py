@@ -11,7 +11,7 @@ from cdc.app.status_page import SENTENCES, relay_page
 from cdc.position import MismatchCause, SlotGone, SourceMismatch
 from cdc.relay.health import Evidence, Readiness, assess
 from cdc.relay_states import OPERATOR, State
-from cdc.sinks import Taken
+from cdc.sinks import TopicCount
 from cdc.sources.slot.watch import own_slot
 from slots.alarm_tracker import Alarms
 from slots.errors import ServerUnavailable
@@ -45,7 +45,7 @@ def page(
     *,
     mismatch: SourceMismatch | None = None,
     samples: list[tuple[float, Sample]] | None = None,
-    taken: Mapping[str, Taken] | None = None,
+    taken: Mapping[str, TopicCount] | None = None,
     view: View | None = None,
     limits: Limits | None = None,
     postgres_fails: bool = False,
@@ -215,8 +215,8 @@ def test_parked_events_are_shown_when_there_are_some() -> None:
 
 
 def test_topics_are_shown_by_name_with_their_latest_event() -> None:
-    few = {"b": Taken(1, NOW_S - 1), "a": Taken(12_345, NOW_S - 240)}
-    many = {f"t{number:02}": Taken(1, NOW_S - number) for number in range(25)}
+    few = {"b": TopicCount(1, NOW_S - 1), "a": TopicCount(12_345, NOW_S - 240)}
+    many = {f"t{number:02}": TopicCount(1, NOW_S - number) for number in range(25)}
 
     (table,) = page(taken=few).tables
     (longer,) = page(taken=many).tables

@@ -6,7 +6,7 @@ from cdc.position.record import DeletedRows, KnownLosses, LostTopic, Outage
 from cdc.position.record.losses import SkippedRows
 from cdc.relay.health import Activity, Evidence, Problem, assess, readiness
 from cdc.relay_states import OPERATOR, State
-from cdc.sinks.interface import Trouble
+from cdc.sinks.interface import DelayReason
 from slots.lsn import ZERO
 from slots.state import Finding, Kind, Level
 
@@ -86,7 +86,7 @@ def test_blocked_recovery_shows_what_it_waits_for_instead_of_why_it_started():
 
 @pytest.mark.parametrize("state", [STREAMING, State.RESNAPSHOT])
 def test_first_delay_is_shown_with_its_remedy_and_the_others_are_counted(state):
-    troubles = [Trouble("status 422", "park it"), "status 503", "status 403"]
+    troubles = [DelayReason("status 422", "park it"), "status 503", "status 403"]
 
     (problem,) = health_of(Activity(state=state, troubles=troubles)).problems
 

@@ -11,7 +11,7 @@ from cdc.check_result import Status, ok
 from cdc.errors import SettingsError, SinkUnavailable
 from cdc.outbox import EventBatch, check_topic
 from cdc.settings import Settings
-from cdc.sinks import AsksBeforeSending, Sink, Taken, remedies_of
+from cdc.sinks import AsksBeforeSending, Sink, TopicCount, remedies_of
 from cdc.sinks.custom import OwnSink, naming
 from cdc.sinks.kind import OutboxNaming
 from cdc.sinks.stores.position_table import TablePositions
@@ -108,9 +108,9 @@ def test_topic_counts_are_forwarded_if_the_sink_has_them(
     made_of: Callable[[Any], OwnSink],
 ) -> None:
     counts = MemorySink()
-    counts.taken = {"a": Taken(3, 1.0)}  # type: ignore[attr-defined]
+    counts.taken = {"a": TopicCount(3, 1.0)}  # type: ignore[attr-defined]
 
-    assert made_of(counts).taken == {"a": Taken(3, 1.0)}
+    assert made_of(counts).taken == {"a": TopicCount(3, 1.0)}
     assert made_of(Smallest()).taken == {}
 
 

@@ -1,7 +1,7 @@
 """The input for the plan of ``cdc recover``.
 
-A source describes what is wrong in a :class:`Situation`. The functions here count the
-events that the recovery would publish.
+A source describes what is wrong in a :class:`RecoveryAssessment`. The functions here
+count the events that the recovery would publish.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Situation:
+class RecoveryAssessment:
     """Whether a relay can continue, and which rows it may have missed.
 
     This is read without the relay's lock, so the relay may be running.
