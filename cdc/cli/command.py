@@ -13,13 +13,15 @@ from typing import NoReturn
 import typer
 
 from cdc.cli import (
+    adopt,
     audit,
     delayed,
     destroy,
     parked,
     prune,
     recover,
-    repair,
+    replay,
+    resnapshot,
     run,
     runbook,
     status,
@@ -51,7 +53,9 @@ app.add_typer(audit.commands)
 app.add_typer(trace.commands)
 app.add_typer(runbook.commands)
 app.add_typer(recover.commands)
-app.add_typer(repair.commands)
+app.add_typer(adopt.commands)
+app.add_typer(resnapshot.commands)
+app.add_typer(replay.commands)
 app.add_typer(prune.commands)
 app.add_typer(parked.commands)
 app.add_typer(delayed.commands)

@@ -8,7 +8,7 @@ import typer
 
 from cdc.cli.allocator import pin_mmap_threshold
 from cdc.cli.output import print_json
-from cdc.cli.repair import Park, Wait, bounds_of, settings_with, wait_seconds
+from cdc.cli.recovery_options import Park, Wait, bounds_of, settings_with, wait_seconds
 from cdc.cli.startup import (
     DryRun,
     Json,

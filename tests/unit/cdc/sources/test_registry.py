@@ -23,7 +23,8 @@ MAY_IMPORT = {
     # The `relay` fixture always polls, so that tests need no `wal_level = logical`.
     "testing/pytest.py": {"polling"},
     # `cdc resnapshot`, and remedies for states that only a slot can be in.
-    "cli/repair.py": {"slot"},
+    "cli/replay.py": {"slot"},
+    "cli/resnapshot.py": {"slot"},
     "sources/recover.py": {"slot"},
     "app/service.py": {"slot"},
 }

@@ -1,0 +1,159 @@
+"""``cdc replay``."""
+
+from __future__ import annotations
+
+import codecs
+import sys
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from cdc.cli.allocator import pin_mmap_threshold
+from cdc.cli.output import print_json
+from cdc.cli.recovery_options import (
+    Park,
+    progress_output,
+    settings_with,
+    with_relays_paused,
+)
+from cdc.cli.startup import (
+    DryRun,
+    Json,
+    Yes,
+    run_to_end,
+    tune_garbage_collector,
+)
+from cdc.cli.unattended import ask_or_warn
+from cdc.errors import ExitCode, SettingsError
+from slots.program import echo
+from slots.text import counted
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from cdc.recovery.progress import Progress
+    from cdc.recovery.replay import ReplayRequest
+
+commands = typer.Typer()
+
+
+@commands.command(epilog="Example: cdc replay --since 2026-01-31T12:00Z --key order-17")
+def replay(
+    since: Annotated[
+        str | None,
+        typer.Option(
+            metavar="TIME|ID|LSN", help="Only rows since this time, id or LSN."
+        ),
+    ] = None,
+    until: Annotated[
+        str | None,
+        typer.Option(
+            metavar="TIME|ID",
+            help="Only rows up to this time or id. A date means 00:00 UTC.",
+        ),
+    ] = None,
+    key: Annotated[
+        str | None,
+        typer.Option("--key", metavar="KEY", help="Only rows with this key."),
+    ] = None,
+    ids: Annotated[
+        list[str] | None,
+        typer.Option("--id", metavar="ID", help="Only this event. Can be repeated."),
+    ] = None,
+    ids_from: Annotated[
+        str | None,
+        typer.Option(
+            metavar="FILE", help="Read ids, one per line; - is standard input."
+        ),
+    ] = None,
+    table: Annotated[
+        str | None, typer.Option(metavar="NAME", help="Only rows of this outbox table.")
+    ] = None,
+    unproven: Annotated[
+        bool,
+        typer.Option(
+            "--unproven",
+            help="Only rows that were skipped or may never have been published, which"
+            " `cdc prune` keeps. Running relays pause meanwhile.",
+        ),
+    ] = False,
+    park: Park = False,
+    dry_run: DryRun = False,
+    yes: Yes = False,
+    as_json: Json = False,
+) -> None:
+    """Publish rows of the outbox table again.
+
+    The records have the header cdc.replay.
+    """
+    from cdc.recovery.replay import ReplayRequest
+    from cdc.recovery.replay import replay as publish_again
+    from cdc.sources.registry import source_of
+    from cdc.wiring import relay_of, sink_of
+
+    if ids_from is not None:
+        ids = [*(ids or ()), *_read_ids(ids_from)]
+    request = ReplayRequest(
+        since=since,
+        until=until,
+        key=key,
+        ids=ids,
+        table=table,
+        unproven=unproven,
+        dry_run=dry_run,
+    )
+    request.check()
+    settings = settings_with(park=park)
+    if not dry_run:
+        ask_or_warn("Publish these rows again?", yes=yes)
+    tune_garbage_collector()
+    pin_mmap_threshold()
+    with progress_output(settings, "replay", as_json=as_json) as on_progress:
+        run_id, progress = run_to_end(
+            publish_again(
+                relay_of(settings),
+                sink_of(settings),
+                request,
+                on_progress,
+                unproven=lambda run: with_relays_paused(
+                    settings, partial(source_of(settings).replay_unproven, run)
+                ),
+            )
+        )
+    if as_json:
+        print_json({"run_id": run_id, "dry_run": dry_run} | progress.facts())
+    else:
+        echo(*_replay_lines(request, run_id, progress))
+    if ids and progress.withheld:
+        raise typer.Exit(int(ExitCode.UNACKNOWLEDGED))
+
+
+def _replay_lines(
+    request: ReplayRequest, run_id: str, progress: Progress
+) -> Iterator[str]:
+    from cdc.sources.slot.recovery.automatic_resnapshot import withheld_lines
+    from cdc.table.snapshot.bounds import is_date
+
+    verb = "would be published" if request.dry_run else "published"
+    yield f"{counted(progress.published, 'row')} {verb}, {progress.size_bytes} bytes"
+    if progress.present:
+        yield f"{counted(progress.present, 'row')} already in the sink"
+    yield from withheld_lines(progress)
+    if not progress.total and not request.unproven:
+        yield f"no row matches {request.described()}"
+    if is_date(request.until or ""):
+        yield f"--until {request.until} means 00:00 UTC: that day is not included"
+    if progress.published and not request.dry_run:
+        yield f"each has the header cdc.replay: {run_id}"
+
+
+def _read_ids(path: str) -> list[str]:
+    try:
+        data = sys.stdin.buffer.read() if path == "-" else Path(path).read_bytes()
+        is_wide = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+        lines = data.decode("utf-16" if is_wide else "utf-8-sig").split("\n")
+    except (OSError, UnicodeError) as exc:
+        raise SettingsError(f"--ids-from {path}: {exc}") from None
+    return [line.strip() for line in lines if line.strip()]
