@@ -13,6 +13,7 @@ from enum import Enum, auto
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from cdc.position.record.coverage import COPIED
+from cdc.recovery.compaction.copy_index import CopyIndex, LastRecord
 from cdc.recovery.compaction.uncertain_order import (
     is_doubted_by_restart,
     is_order_uncertain,
@@ -21,7 +22,6 @@ from cdc.recovery.compaction.uncertain_order import (
     may_precede,
     sort_keys,
 )
-from cdc.table.snapshot.inserts import Insert
 from cdc.wal import xids
 
 if TYPE_CHECKING:
@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from cdc.position import Gap
     from cdc.recovery.disk_set import DiskSet
     from cdc.sinks import Record
+    from cdc.table.snapshot.inserts import Insert
 
 
 class Origin(Enum):
@@ -122,37 +123,21 @@ class Copies:
         selects_gaps: bool = False,
         selects_unpolled: bool = False,
     ) -> None:
-        self._known = known
+        self._index = CopyIndex(known)
         self._gaps = gaps
         self._horizon = horizon or 0
         self._selects_gaps = selects_gaps
         self._selects_unpolled = selects_unpolled
-        self._has_rows = False
 
     def note_row(self, row: Insert) -> None:
         """Remember a row whose ``txid`` may be copied, or another row of its key."""
-        known = self._known
-        self._has_rows = True
-        keys = self._keys_by_table(row.event_id) | {row.table: row.key_hash}
-        known.put(("keys", row.event_id), [*keys.items()])
-        known.put(("row", row.key_hash, row.event_id), [*row])
-        if row.may_be_copy:
-            known.put(("copy", row.table, row.event_id, row.xid), [*row])
-        highest = "seq", row.key_hash, xids.truncated(row.xid)
-        known.set(highest, max(row.seq, known.count(highest)))
-        known.add([("twins", row.key_hash, row.xid, row.seq)])
+        self._index.add_row(row)
 
     def note_last(self, topic: str, last: Record | Event, xid: int = 0) -> None:
         """Remember a key's latest record; ``xid`` is 0 unless it was streamed."""
-        if not self._has_rows:
-            return
-        facts = [last.event_id, xid, last.timestamp_ms]
-        self._known.put(("record", topic, last.key), facts)
-        # A record does not name its table, so it counts for each that has its id.
-        for row in self._rows_by_table(last.event_id).values():
-            newest = "newest", row.key_hash, topic, last.key
-            before = self._known.get(newest) or sort_keys(row)
-            self._known.put(newest, [*map(max, before, sort_keys(row))])
+        if self._index.has_rows:
+            record = LastRecord(last.event_id, xid, last.timestamp_ms)
+            self._index.add_record(topic, last.key, record)
 
     def may_misplace(self, table: str, event: Event) -> bool:
         """Return whether it is unclear if this row is newer than its key's records.
@@ -160,9 +145,9 @@ class Copies:
         Recovery sorts rows by ``txid`` and ``seq``. That order can be wrong if one of
         the key's rows has a copied ``txid``, or the sequence of ``seq`` was restarted.
         """
-        if not self._has_rows:
+        if not self._index.has_rows:
             return False
-        row = self._rows_by_table(event.event_id).get(table)
+        row = self._index.rows_by_table(event.event_id).get(table)
         return row is not None and self._is_in_doubt(row, event)
 
     def compare(self, table: str, event: Event, xid: int) -> Comparison | None:
@@ -171,56 +156,42 @@ class Copies:
         Returns None if the ``txid`` cannot have been copied, if the key has no record,
         or if its last record has this row's id.
         """
-        known = self._known
-        row = self._has_rows and self._row("copy", table, event.event_id, xid)
-        if not row or not (record := known.get(("record", event.topic, event.key))):
+        index = self._index
+        row = index.has_rows and index.possible_copy(table, event.event_id, xid)
+        if not row or not (record := index.last_record(event)):
             return None
-        last_id, last_xid, record_ms = record
-        if last_id == event.event_id:
+        if record.event_id == event.event_id:
             return None
-        last = self._row("row", row.key_hash, last_id)
-        last_ms = last.created_ms if last else record_ms
-        streamed_ms = record_ms if last_xid else 0
+        last = index.row(row.key_hash, record.event_id)
+        last_ms = last.created_ms if last else record.timestamp_ms
         return Comparison(
             self._origin(row),
             has_higher_seq=row.seq > last.seq if last and row.seq != last.seq else None,
             later_ms=row.created_ms - last_ms if last_ms > 0 else 0,
-            began_earlier=bool(last_xid) and xids.precedes(row.written_by, last_xid),
-            is_overlapped=bool(last and may_precede(row, last, streamed_ms)),
-            looks_older=bool(last and looks_older(row, last, streamed_ms)),
+            began_earlier=bool(record.xid)
+            and xids.precedes(row.written_by, record.xid),
+            is_overlapped=bool(last and may_precede(row, last, record.committed_ms)),
+            looks_older=bool(last and looks_older(row, last, record.committed_ms)),
             copied_by=row.written_by,
-            has_successor=known.count(("seq", row.key_hash, last_xid)) >= row.seq,
-            has_twin=known.count(("twins", row.key_hash, xid, row.seq)) > 1,
+            has_successor=index.highest_seq(row.key_hash, record.xid) >= row.seq,
+            has_twin=index.has_twin(row),
         )
 
     def _is_in_doubt(self, row: Insert, event: Event) -> bool:
-        key = event.topic, event.key
-        if not (newest := self._known.get(("newest", row.key_hash, *key))):
+        record = self._index.last_record(event)
+        newest = self._index.newest_published(row.key_hash, event)
+        if record is None or not newest:
             return False
         if is_order_uncertain(sort_keys(row), newest):
             return True
-        last_id, last_xid, record_ms = self._known.get(("record", *key))
-        if (last := self._row("row", row.key_hash, last_id)) is None:
+        if (last := self._index.row(row.key_hash, record.event_id)) is None:
             return False
-        committed_ms = record_ms if last_xid else 0
+        committed_ms = record.committed_ms
         if is_doubted_by_restart(row, last, committed_ms):
             return True
         return may_follow(
             row, last, is_passed=self._is_passed(row), committed_ms=committed_ms
         ) or may_follow(last, row, is_passed=self._is_passed(last))
-
-    def _keys_by_table(self, event_id: str) -> dict[str, int]:
-        return dict(self._known.get(("keys", event_id)))
-
-    def _rows_by_table(self, event_id: str) -> dict[str, Insert]:
-        return {
-            table: Insert._make(self._known.get(("row", key_hash, event_id)))
-            for table, key_hash in self._keys_by_table(event_id).items()
-        }
-
-    def _row(self, *member: str | int) -> Insert | None:
-        noted = self._known.get(member)
-        return Insert._make(noted) if noted else None
 
     def _is_passed(self, row: Insert) -> bool:
         return self._origin(row) in _PASSED

@@ -1,0 +1,101 @@
+"""Looks up the rows and records that ``copies`` compares.
+
+A table can have any number of them, so they are kept on disk.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple
+
+from cdc.recovery.compaction.uncertain_order import sort_keys
+from cdc.table.snapshot.inserts import Insert
+from cdc.wal import xids
+
+if TYPE_CHECKING:
+    from cdc.outbox import Event
+    from cdc.recovery.compaction.uncertain_order import SortKeys
+    from cdc.recovery.disk_set import DiskSet, Member
+
+
+class LastRecord(NamedTuple):
+    """The latest record of a key in a topic; ``xid`` is 0 unless it was streamed."""
+
+    event_id: str
+    xid: int
+    timestamp_ms: int
+
+    @property
+    def committed_ms(self) -> int:
+        """Its commit time; 0 for a replayed record, whose timestamp is later."""
+        return self.timestamp_ms if self.xid else 0
+
+
+class CopyIndex:
+    """Indexes outbox rows by id and key, and a topic's last record of each key."""
+
+    def __init__(self, known: DiskSet) -> None:
+        self._known = known
+        self.has_rows = False
+
+    def add_row(self, row: Insert) -> None:
+        """Index an outbox row."""
+        known, self.has_rows = self._known, True
+        keys = self._keys_by_table(row.event_id) | {row.table: row.key_hash}
+        known.put(("keys", row.event_id), [*keys.items()])
+        known.put(("row", row.key_hash, row.event_id), [*row])
+        if row.may_be_copy:
+            known.put(("copy", row.table, row.event_id, row.xid), [*row])
+        highest = "seq", row.key_hash, xids.truncated(row.xid)
+        known.set(highest, max(row.seq, known.count(highest)))
+        known.add([("twins", row.key_hash, row.xid, row.seq)])
+
+    def add_record(self, topic: str, key: bytes | None, record: LastRecord) -> None:
+        """Replace a key's last record. All rows must have been added before."""
+        self._known.put(("record", topic, key), [*record])
+        # A record does not name its table, so it counts for each that has its id.
+        for row in self.rows_by_table(record.event_id).values():
+            newest = "newest", row.key_hash, topic, key
+            before = self._known.get(newest) or sort_keys(row)
+            self._known.put(newest, [*map(max, before, sort_keys(row))])
+
+    def rows_by_table(self, event_id: str) -> dict[str, Insert]:
+        """Return each table's row with this id."""
+        return {
+            table: Insert._make(self._known.get(("row", key_hash, event_id)))
+            for table, key_hash in self._keys_by_table(event_id).items()
+        }
+
+    def row(self, key_hash: int, event_id: str) -> Insert | None:
+        """Return the row with this key and id, if the table still has it."""
+        return self._insert(("row", key_hash, event_id))
+
+    def possible_copy(self, table: str, event_id: str, txid: int) -> Insert | None:
+        """Return this row, unless its ``txid`` is known to be its own."""
+        return self._insert(("copy", table, event_id, txid))
+
+    def last_record(self, event: Event) -> LastRecord | None:
+        """Return the latest record with an event's topic and key."""
+        values = self._known.get(("record", event.topic, event.key))
+        return LastRecord._make(values) if values else None
+
+    def newest_published(self, key_hash: int, event: Event) -> SortKeys:
+        """Return the highest sort keys among the published rows of an event's key.
+
+        The list is empty if none of the key's rows has a record.
+        """
+        return self._known.get(("newest", key_hash, event.topic, event.key))
+
+    def highest_seq(self, key_hash: int, xid: int) -> int:
+        """Return the highest ``seq`` of a key's rows with this 32-bit xid, or 0."""
+        return self._known.count(("seq", key_hash, xid))
+
+    def has_twin(self, row: Insert) -> bool:
+        """Return whether another row has the same key, ``txid`` and ``seq``."""
+        return self._known.count(("twins", row.key_hash, row.xid, row.seq)) > 1
+
+    def _keys_by_table(self, event_id: str) -> dict[str, int]:
+        return dict(self._known.get(("keys", event_id)))
+
+    def _insert(self, member: Member) -> Insert | None:
+        values = self._known.get(member)
+        return Insert._make(values) if values else None
