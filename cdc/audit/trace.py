@@ -195,7 +195,7 @@ class Trace:
                 continue
             event.reason = f"the relay has stopped: {stop.reason}"
             event.remedy = stop.remedy
-            if stop.is_at_row(event.table, event.id):
+            if stop.is_at_row(event.table or "", event.id):
                 event.state = REJECTED
                 event.reason = f"the relay has stopped at this event: {stop.reason}"
 
