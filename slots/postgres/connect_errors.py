@@ -202,6 +202,8 @@ def refusal_codes(conninfo: str, text: str, *, limit_s: float) -> list[str]:
     protocol trace contains the code. The result is empty if no server responded, or if
     the client does not run on Linux and so cannot trace. ``text`` is the original
     failure's message, and ``limit_s`` bounds the whole call.
+
+    Before version 18, libpq does not trace a failure during authentication.
     """
     codes = _known.get(text)
     if codes is None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+from contextlib import ExitStack
 from dataclasses import replace
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any, Final, cast
@@ -20,7 +21,12 @@ from psycopg.types.json import set_json_loads
 from psycopg.types.string import TextLoader
 
 from slots.postgres.connect_errors import refusal, refusal_codes
-from slots.postgres.connection import LOCK_LIMIT_S, STATEMENT_LIMIT_S, Connection
+from slots.postgres.connection import (
+    LOCK_LIMIT_S,
+    STATEMENT_LIMIT_S,
+    Connection,
+    keeping_cancellation,
+)
 from slots.postgres.pooled import PooledConnection
 from slots.postgres.primaries import ANSWER_LIMIT_S, host_list
 from slots.postgres.system_roots import system_roots
@@ -225,12 +231,16 @@ async def _open(
 ) -> Connection:
     is_pooled = target.may_be_pooled and not replication
     conninfo = make_conninfo("", **parts)
+    kind = PooledConnection if is_pooled else Connection
+    threshold = None if replication or is_pooled else _PREPARED_AFTER
     try:
-        connection = await (PooledConnection if is_pooled else Connection).connect(
-            conninfo,
-            autocommit=True,
-            prepare_threshold=None if replication or is_pooled else _PREPARED_AFTER,
-        )
+        with ExitStack() as if_cancelled:
+            with keeping_cancellation():
+                connection = await kind.connect(
+                    conninfo, autocommit=True, prepare_threshold=threshold
+                )
+                if_cancelled.callback(connection.pgconn.finish)
+            if_cancelled.pop_all()
     except psycopg.Error as exc:
         # Raise outside this block. Otherwise psycopg's error, which may quote a secret,
         # would be attached to ours as its context.

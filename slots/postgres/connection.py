@@ -158,6 +158,10 @@ class Connection(psycopg.AsyncConnection[TupleRow]):
 
     async def wait(self, gen: PQGen[T], *_args: Any, **_kwargs: Any) -> T:
         """Wait as psycopg does, but with a timeout and prompt cancellation."""
+        with keeping_cancellation():
+            return await self._wait(gen)
+
+    async def _wait(self, gen: PQGen[T]) -> T:
         loop = asyncio.get_running_loop()
         cutting = loop.call_later(self.limit_s, cut, self) if self.limit_s else None
         try:
@@ -191,6 +195,22 @@ class Connection(psycopg.AsyncConnection[TupleRow]):
         except BaseException:
             self.pgconn.finish()
             raise
+
+
+@contextmanager
+def keeping_cancellation() -> Iterator[None]:
+    """Raise CancelledError if the block has swallowed a cancellation of this task.
+
+    Older releases of psycopg wait with ``asyncio.wait_for()``. On Python 3.11, that
+    ignores a cancellation which arrives together with the server's answer.
+    """
+    task = asyncio.current_task()
+    before = task.cancelling() if task else 0
+    try:
+        yield
+    finally:
+        if task and task.cancelling() > before:
+            raise asyncio.CancelledError
 
 
 def cut(connection: Connection) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import select
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -153,6 +154,23 @@ async def test_cancelled_query_stops_on_server_and_frees_connection(
                 await asking
 
         assert await connection.row("SELECT 1") == (1,)
+
+
+async def test_cancellation_that_coincides_with_the_answer_is_not_lost(source_of):
+    target = target_of(await source_of("18"))
+    for iterations in range(6):
+        async with await connect(target) as connection:
+            asking = asyncio.create_task(connection.run("SELECT pg_sleep(0.05)"))
+            while not asking.done() and not connection.pgconn.is_busy():  # noqa: ASYNC110
+                await asyncio.sleep(0)
+            select.select([connection.pgconn.socket], [], [], 5)
+            for _ in range(iterations):
+                await asyncio.sleep(0)
+
+            was_running = asking.cancel()
+            await asyncio.wait([asking])
+
+        assert asking.cancelled() == was_running
 
 
 async def test_cancellation_is_prompt_with_unresponsive_server(

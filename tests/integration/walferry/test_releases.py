@@ -1,9 +1,10 @@
-"""The library works with the oldest supported release of each integration."""
+"""The library and the relay work with the oldest releases that they support."""
 
 from __future__ import annotations
 
 import asyncio
 import os
+import re
 import sys
 from pathlib import Path
 
@@ -51,6 +52,19 @@ async def test_library_works_with_other_dependency_versions(
     tests = [str(Path(__file__).with_name(f"test_{name}.py")) for name in TESTS]
 
     assert await run("pytest", *options, *tests, PYTHONPATH=folder) == 0
+
+
+@pytest.mark.matrix
+@pytest.mark.timeout(900)
+async def test_relay_works_with_the_oldest_psycopg(tmp_path):
+    project = (ROOT / "pyproject.toml").read_text()
+    floor = re.search(r"psycopg\[binary\]>=([\d.]+)", project)[1]
+    releases, folder = (f"psycopg=={floor}", f"psycopg-binary=={floor}"), str(tmp_path)
+    assert await run("pip", "install", "-q", "--no-deps", "-t", folder, *releases) == 0
+    names = "slots/test_connect", "slots/test_time_limits", "recovery/test_recover"
+    tests = [f"tests/integration/{name}.py" for name in names]
+
+    assert await run("pytest", "-q", "-m", "not slow", *tests, PYTHONPATH=folder) == 0
 
 
 async def run(module: str, *arguments: str, **environment: str) -> int:
