@@ -44,11 +44,11 @@ async def audit_outbox(
     request: AuditRequest,
     on_progress: Callable[[str, int, int], None] = lambda *_: None,
 ) -> Report:
-    """Run an audit, and return its report.
+    """Compare the outbox rows with the sink's records, and return the report.
 
     The state file of an incremental audit is not updated if a row violates the delivery
-    guarantee, or may be either lost or merely old. The next audit then checks the same
-    rows again.
+    guarantee, or if the audit cannot tell whether an absent event is lost or merely
+    old. The next audit then checks the same rows again.
     """
     config, sink = relay_of(settings), sink_of(settings)
     reader = sink.record_reader

@@ -156,7 +156,8 @@ def is_shown(event: object) -> bool:
 class ConsoleLines:
     """Renders log events; the last processor in the structlog chain.
 
-    A retry that fails for the same reason is abbreviated.
+    If a retry fails for the same reason as the last one, its line only says "Still
+    failing" and when the next attempt is.
     """
 
     def __init__(self, *, colours: bool) -> None:

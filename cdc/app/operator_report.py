@@ -17,9 +17,10 @@ _TIME: Final = "%Y-%m-%d %H:%M:%S UTC"
 
 
 def screen(found: SourceMismatch, *, now_ms: int) -> list[str]:
-    """Return the report: what happened, when, what may be missing, and what to do.
+    """Return the report for a relay whose stored position does not match Postgres.
 
-    ``now_ms`` is the current Unix time, used to compute the WAL rate.
+    Its lines say what happened, when, what may be missing, and what to do. ``now_ms``
+    is the current Unix time, used to compute the WAL rate.
     """
     lines = [f"walferry stopped: {found}", ""]
     lines += [f"  {name:14}  {fact}" for name, fact in facts(found, now_ms).items()]
@@ -30,7 +31,10 @@ def screen(found: SourceMismatch, *, now_ms: int) -> list[str]:
 
 
 def facts(found: SourceMismatch, now_ms: int) -> dict[str, str]:
-    """Return the report's lines by label: the last position, and what may be lost."""
+    """Return the details of a mismatch between the stored position and Postgres.
+
+    The keys are labels for the operator, such as "last position" and "may be missing".
+    """
     position = found.position
     left_at = datetime.fromtimestamp(position.stored_at_ms / 1000, UTC)
     return {

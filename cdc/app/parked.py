@@ -42,10 +42,13 @@ _LARGE: Final = ("value", "row", "headers", "partition_key")
 
 
 class ParkedEvents:
-    """The parked and skipped events of a relay, which may be running.
+    """Lists, retries and discards the events that a relay could not deliver.
 
-    Events are named by position or id; no name means all. Raises SettingsError for an
-    unknown name, and for a sink without a parking store.
+    A parked event is stored for a later retry; a skipped one is only recorded. The
+    relay may be running meanwhile.
+
+    A method's ``names`` are event positions or ids; if empty, all events are selected.
+    Raises SettingsError for an unknown name, and for a sink without a parking store.
     """
 
     def __init__(self, config: RelayConfig, sink: Sink) -> None:
@@ -89,7 +92,10 @@ class ParkedEvents:
             return found
 
     async def park(self, position: str) -> None:
-        """Ask the relay to park the event at ``position``, at which it has stopped."""
+        """Ask the relay to set aside the event that stopped it, for a later retry.
+
+        ``position`` is that event's position, as printed in the relay's error.
+        """
         try:
             EventPosition.parse(position)
         except ValueError:
@@ -104,7 +110,10 @@ class ParkedEvents:
             await self._request("park", [position], reason=reason)
 
     async def park_waiting(self, wait_s: float) -> None:
-        """Ask a running recovery to park the events that it is waiting for."""
+        """Ask a running recovery to set aside the events that it cannot deliver.
+
+        Raises SettingsError if no recovery answers within ``wait_s``.
+        """
         await self._place.make()
         async with self._store as store:
             name = _request_name()
@@ -164,7 +173,7 @@ class ParkedEvents:
             return result | await self._answer(requests, retried, wait_s)
 
     def _with_same_keys(self, found: list[Entry]) -> set[str]:
-        """Return the positions of these events, and of the others with their keys."""
+        """Return the positions of ``found`` and of parked events with the same keys."""
         keys, parked = {entry.key for entry in found} - {None}, self._store.log.events
         others = {at for at, head in parked.items() if head.key in keys}
         return others | {entry.position for entry in found}
@@ -184,7 +193,12 @@ class ParkedEvents:
     async def _correct(
         self, outcomes: Outcomes, retried: set[str], *, as_parked: bool
     ) -> dict[str, Any]:
-        """Store the rows that have changed since their events were parked."""
+        """Store the outbox rows that were edited since parking, for a retry to use.
+
+        ``retried`` holds the events' positions. With ``as_parked``, stored edits are
+        removed instead. Returns the entries ``corrected`` and ``not_compared`` of
+        :meth:`ask`'s result.
+        """
         store, epoch = self._store, outcomes.position.epoch if outcomes.position else 0
         # Keep the corrections of an interrupted retry: they determine the topic in
         # which the relay looks for the events that it already sent.
@@ -214,7 +228,11 @@ class ParkedEvents:
     async def _request(
         self, what: str, positions: list[str], **members: str
     ) -> set[str]:
-        """Store requests; return their names."""
+        """Ask the relay to park, retry or discard events, through the parking store.
+
+        A long list of positions is split into several requests. Returns the names under
+        which the requests are stored.
+        """
         requests = {
             _request_name(): orjson.dumps(
                 {
@@ -232,10 +250,12 @@ class ParkedEvents:
     async def _answer(
         self, names: set[str], retried: set[str], wait_s: float
     ) -> dict[str, Any]:
-        """Wait for the relay's answers to all of these requests.
+        """Wait for the relay to answer each request in ``names``; merge the answers.
 
-        They list only the events that were named. The others of ``retried`` count as
-        done if they leave the store meanwhile.
+        The result has ``done`` and ``left`` as in :meth:`ask`, or ``waits`` after a
+        timeout. A retry also delivers other events with the same keys, which the
+        answers omit. So a position in ``retried`` also counts as done if its event
+        leaves the parking store meanwhile.
         """
         store, answers = self._store, {}
         done: set[str] = set()

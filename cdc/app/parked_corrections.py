@@ -30,12 +30,11 @@ if TYPE_CHECKING:
 async def corrections_of(
     config: RelayConfig, documents: Sequence[bytes], epoch: int
 ) -> tuple[dict[str, bytes], dict[str, str]]:
-    """Compare parked events with their rows.
+    """Find the parked events whose outbox rows were edited after parking.
 
-    Returns:
-        Documents for the rows that have changed, by position; and for the events
-        whose row cannot be used, the reason.
-
+    ``documents`` are the events' JSON entries in the parking store. Returns two
+    dictionaries by event position: a new entry for each edited row, and the reason for
+    each row that cannot be used.
     """
     parked = [orjson.loads(document) for document in documents]
     rows: dict[str, list[tuple[RowMapper, Values]]] = {}

@@ -24,7 +24,10 @@ _ANSWER_LIMIT_S: Final = 10.0
 
 
 class PrimaryWatch:
-    """Keeps ``split_brains`` up to date, with one for each server to shut down."""
+    """Periodically checks whether several of the DSN's hosts act as the primary.
+
+    ``split_brains`` has an entry for each server that should be shut down.
+    """
 
     def __init__(self, target: Target, interval_s: float) -> None:
         self._target = target
@@ -32,7 +35,7 @@ class PrimaryWatch:
         self.split_brains: list[SplitBrain] = []
 
     async def run(self) -> NoReturn:
-        """Ask the hosts at each interval, until cancelled."""
+        """Check the DSN's hosts for a second primary periodically, until cancelled."""
         while True:
             with suppress(BadConnectionSettings):  # the next session reports that
                 self.split_brains = await find_split_brains(

@@ -92,7 +92,10 @@ class Sample(NamedTuple):
 
 
 class RecentProgress:
-    """Keeps recent samples, so that the status page has charts when first opened."""
+    """Keeps five minutes of throughput and latency for the status page's charts.
+
+    The charts therefore have data when the page is first opened.
+    """
 
     def __init__(
         self, runtime: RuntimeState, clock: Callable[[], float] = time.monotonic
@@ -103,7 +106,7 @@ class RecentProgress:
         self._samples: deque[Sample] = deque(maxlen=_SAMPLES)
 
     async def run(self) -> NoReturn:
-        """Take samples until cancelled."""
+        """Measure throughput and latency every two seconds, until cancelled."""
         while True:
             await asyncio.sleep(_SAMPLE_S)
             self.take()

@@ -27,7 +27,7 @@ _NOT_AS_LEFT: Final = "The database is not as the relay left it"
 
 
 def plan_facts(plan: RecoveryPlan) -> dict[str, object]:
-    """Return a plan as JSON members."""
+    """Return a recovery plan as a dictionary, for ``cdc recover --json``."""
     found, counts = plan.assessment, plan.counts
     return {
         "cause": found.diagnosis.cause,

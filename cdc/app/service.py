@@ -93,9 +93,10 @@ async def run_relay(settings: Settings) -> ExitCode:
 
 
 class Service:
-    """A supervisor with its HTTP endpoint and background tasks.
+    """Runs the relay's retry loop, with its HTTP endpoint and background tasks.
 
-    With an endpoint, or with ``parks``, it waits for an operator instead of ending.
+    After an error that needs an operator, the service normally ends. If the endpoint is
+    configured or ``parks`` is set, it stays up and waits instead.
     """
 
     def __init__(
@@ -210,7 +211,7 @@ class Service:
             return code
 
     async def _record_late_stop(self) -> None:
-        """Store why the relay stopped, if its last streaming session has not.
+        """Store why the relay stopped, unless its last session already stored that.
 
         Skipped if a second signal has forced an immediate exit.
         """
@@ -274,7 +275,10 @@ class Service:
         )
 
     async def _keep_watching(self, watch: SourceWatch) -> NoReturn:
-        """Monitor the source until cancelled; a bug here must not stop the relay."""
+        """Monitor the replication slot or the polling backlog, until cancelled.
+
+        Exceptions are only logged, because a bug here must not stop the relay.
+        """
         try:
             while True:
                 pause_s = interval_s = self._settings.alarms.interval_s
@@ -288,7 +292,10 @@ class Service:
             await watch.close()
 
     async def _poll_source(self, watch: SourceWatch) -> bool:
-        """Poll the source unless this is a standby; return False during startup."""
+        """Check the slot or the polling backlog once, unless this relay is a standby.
+
+        Returns False, without checking, if the relay is still starting.
+        """
         match self.supervisor.state:
             case State.STARTING:
                 # This process may yet become a standby, and only the leader sends
@@ -418,14 +425,18 @@ class Service:
         }
 
     def _heartbeat(self) -> dict[str, object]:
-        """Return the status for ``cdc status``, which cannot see stalled pruning."""
+        """Return the status that this process reports to ``cdc status``.
+
+        If the relay streams normally but pruning has stalled, the stall is given as the
+        reason, because the command cannot detect it by itself.
+        """
         status, stall = self.status(), self._pruning and self._pruning.alarm()
         if stall and status["reason"] == State.STREAMING:
             status |= {"reason": stall.text, "remedy": stall.remedy}
         return status
 
     def page(self, watch: SourceWatch) -> Page:
-        """Build the status page, using the monitor's latest sample."""
+        """Build the status page, with the slot or backlog as ``watch`` last saw it."""
         failure, sink = self.supervisor.failure, self._sink
         return relay_page(
             self.status(),

@@ -49,8 +49,9 @@ class LastOfKey(NamedTuple):
 class Explanation(NamedTuple):
     """Why the sink has no record of an event.
 
-    ``is_in_doubt`` means that the verdict holds only if the row is old and was updated
-    later. If the row is as new as it looks, the event is lost.
+    ``is_in_doubt`` means that the row was last written too recently for retention or
+    compaction to explain the absence. If that write was an UPDATE of an old row, the
+    verdict holds. If it was the INSERT, the event is lost.
     """
 
     verdict: Verdict
@@ -90,7 +91,7 @@ class Retention:
         xid: int,
         earliest_ms: Callable[[int], int],
     ) -> Explanation:
-        """Like :meth:`explain`, for a row that transaction ``xid`` may have updated.
+        """Explain an absent event whose row transaction ``xid`` may have updated.
 
         The row's time may be that of the UPDATE, so the INSERT may be much older. The
         event is judged for both extremes: inserted by ``xid``, and inserted as early as
@@ -114,7 +115,10 @@ class Retention:
         )
 
     def may_be_compacted(self, event: Absent, lasts: Iterable[LastOfKey]) -> bool:
-        """Return whether a later record or a tombstone can have replaced the event."""
+        """Return whether log compaction may have removed the event's record.
+
+        ``lasts`` holds the last record of the event's key in each partition.
+        """
         if not self.cleanup.may_compact:
             return False
         if lasts := list(lasts):

@@ -63,7 +63,7 @@ class BlindSpots:
         self._overdue = 0
 
     def add(self, verdict: Verdict, row: Row, *, is_in_doubt: bool) -> None:
-        """Count a row's verdict.
+        """Count a row if its verdict leaves open whether its event was delivered.
 
         ``is_in_doubt`` means that the row's event is lost, unless the row is old and
         only looks new because it was updated.
@@ -78,11 +78,18 @@ class BlindSpots:
 
     @property
     def in_doubt(self) -> int:
-        """The number of rows without a record that may be lost or merely old."""
+        """The number of rows that have no sink record and an unknown insert time.
+
+        The audit cannot tell whether their events are lost or merely old.
+        """
         return self._undated.total()
 
     def problems(self, tables: Sequence[str], column: str) -> Iterator[Problem]:
-        """Yield each reason why the audit is inconclusive; names are quoted for SQL."""
+        """Yield each reason why the audit is inconclusive, with a remedy.
+
+        ``tables`` and ``column`` are the SQL-quoted names of the outbox tables and
+        their creation time column, for the ``ALTER TABLE`` that a remedy suggests.
+        """
         unchecked = +self._unchecked
         if 0 < self._recent == unchecked.total():
             common = unchecked.most_common()

@@ -100,7 +100,10 @@ class Row(NamedTuple):
 
 
 class Copy(NamedTuple):
-    """A sink record, reduced to hashes like a row. ``position`` is None if replayed."""
+    """A record that was read from the sink, with its id, content and headers hashed.
+
+    ``position`` is its ``cdc.position`` header; None if a replay wrote the record.
+    """
 
     id_hash: int
     content: int
@@ -167,9 +170,10 @@ def has_extra_copy(row: Row, rows: Sequence[Row], matches: Sequence[Copy]) -> bo
 
 
 def first_copy(row: Row, copies: Sequence[Copy]) -> Copy | None:
-    """Return a row's first record, ignoring replayed ones; None if it is ambiguous.
+    """Return the sink record of a row's first delivery, ignoring replayed records.
 
-    This record determines the row's place in the order of its key.
+    This record determines the row's place in the order of its key. Returns None if no
+    record matches, or if the matches differ in ``cdc.position`` or partition.
     """
     streamed = [
         copy for copy in copies if copy.position and copy.content == row.content

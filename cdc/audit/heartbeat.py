@@ -92,7 +92,10 @@ async def send_heartbeats(
     status: Callable[[], Mapping[str, object]],
     secrets: Sequence[str],
 ) -> NoReturn:
-    """Report this process's status until cancelled."""
+    """Keep this process's status visible to ``cdc status``, until cancelled.
+
+    The status is a comment in a repeated query, which ``pg_stat_activity`` shows.
+    """
     name = f"{RELAY_SESSION}{config.source.slot}"
     target = replace(config.target, application_name=name)
     # Let the relay connect first, in case the server is short of connections.
@@ -165,7 +168,10 @@ def _prefix(config: RelayConfig) -> str:
 
 
 def _query(prefix: str, status: Mapping[str, Any], secrets: Sequence[str]) -> bytes:
-    """Build the query. JSON has no line breaks, so nothing can leave the comment."""
+    """Build the heartbeat: a query whose ``--`` comment holds the status as JSON.
+
+    The JSON has no line breaks, so its content cannot escape from the comment.
+    """
     facts = {name: status[name] for name in _FIELDS}
     reason, remedy = (redacted(facts[name], secrets) for name in ("reason", "remedy"))
     # If the query is too long, shorten the reason. Drop the remedy rather than truncate

@@ -68,7 +68,11 @@ class ConsumerState:
 async def consumer_states(
     connection: Connection, event_id: str, places: Sequence[tuple[str, int, int]]
 ) -> list[ConsumerState]:
-    """Look up an event by its id, and by topic, partition and offset of its records."""
+    """Return what each consumer with an inbox in this database did with an event.
+
+    The event is looked up by its id, and by ``places``: the topic, partition and offset
+    of each of its records.
+    """
     schemas = await connection.rows(_SCHEMAS)
     if not schemas:
         raise RequirementMissing(

@@ -15,9 +15,10 @@ _NEXT_CHOICE: Final = re.compile(r"; (?=to [\w ,/]+: )")
 
 
 def remedy_lines(remedy: str) -> list[str]:
-    """Give each alternative of a remedy ("to skip it: COMMAND") a line of its own.
+    """Split the advice for a problem into one line per alternative.
 
-    This is only layout. In JSON and in the stored position, a remedy is one string.
+    An alternative looks like "to skip it: COMMAND". The split is only for display: in
+    JSON and in the stored position, a remedy is one string.
     """
     return _NEXT_CHOICE.split(remedy) if remedy else []
 

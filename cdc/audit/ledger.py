@@ -75,7 +75,7 @@ _copy: Final = partial(tuple.__new__, Copy)
 
 
 class Ledger:
-    """The outbox rows and the sink records of one audit.
+    """Holds hashes of an audit's outbox rows and sink records in SQLite.
 
     Attributes:
         topics: a number for each topic that a row maps to.
@@ -98,7 +98,7 @@ class Ledger:
         database.execute(_LASTS)
 
     def add_rows(self, table: int, rows: Iterable[TableRow]) -> None:
-        """Append rows of the outbox table with this number."""
+        """Store hashes of outbox rows; ``table`` is the index of their outbox table."""
         hashed, topics, oldest = [], self.topics, self.oldest_ms
         for row in rows:
             event_id, key, event, xid, time_ms, if_absent, may_be_updated = row[:7]
@@ -135,7 +135,10 @@ class Ledger:
         self._insert("outbox", hashed)
 
     def add_records(self, topic: str, records: Iterable[Record]) -> None:
-        """Append records in offset order; those of other producers are ignored."""
+        """Store hashes of sink records, which must be given in offset order.
+
+        Records that walferry did not write are ignored.
+        """
         hashed, number = [], self.topics[topic]
         highest = self._highest.setdefault(topic, {})
         for event_id, key, value, pairs, time_ms, partition, offset in records:
@@ -167,7 +170,10 @@ class Ledger:
         self._insert("copies", hashed)
 
     def add_keys(self, topic: str, records: Iterable[Record]) -> None:
-        """Remember each key's last record, including those of other producers."""
+        """Store each key's last record, to tell what compaction may have removed.
+
+        Records of other producers count too.
+        """
         lasts = {(record.key, record.partition): record for record in records}
         self._database.executemany(
             "INSERT OR REPLACE INTO lasts VALUES (?, ?, ?, ?)",
@@ -178,12 +184,15 @@ class Ledger:
         )
 
     def lasts(self, stream: int | None) -> Iterator[LastOfKey]:
-        """Yield a key's last record in each partition that has one."""
+        """Yield a key's last record in each partition that has one.
+
+        ``stream`` is the hash of the topic and the key.
+        """
         query = "SELECT xid, time_ms FROM lasts WHERE stream = ?"
         yield from map(LastOfKey._make, self._database.execute(query, [stream]))
 
     def xids_by_minute(self) -> list[tuple[int, int]]:
-        """Return the highest transaction id and the first timestamp of each minute."""
+        """Return (highest xid, earliest timestamp) for each minute of sink records."""
         return self._database.execute(_XIDS_BY_MINUTE).fetchall()
 
     def newest_ms(self) -> int | None:
@@ -252,7 +261,10 @@ class Ledger:
         return skews_ms, updated
 
     def may_be_reordered(self, stream: int | None) -> bool:
-        """Return whether the records of a key may be out of order."""
+        """Return whether the records of a key may be out of order.
+
+        ``stream`` is the hash of the topic and the key.
+        """
         return stream is not None and self._suspects[stream % _FILTER_SIZE] > 0
 
     def add_first(self, row: Row, copy: Copy, verdict: str) -> None:
@@ -281,7 +293,7 @@ class Ledger:
 
 @contextmanager
 def open_ledger() -> Iterator[Ledger]:
-    """Open an empty ledger."""
+    """Open an empty temporary store for the rows and records that an audit compares."""
     with audit_database() as database:
         yield Ledger(database)
 

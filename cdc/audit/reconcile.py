@@ -63,7 +63,7 @@ _LONG_TRANSACTION_MS: Final = 3_600_000
 
 
 class Reconciliation:
-    """Compares rows with records, and fills in a report.
+    """Compares outbox rows with the sink's records, and fills in an audit report.
 
     ``limit`` is the number of findings listed per kind. ``on_progress`` gets the name
     of a step, how much of it is done, and its estimated size.
@@ -224,7 +224,7 @@ class Reconciliation:
         self._on_progress("comparing", self._report.rows, self._report.rows)
 
     def _explain(self, row: Row) -> Verdict:
-        """Return the verdict that a published row gets if the sink has no record."""
+        """Classify a published row without a record: compacted, expired or missing."""
         return self._explanation(row).verdict
 
     def _note_unchecked(self, spots: BlindSpots, verdict: Verdict, row: Row) -> None:

@@ -81,7 +81,7 @@ class Report:
 
     @property
     def violations(self) -> int:
-        """The number of events for which the guarantee is violated."""
+        """The number of events that violate the relay's delivery guarantee."""
         return self._total(
             verdict for verdict in FAULTS if verdict not in self.tolerated
         )

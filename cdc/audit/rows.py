@@ -105,7 +105,10 @@ class TableRow(NamedTuple):
 
 
 class RowReader:
-    """Reads selected rows over a connection that has a snapshot open."""
+    """Reads outbox rows, and maps each to the event that the sink should have.
+
+    The connection must already be in the transaction whose snapshot is audited.
+    """
 
     def __init__(
         self,
@@ -207,10 +210,12 @@ class RowReader:
     def _times(
         self, table: OutboxTable, backfills: Collection[str]
     ) -> tuple[sql.Composable, sql.Composable]:
-        """Return SQL for a row's earliest known time, and whether it dates the INSERT.
+        """Return two SQL expressions that tell when a row was written.
 
-        An UPDATE changes the row's commit timestamp. The time column and the commit
-        timestamp of ``txid`` stay the same, so only these two date the INSERT.
+        The first is the row's earliest known time in Unix milliseconds, or NULL. The
+        second is true if the time of its INSERT is known. Only the time column and the
+        commit timestamp of ``txid`` give that time, because an UPDATE changes the row's
+        own commit timestamp.
 
         ``backfills`` are the values that existing rows got when the time column was
         added. They are ignored.
@@ -240,7 +245,11 @@ class RowReader:
 
 
 def _inherited_below(position: Position | None) -> int:
-    """Return the xid below which the slot's previous consumer published the rows."""
+    """Return the xid below which the slot's previous consumer published the rows.
+
+    Returns 0 unless the relay took the slot over from another publisher, such as
+    Debezium, on this Postgres cluster.
+    """
     if position is None or (takeover := position.coverage.slot_takeover) is None:
         return 0
     # A database that was restored from a dump assigns those ids again.
@@ -269,7 +278,9 @@ def _gap_conditions(
 
 
 def _dated(gap: Gap, table: OutboxTable, position: Position) -> Gap:
-    """Return the gap with an estimated end time, if it has ended but lacks one.
+    """Add an estimated end time to a gap that has ended but lacks a usable one.
+
+    A gap is a range of transactions that the relay may have missed.
 
     The end time normally comes from the newest of the gap's rows. Without it, any later
     row could be a row of the gap that was updated. Pruning has to assume that, but an

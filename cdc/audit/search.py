@@ -30,7 +30,10 @@ retried or replayed event is out of order.
 
 
 class Start(NamedTuple):
-    """Where to search: from a commit time or, less exactly, a transaction id."""
+    """The point in a partition from which to search for an event.
+
+    It is given as a commit time or, less exactly, as a transaction id.
+    """
 
     since_ms: int = 0
     xid: int | None = None
@@ -61,8 +64,8 @@ class Scan:
 class Search:
     """Reads partitions, and passes each record to ``on_record`` with its topic.
 
-    A search reads at most ``limit`` records of the key's partitions, and as many of all
-    other partitions together.
+    A search reads at most ``limit`` records from the partitions that the event's key
+    maps to, and at most ``limit`` more from all other partitions together.
 
     Attributes:
         records_read: the number of records fetched, including those for bisection.
@@ -92,7 +95,10 @@ class Search:
         start: Start,
         is_found: Callable[[], bool],
     ) -> None:
-        """Search until ``is_found`` or the limit is reached."""
+        """Read the topics from ``start`` until ``is_found()`` or the record limit.
+
+        The partition that ``partition_key`` maps to is read first.
+        """
         likely, others = [], []
         for topic in () if is_found() else topics:
             numbers = await self._reader.partitions(topic, partition_key)

@@ -52,7 +52,10 @@ SELECT {xid}, {digest} FROM {rows}
 
 
 class SentinelRow(NamedTuple):
-    """A row, identified by the transaction that wrote it and a digest of its values."""
+    """An outbox row whose presence shows that Postgres was not restored to before it.
+
+    It is identified by the transaction that wrote it and a digest of its values.
+    """
 
     xid: int
     digest: str
@@ -60,11 +63,11 @@ class SentinelRow(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AuditState:
-    """What the last audit without findings has covered.
+    """Where the next incremental audit starts; saved by an audit without findings.
 
     Attributes:
         relay: the relay's name.
-        history: changes when the relay moves to another server or epoch.
+        history: changes when the relay moves to another server, timeline or source.
         horizon: every row below this transaction id is audited.
         server_started_us: the server's start time; None in a file from release 0.2.0.
         anchor: the newest row below the horizon, which shows after a restart that the
@@ -128,7 +131,11 @@ async def next_state(config: RelayConfig, position: Position) -> AuditState:
 async def audited_horizon(
     config: RelayConfig, position: Position, state: AuditState | None
 ) -> int | None:
-    """Return the xid below which this server's rows are audited; None to audit all."""
+    """Return the xid below which earlier audits have already checked every row.
+
+    Returns None if all rows must be audited: there is no saved state, or the server may
+    have been replaced or restored since it was saved.
+    """
     if state is None or state.history != _history(position):
         return None
     if state.server_started_us in (None, position.identity.server_started_us):

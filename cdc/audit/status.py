@@ -117,7 +117,7 @@ class RelayStatus:
 
     @property
     def is_recovering(self) -> bool:
-        """Whether a recovery is under way, so that a lost slot needs no command."""
+        """Whether a recovery is under way, so that a lost slot needs no operator."""
         has_begun = bool(self.position and self.position.recovery.unfinished)
         return (
             self.is_paused
@@ -127,7 +127,11 @@ class RelayStatus:
 
     @property
     def losses(self) -> KnownLosses:
-        """The known losses, without an outage that a resnapshot has yet to judge."""
+        """The event losses that are recorded in the relay's stored position.
+
+        A period without a replication slot is left out while the recovery from it is
+        unfinished. That recovery decides at its end whether events may be lost.
+        """
         if self.position is None:
             return KnownLosses()
         losses, begun = self.position.losses, self.position.recovery.unfinished

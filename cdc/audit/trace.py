@@ -154,7 +154,7 @@ class Trace:
 
     @property
     def is_found(self) -> bool:
-        """Whether at least one event is accounted for."""
+        """Whether any traced event has a state other than ``not_found``."""
         return any(event.state != NOT_FOUND for event in self.events)
 
     @property
@@ -187,7 +187,10 @@ class Trace:
         self.problems = list(dict.fromkeys(problems))
 
     def explain_stop(self, stop: LastStop) -> None:
-        """Mark the event at which the relay has stopped, and those that wait for it."""
+        """Give the error that stopped the relay as the reason for each pending event.
+
+        The event that caused the error is marked as rejected.
+        """
         if stop.kind == "requested":
             return
         for event in self.events:
@@ -227,7 +230,10 @@ class Trace:
     async def _condition(
         self, connection: Connection, table: OutboxTable
     ) -> sql.Composed | None:
-        """Return SQL for the wanted rows; None if the column cannot hold the value."""
+        """Return a WHERE clause suffix for the newest rows with the traced id or key.
+
+        Returns None if that id or key is not valid for the column's type.
+        """
         request = self.request
         column, value = table.id_column, request.event_id
         if request.key is not None:
@@ -254,7 +260,10 @@ class Trace:
         return newest.format(equals, order, ROW_XID, request.last)
 
     def _add_exceptions(self) -> None:
-        """Add why events are parked, skipped or discarded, with or without a row."""
+        """Mark the traced events that are parked, skipped or discarded, and say why.
+
+        Such an event is added to the result even if its outbox row is gone.
+        """
         for entry in self._outcomes.entries:
             if entry.event_id not in self._ids and entry.key not in self._keys:
                 continue

@@ -32,7 +32,10 @@ def import_connector(
     may_ask: bool,
     err: bool,
 ) -> dict[str, Any]:
-    """Print what becomes of each of a connector's options; return the settings."""
+    """Translate a Debezium connector's configuration file into walferry settings.
+
+    Also prints how each of the connector's options is handled.
+    """
     from cdc.setup.debezium import ConverterUnknown, Unsupported, translate
     from slots.settings_files import BadSettingsFile, read_text
 
@@ -68,7 +71,11 @@ def import_connector(
 async def _with_catalog(
     translate: Callable[..., Translation], given: RawSettings
 ) -> Translation:
-    """Translate once to find the server, and again with its tables and their types."""
+    """Translate a Debezium connector's options, using its database's column types.
+
+    ``translate`` is called twice: first to learn the server's address, then with the
+    tables that were read from that server.
+    """
     from cdc.settings.loading import DSN, validated
     from cdc.setup.debezium import read_catalog
     from cdc.wiring import target_of

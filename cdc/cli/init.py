@@ -289,7 +289,11 @@ def _point_to_outboxes(settings: Settings, given: RawSettings) -> None:
 
 
 def _preview(settings: Settings) -> None:
-    """Show the newest row as a record, and whatever is wrong with the sampled rows."""
+    """Print the record that the newest outbox row would be published as.
+
+    Also prints the problems found in a sample of rows, and raises RequirementMissing if
+    none of those rows can be published.
+    """
     from cdc.check_result import Status
     from cdc.setup.remedies import setting_at_fault
     from cdc.setup.row_checks import RowChecks

@@ -212,7 +212,11 @@ def _line(event: dict[str, Any], at_ms: int) -> str:
 
 
 def _advise(rejected: list[str]) -> None:
-    """Print the next steps for parked events that no earlier event blocks."""
+    """Print the commands that retry or discard parked events.
+
+    ``rejected`` holds the positions of the events that failed themselves, rather than
+    waiting behind another. Nothing is printed if it is empty.
+    """
     if rejected:
         echo(
             "once they can be delivered: cdc parked retry --all",
@@ -242,7 +246,10 @@ def _park(place: ParkedEvents, names: list[str], wait_s: float) -> None:
 
 
 def _print_left(left: dict[str, str], not_compared: dict[str, str]) -> None:
-    """Print why events stay parked, and only count those that they block."""
+    """Print why each event is still parked after a retry or a discard.
+
+    Events that only wait behind an earlier one are counted, not listed.
+    """
     from cdc.parking.release import WAITS_FOR_EARLIER
 
     rejected = [

@@ -45,7 +45,10 @@ def progress_output(
 
 
 def bounds_of(since: str | None, *, every: bool) -> dict[str, str]:
-    """Return ``--since`` or ``--all`` as the bounds of a resnapshot."""
+    """Convert ``--since`` or ``--all`` to the range of rows that a recovery reads.
+
+    The result is empty if neither option is given.
+    """
     if since is not None and every:
         raise SettingsError("--since and --all cannot be combined")
     return {"all": ""} if every else {} if since is None else {"since": since}
@@ -68,6 +71,6 @@ async def with_relays_paused(settings: Settings, work: Callable[[], Awaitable[T]
 
 
 def settings_with(*, park: bool) -> Settings:
-    """Load the settings, and apply ``--park``."""
+    """Load the settings; ``park`` overrides them with ``CDC_ON_REFUSED=park``."""
     settings = load_settings_and_warn()
     return settings.model_copy(update={"on_refused": "park"}) if park else settings

@@ -61,7 +61,7 @@ class WarningLines(logging.Handler):
         self._shown: set[object] = set()
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Print a record, unless it is a repetition or is left to the summary."""
+        """Print a warning, unless it is a repeat or the final summary will cover it."""
         is_ours = isinstance(record.msg, dict)
         event = masked(
             record.msg if is_ours else {"event": record.getMessage()}, self._secrets

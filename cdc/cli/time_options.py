@@ -27,7 +27,10 @@ def timeout_seconds(text: str) -> float:
 
 
 def parse_since(text: str | None) -> Since | None:
-    """Parse a bound. An age needs its unit, since a bare number is an event id."""
+    """Parse ``--since``: a time, an age such as ``6h``, an event id or an LSN.
+
+    An age needs its unit, because a bare number is an event id.
+    """
     import re
     from datetime import UTC, datetime, timedelta
 

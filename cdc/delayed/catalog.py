@@ -68,8 +68,10 @@ class DelayedTable:
     Attributes:
         columns: those of the event, without the ``due_`` columns.
         columns_ever: how many columns the table has had; grows when one is added.
-        may_write: whether the role has the other table privileges that a move needs.
-        denied_sequences: those that the outbox's defaults use, and the role may not.
+        may_write: whether the role may update and delete rows here, and insert into
+            the outbox.
+        denied_sequences: the sequences in the outbox's column defaults that the role
+            may not use.
 
     """
 
@@ -103,7 +105,10 @@ def delayed_name(outbox: TableName) -> TableName:
 async def read_delayed_tables(
     connection: Connection, outboxes: Sequence[TableName]
 ) -> list[DelayedTable]:
-    """Return the tables of those outboxes that have one; this needs no privilege."""
+    """Describe each outbox's table of delayed events, omitting outboxes without one.
+
+    This reads only the system catalogs, so it needs no privilege on the tables.
+    """
     names = [table.schema for table in outboxes], [table.name for table in outboxes]
     return [
         DelayedTable(

@@ -38,7 +38,10 @@ _LOCK_LIMIT_S: Final = 10.0
 
 @dataclass(frozen=True, slots=True)
 class DelayedEvent:
-    """A waiting event. ``table`` is its outbox, and ``error`` why that rejects it."""
+    """A delayed event that has not been moved into its outbox yet.
+
+    ``table`` names the outbox. ``error`` is set if the insert into it has failed.
+    """
 
     table: str
     name: str
@@ -52,7 +55,10 @@ class DelayedEvent:
 async def list_events(
     config: RelayConfig, outbox: str, names: Sequence[str], limit: int
 ) -> list[DelayedEvent]:
-    """Return the earliest events; a non-empty ``outbox`` or ``names`` selects some."""
+    """Return up to ``limit`` delayed events, the earliest due first.
+
+    ``outbox`` and ``names`` filter by outbox table and event name, unless empty.
+    """
     mapped, found = config.mapping.columns, []
     async with await connect(config.target) as connection:
         for table in await _tables(connection, config, outbox):
@@ -70,7 +76,7 @@ async def list_events(
 async def cancel_events(
     config: RelayConfig, outbox: str, names: Sequence[str]
 ) -> list[str]:
-    """Delete the named events of one outbox; return the names of those that waited."""
+    """Delete one outbox's delayed events by name; return the names that were found."""
     async with await connect(config.target) as connection:
         table, *others = await _tables(connection, config, outbox)
         if others:

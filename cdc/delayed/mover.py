@@ -61,7 +61,10 @@ _log = structlog.get_logger("cdc.delayed")
 
 
 class Mover:
-    """Moves the due events of all outboxes. A failure is logged, and retried."""
+    """Moves delayed events into their outbox tables when they are due.
+
+    A failed move is logged and retried.
+    """
 
     def __init__(self, config: RelayConfig, runtime: RuntimeState) -> None:
         self._config = config
@@ -111,7 +114,11 @@ class Mover:
     async def _round(
         self, connection: PooledConnection, tables: Sequence[DelayedTable]
     ) -> None:
-        """Move a batch from each table that has due rows, and wait for the next."""
+        """Move one batch of due events into each outbox, then pause.
+
+        If more events may be due, the pause lets the sink catch up. Otherwise it is a
+        short sleep.
+        """
         now = time.monotonic()
         tables = [
             table
@@ -155,7 +162,10 @@ class Mover:
             await asyncio.sleep(_SINK_POLL_S)
 
     def _log_failure(self, table: TableName | None, exc: SlotError) -> None:
-        """Log a failure of a table or the connection, unless it repeats the last."""
+        """Log a failed move, unless the table's last logged error was the same.
+
+        ``table`` is None for a failure of the connection.
+        """
         if self._logged.get(table) != str(exc):
             self._logged[table] = str(exc)
             where = {"table": str(table)} if table else {}

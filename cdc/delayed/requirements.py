@@ -23,7 +23,11 @@ ENABLE: Final = "set CDC_OUTBOX__DELAYED=true, and restart the relay"
 def unmet_requirements(
     tables: Sequence[DelayedTable], config: SourceConfig
 ) -> Iterator[CheckResult]:
-    """Yield what keeps the relay from moving events, or else from counting them."""
+    """Yield the table, column and privilege problems that affect delayed events.
+
+    If ``CDC_OUTBOX__DELAYED`` is off, the relay only counts these events, so only an
+    unreadable table is reported.
+    """
     for table in tables:
         if config.moves_delayed:
             yield from _privileges_to_move(table)
@@ -41,7 +45,10 @@ def unmet_requirements(
 
 
 def grants(outbox: TableName, role: str, sequences: Sequence[str] = ()) -> list[str]:
-    """Return the statements that let a role move events; sequences arrive quoted."""
+    """Return the GRANTs that let a role move delayed events into an outbox.
+
+    The names in ``sequences`` must already be quoted for SQL.
+    """
     privileges = "SELECT", "DELETE", "UPDATE (due_error)"
     return [
         f"{grant(delayed_name(outbox), role, *privileges)};",
@@ -89,7 +96,10 @@ def _bypass(table: DelayedTable) -> str:
 
 
 def _columns(table: DelayedTable, age_column: str) -> Iterator[CheckResult]:
-    """Report the changes that a migration has made to only one of the two tables."""
+    """Report the columns that differ between an outbox and its delayed events table.
+
+    This happens when a migration alters only one of the two.
+    """
     check, alter = "delayed.columns", statement("ALTER TABLE {}", table.name)
     for name in table.columns:
         if name not in table.outbox_columns:

@@ -30,7 +30,10 @@ if TYPE_CHECKING:
 async def with_delayed_tables(
     plan: Plan, catalog: Catalog | None, config: SourceConfig, role: str
 ) -> Plan:
-    """Add the tables for delayed events and their grants, if the setting is on."""
+    """Add the tables for delayed events and their grants to ``cdc init``'s plan.
+
+    The plan is returned unchanged if ``CDC_OUTBOX__DELAYED`` is off.
+    """
     if not config.moves_delayed:
         return plan
     return plan._replace(
@@ -45,7 +48,10 @@ async def with_delayed_tables(
 async def create_delayed_tables(
     config: RelayConfig, approved: Plan | None = None
 ) -> list[str]:
-    """Create the missing tables, if the setting is on; return a line for each."""
+    """Create the missing tables for delayed events, if ``CDC_OUTBOX__DELAYED`` is on.
+
+    Returns a message for each table that was created.
+    """
     if not config.source.moves_delayed:
         return []
     async with await connect(config.target) as connection:
@@ -79,7 +85,10 @@ def _create(outbox: TableName, config: SourceConfig) -> str:
 
 
 async def check_delayed(config: RelayConfig) -> list[CheckResult]:
-    """Check the tables, privileges and columns; return nothing if none are in use."""
+    """Check the tables, privileges and columns that delayed events need.
+
+    The result is empty if delayed events are not in use.
+    """
     source = config.source
     try:
         async with await connect(config.target) as connection:

@@ -45,7 +45,11 @@ SELECT pg_catalog.count(*) FROM due
 def move(
     table: DelayedTable, config: SourceConfig, limit: int, names: Sequence[str] = ()
 ) -> bytes:
-    """Move the named rows, or else the earliest that have not failed; count them."""
+    """Return SQL that moves up to ``limit`` due rows into the outbox and counts them.
+
+    It takes the rows in ``names`` or, if that is empty, the earliest rows whose move
+    has not failed before.
+    """
     values = _values(table, config.time_column)
     named = sql.SQL("due_name = ANY ({}::text[])").format(list(names))
     return (
@@ -67,7 +71,9 @@ def move(
 
 
 def _values(table: DelayedTable, age_column: str) -> dict[str, sql.Composable]:
-    """Return what to insert into each column; the outbox fills in the others.
+    """Return the SQL value for each outbox column when a delayed row is moved there.
+
+    Columns that are left out get the outbox's defaults.
 
     A copied creation time would let retention delete the row at once, and polling
     would miss a copied ``txid``. A column that the outbox lacks is kept, so that the
@@ -86,7 +92,10 @@ def _values(table: DelayedTable, age_column: str) -> dict[str, sql.Composable]:
 
 
 def seconds_until_due(tables: Sequence[DelayedTable]) -> bytes:
-    """Select an array with the time until each table's next event, or infinity."""
+    """Return SQL for an array of the seconds until each table's next event is due.
+
+    An element is infinity if its table has no events, or only ones that failed to move.
+    """
     parts = [
         statement(
             "(SELECT date_part('epoch', coalesce(min(due_at), 'infinity'))"
@@ -99,7 +108,7 @@ def seconds_until_due(tables: Sequence[DelayedTable]) -> bytes:
 
 
 def due_rows(table: DelayedTable, limit: int) -> bytes:
-    """Select the name and number of the rows that :func:`move` would take."""
+    """Return SQL for ``due_name`` and ``due_seq`` of the next due rows to move."""
     return statement(
         "SELECT due_name, due_seq FROM {} WHERE due_error IS NULL AND due_at <= now()"
         " ORDER BY due_at, due_seq LIMIT {}",
@@ -109,7 +118,10 @@ def due_rows(table: DelayedTable, limit: int) -> bytes:
 
 
 def failed_rows(table: DelayedTable, after_seq: int, limit: int) -> bytes:
-    """Select the name and number of the next rows that could not be moved."""
+    """Return SQL for the delayed rows after ``after_seq`` that the outbox rejected.
+
+    It selects ``due_name`` and ``due_seq``.
+    """
     return statement(
         "SELECT due_name, due_seq FROM {} WHERE due_error IS NOT NULL"
         " AND due_at <= now() AND due_seq > {} ORDER BY due_seq LIMIT {}",
@@ -120,7 +132,11 @@ def failed_rows(table: DelayedTable, after_seq: int, limit: int) -> bytes:
 
 
 def mark_failed(table: DelayedTable, name: str, seq: int, error: str) -> bytes:
-    """Store a row's error unless it was replaced; select a row if the error is new."""
+    """Return SQL that stores why a delayed row could not be moved into the outbox.
+
+    The statement skips the row if it is locked, was replaced by a newer event of the
+    same name, or already has this error. It returns a row only if it stored the error.
+    """
     return statement(
         "UPDATE {0} SET due_error = {3} WHERE due_name = (SELECT due_name FROM {0}"
         " WHERE due_name = {1} AND due_seq = {2} AND due_error IS DISTINCT FROM {3}"

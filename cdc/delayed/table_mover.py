@@ -44,7 +44,7 @@ _log = structlog.get_logger("cdc.delayed")
 
 
 class TableMover:
-    """Moves one outbox's delayed events, a batch at a time."""
+    """Moves due delayed events into one outbox table, a batch at a time."""
 
     def __init__(self, outbox: TableName, config: SourceConfig) -> None:
         self._outbox = outbox
@@ -59,7 +59,7 @@ class TableMover:
         return time.monotonic() >= self._retry_at
 
     async def move(self, connection: PooledConnection) -> bool:
-        """Move a batch; return whether more rows may be due already."""
+        """Move a batch of due rows into the outbox; return whether more may be due."""
         # Read for each batch, because a migration may have changed the columns.
         tables = await read_delayed_tables(connection, [self._outbox])
         if not tables:
@@ -85,7 +85,10 @@ class TableMover:
         return handled == limit
 
     async def _retry(self, connection: PooledConnection, table: DelayedTable) -> bool:
-        """Retry the next failed rows; if any move, return True to continue."""
+        """Retry a batch of rows that the outbox rejected; return whether any moved.
+
+        If any did, the next batch may be retried without the usual delay.
+        """
         query = statements.failed_rows(table, self._retried_seq, _RETRY_ROWS)
         self._retry_at = time.monotonic() + _RETRY_S
         rows = await connection.script(query)
@@ -101,7 +104,11 @@ class TableMover:
         table: DelayedTable,
         rows: Sequence[TupleRow],
     ) -> int:
-        """Move these rows, except any that fail alone; return how many moved."""
+        """Move delayed rows into the outbox, and return how many were moved.
+
+        A batch that fails is halved until each bad row is isolated. Those rows stay
+        behind, with their error in ``due_error``.
+        """
         if not rows:
             return 0
         try:

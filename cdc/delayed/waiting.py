@@ -66,7 +66,10 @@ class _Sample(NamedTuple):
 
 
 async def read_waiting(connection: Connection, config: SourceConfig) -> Waiting | None:
-    """Measure what waits; return None if delayed events are not in use."""
+    """Return how many delayed events wait, how overdue they are, and any alarm.
+
+    Returns None if delayed events are not in use.
+    """
     tables = await read_delayed_tables(connection, config.tables)
     if not (tables or config.moves_delayed):
         return None

@@ -33,7 +33,10 @@ _log = structlog.get_logger("cdc.delayed")
 
 
 class DelayedWatch:
-    """Keeps ``alarm``, and the figures in the runtime state, up to date."""
+    """Periodically measures the waiting delayed events, for the relay's metrics.
+
+    ``alarm`` is set while events are overdue, or cannot be moved or counted.
+    """
 
     def __init__(
         self, config: RelayConfig, runtime: RuntimeState, interval_s: float
@@ -46,7 +49,7 @@ class DelayedWatch:
         self.alarm: Finding | None = None
 
     async def run(self) -> NoReturn:
-        """Take samples until cancelled."""
+        """Count the waiting delayed events at each interval, until cancelled."""
         while True:
             await asyncio.sleep(self._interval_s)
             state = self._runtime.state
@@ -78,7 +81,11 @@ class DelayedWatch:
         self.alarm = waiting.alarm if waiting else None
 
     def _note_failure(self, reason: str) -> None:
-        """Raise the alarm once an event could be overdue without being noticed."""
+        """Record that the delayed events could not be counted.
+
+        ``alarm`` is set once the failures have lasted ``OVERDUE_S``, because an event
+        could then be overdue without being noticed.
+        """
         self._failing_since = self._failing_since or time.monotonic()
         has_lasted = time.monotonic() - self._failing_since >= OVERDUE_S
         # A relay that does not stream reports the cause itself.

@@ -27,7 +27,10 @@ def create_queue(sqs: Any, name: str) -> str:
 
 
 def subscribe(sns: Any, sqs: Any, url: str, **attributes: str) -> str:
-    """Create a topic of the queue's name that delivers to it; return its ARN."""
+    """Subscribe an SQS queue to a new SNS topic of the same name.
+
+    Returns the topic's ARN.
+    """
     name = url.rpartition("/")[2]
     fifo = {"FifoTopic": "true"} if name.endswith(".fifo") else {}
     topic = str(sns.create_topic(Name=name, Attributes=fifo)["TopicArn"])

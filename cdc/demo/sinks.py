@@ -42,7 +42,7 @@ _PARTITIONS: Final = 3
 
 
 class DemoSink(ABC):
-    """Starts what a sink publishes to, and reads the events back.
+    """Starts the demo's broker for one type of sink, and consumes events from it.
 
     Attributes:
         queues: the queues that ``cdc init`` must create.
@@ -57,7 +57,10 @@ class DemoSink(ABC):
         return {}
 
     async def prepare(self, folder: Path) -> dict[str, str]:
-        """Do what an operator does before the first run; return further settings."""
+        """Create what must exist before the relay starts, such as a topic or a file.
+
+        Returns any additional ``CDC_*`` settings for the relay.
+        """
         del folder
         return {}
 

@@ -46,7 +46,7 @@ Events = dict[str, dict[str, str]]
 
 @dataclass(slots=True)
 class Written:
-    """What the service has done so far.
+    """The events that the demo's sample application has written so far.
 
     Attributes:
         committed: the events of committed transactions, in commit order.

@@ -44,10 +44,10 @@ _log = structlog.get_logger("cdc.app")
 
 
 async def set_up_once(settings: Settings) -> None:
-    """Do what ``cdc init`` does, unless the relay has a slot or polls already.
+    """Create what ``cdc init`` would, unless a slot or polling state already exists.
 
-    Delayed events may be turned on later, so their tables are created at any start.
-    Workers that start together take turns.
+    Missing tables for delayed events are created at every start, because that feature
+    may be turned on later. An advisory lock serializes workers that start together.
     """
     config = _config(settings)
     async with open_connection(config) as connection:
@@ -70,7 +70,7 @@ async def set_up_once(settings: Settings) -> None:
 
 
 async def existing_source(settings: Settings) -> SourceName | None:
-    """Return the source that the relay was set up with; None if it never was."""
+    """Return the source (slot or polling) that the relay was set up with, if any."""
     config = _config(settings)
     async with open_connection(config) as connection:
         if found := await _source_in_use(connection, config):
@@ -81,9 +81,11 @@ async def existing_source(settings: Settings) -> SourceName | None:
 
 
 async def wait_for_servers(settings: Settings, tell: Callable[[str], None]) -> None:
-    """Wait for Postgres as ``cdc run`` does, and before a first start for the sink.
+    """Wait until Postgres is reachable, and the sink too if the relay is not set up.
 
-    Whatever is still wrong afterwards is left for the next step to report.
+    After the startup timeout, or an error that retrying cannot fix, this returns
+    without raising: the caller's next step reports the error. ``tell`` gets a message
+    that says why it waits.
     """
     deadline, told = time.monotonic() + settings.startup_timeout_s, None
     while (outage := await _outage(settings)) and time.monotonic() < deadline:

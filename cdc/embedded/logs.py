@@ -33,7 +33,10 @@ _LEVELS: Final = logging.getLevelNamesMapping()
 
 
 def log_to_application(settings: Settings) -> None:
-    """Divert the log events of this thread, and of the tasks that it starts."""
+    """Send this thread's structlog events to the standard logger ``cdc``.
+
+    This includes the events of the tasks that the thread starts.
+    """
     _relay.set((relay_name(settings), secrets_of(settings)))
     # In place, because structlog.configure() would disable the application's
     # configure_once(). An application that configures structlog later gets the events.

@@ -108,9 +108,10 @@ class EmbeddedRelay:
     def start(self) -> None:
         """Start the relay's thread.
 
-        This waits only for one attempt at ``init``, and raises what is wrong with the
-        setup. An outage is waited for in the background, so that it does not keep the
-        application down.
+        With ``init=True``, this waits for one attempt to create what the relay needs,
+        and raises if the setup is wrong. The relay waits out a server outage in the
+        background, so that the application can start. The exception is a broker outage
+        during the first setup, which raises unless ``CDC_SNAPSHOT`` is ``outbox``.
         """
         try:
             self._begin().result()
@@ -181,7 +182,7 @@ class EmbeddedRelay:
 
 
 class _Run(threading.Thread):
-    """Runs one service after another, as a process manager would."""
+    """The relay's thread, which restarts the relay after a delay whenever it ends."""
 
     def __init__(
         self,
@@ -223,9 +224,10 @@ class _Run(threading.Thread):
         return None if self._is_past_last_stop() else self._last_failure
 
     def _is_past_last_stop(self) -> bool:
-        """Return whether the event that ended the last service is out of the way.
+        """Return whether the relay is past the event that stopped it, if one did.
 
-        Streaming does not show that: each attempt streams until it meets the event.
+        Being in the streaming state does not prove that: after each restart, the relay
+        streams until it reaches that event again.
         """
         runtime, stopped_at = self._runtime, self._stopped_at
         if stopped_at is None or runtime.confirmed_lsn > stopped_at:
@@ -294,7 +296,7 @@ class _Run(threading.Thread):
             self._new_service()
 
     async def _set_up(self) -> None:
-        """Try ``init`` until it succeeds, or until the relay is stopped."""
+        """Create what ``cdc init`` would, retrying until success or a stop request."""
         while not self._stopping.is_set():
             try:
                 await set_up_once(self._settings)
@@ -312,10 +314,11 @@ class _Run(threading.Thread):
                 await asyncio.wait_for(self._stopping.wait(), _RESTART_S[0])
 
     def _may_wait_for(self, exc: CdcError | SlotError) -> bool:
-        """Return whether the application may start although ``init`` has failed.
+        """Return whether the application may start while the failed setup is retried.
 
-        If only the broker is down, the application would write events before the first
-        setup, and only a snapshot publishes those.
+        It may during a Postgres outage. If only the broker is down, the application
+        could write events before the relay is set up. So it may start only if the relay
+        is configured to publish existing rows (``CDC_SNAPSHOT=outbox``).
         """
         is_postgres = isinstance(exc, SlotError)
         return exc.retryable and (is_postgres or self._settings.snapshot == "outbox")

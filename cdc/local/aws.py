@@ -98,7 +98,7 @@ class LocalAws(LocalServer):
 
 
 class LocalSqs(LocalAws):
-    """ElasticMQ, which is downloaded on first use."""
+    """A local SQS emulator: ElasticMQ, which is downloaded on first use."""
 
     def __init__(self, progress: Progress | None = None) -> None:
         self._jars = maven_jars(
@@ -117,7 +117,7 @@ class LocalSqs(LocalAws):
 
 
 class LocalSns(LocalAws):
-    """moto, which also has the SQS queues that subscribe to its topics."""
+    """A local SNS emulator: moto, which also serves SQS queues for subscriptions."""
 
     def __init__(self) -> None:
         if not all(map(importlib.util.find_spec, ("moto", "flask_cors"))):

@@ -83,10 +83,10 @@ class ColumnMapping:
 
     @property
     def schema_route(self) -> Template:
-        """The template for the aggregate type in the name of the envelope's schema.
+        """The template that puts a row's aggregate type into the value's schema name.
 
-        It is ``{aggregatetype}`` if the configured schema contains that placeholder,
-        and otherwise empty.
+        It is ``{aggregatetype}`` if values are wrapped in a Debezium-style envelope
+        whose configured schema contains that placeholder, and otherwise empty.
         """
         is_used = self.envelope and ROUTE in self.encoding.value_schema
         return Template.parse(ROUTE if is_used else "")
@@ -155,7 +155,10 @@ class ColumnMapping:
         return tuple(dict.fromkeys((name, *roles.get(name, ()))))
 
     def rename_remedy(self, names: Sequence[str]) -> str:
-        """Return what to set if a table has none of a group of required columns."""
+        """Return advice on which setting to change if a required column was renamed.
+
+        ``names`` are the column's configured names, none of which the table has.
+        """
         roles = {
             member.name: getattr(self.columns, member.name)
             for member in fields(Columns)
@@ -180,7 +183,10 @@ class ColumnMapping:
 
     @property
     def topic_role(self) -> tuple[str, ...] | None:
-        """The columns that the default topic refers to; None for a custom topic."""
+        """The possible names of the aggregate type column, for the default topic.
+
+        None if a custom topic template is configured.
+        """
         is_default = self.topic.text == DEFAULT_TOPIC
         return self.columns.aggregate_type if is_default else None
 

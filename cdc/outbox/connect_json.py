@@ -64,7 +64,7 @@ def encoder(
     expands: bool = False,
     keeps_nulls: bool = False,
 ) -> Callable[[bytes | None], bytes]:
-    """Return the encoder of a column's values.
+    """Return a function that encodes a column's values as Kafka Connect JSON.
 
     Args:
         column_type: a ``bytea`` value is expected as raw bytes.
@@ -106,7 +106,11 @@ def _dump(value: object) -> bytes:
 
 
 def _escape(match: re.Match[bytes]) -> bytes:
-    """Use upper-case hex, and surrogate pairs outside the Basic Multilingual Plane."""
+    """Rewrite a matched character or JSON escape the way Java's Jackson writes it.
+
+    Jackson uses upper-case hex digits, and surrogate pairs for characters outside the
+    Basic Multilingual Plane.
+    """
     found = match[0]
     if not found.isascii():
         found = json.dumps(found.decode())[1:-1].encode()
@@ -114,9 +118,10 @@ def _escape(match: re.Match[bytes]) -> bytes:
 
 
 def _expanded(value: bytes, *, keeps_nulls: bool) -> bytes:
-    """Embed a JSON object as ``table.expand.json.payload`` does.
+    """Encode a payload as a JSON object rather than as a quoted string.
 
-    A payload for which Debezium could infer no schema stays a string.
+    This matches Debezium's ``table.expand.json.payload``. A payload for which Debezium
+    could infer no schema stays a string.
     """
     if not value.startswith(b"{"):
         return string(value)

@@ -29,7 +29,10 @@ class Stamp(NamedTuple):
 
     @classmethod
     def of(cls, transaction: Begin, epoch: int) -> Self:
-        """Return the stamp of a transaction that was read in this epoch."""
+        """Return the header values and timestamp shared by a transaction's events.
+
+        ``epoch`` becomes the first part of their ``cdc.position`` header.
+        """
         position = transaction_prefix(epoch, transaction.commit_lsn)
         xid = ("cdc.xid", b"%d" % transaction.xid)
         return cls(transaction, position, xid, transaction.committed_at_us // 1000)
@@ -52,7 +55,7 @@ class Mapping(EventMapping):
     """Deprecated: use ``EventMapping``."""
 
     def bind(self, relation: Relation, table: TableName) -> Binding:
-        """Find the mapped columns in the layout of a table."""
+        """Return a converter from rows to events, for a table with these columns."""
         return Binding(self, relation, table)
 
 

@@ -20,7 +20,10 @@ ROUTE: Final = "{aggregatetype}"
 
 
 class Member(NamedTuple):
-    """A member of the envelope: its name, its type, and how to read it from a row."""
+    """One field of a record value that wraps the payload and other columns.
+
+    ``read`` extracts the field's value from an outbox row.
+    """
 
     name: str
     type: ColumnType
@@ -28,7 +31,9 @@ class Member(NamedTuple):
 
 
 class Envelope:
-    """Encodes the members of one table layout. The payload is the first member.
+    """Combines a row's payload and other columns in one value, as Debezium does.
+
+    Each field of that value is a member; the payload is the first.
 
     Args:
         members: in the order of the output.

@@ -94,7 +94,10 @@ def reference_of(headers: Iterable[tuple[str, bytes | None]]) -> str:
 
 
 def mark_last(event: Event) -> None:
-    """Insert the ``cdc.last`` header before ``cdc.committed``."""
+    """Mark an event as the last of its transaction, with the header ``cdc.last``.
+
+    The header is inserted in place, before ``cdc.committed``.
+    """
     event.headers.insert(-1, LAST)
 
 
@@ -136,7 +139,10 @@ class EventBatch:
 
 
 def batch_of(events: list[Event]) -> EventBatch:
-    """Build a batch without a position. Either all events are rejected, or none is."""
+    """Build a batch whose acknowledgement does not advance the relay's checkpoint.
+
+    ``events`` must not mix deliverable events with rejected ones, which have no topic.
+    """
     size_bytes = sum([event.size_bytes for event in events])
     has_refused = bool(events) and not events[0].topic
     return EventBatch(events=events, size_bytes=size_bytes, has_refused=has_refused)

@@ -59,7 +59,7 @@ OurHeaders = Iterable[tuple[str, bytes | None]]
 
 
 class RowMapper:
-    """Converts rows of one layout to events.
+    """Converts outbox rows to events, for one table layout (its list of columns).
 
     Attributes:
         columns: the layout's columns.
@@ -111,7 +111,10 @@ class RowMapper:
         return self.anomalies["no_key"]
 
     def _plan(self, relation: Relation) -> Plan | None:
-        """Return the compiled mapper for this layout; None if it cannot handle it."""
+        """Return the C extension's row mapper for this table's columns.
+
+        Returns None if the extension is not built, or cannot handle this mapping.
+        """
         topic = self._topic
         places = tuple(map(Field, topic.places))
         parts = [part for template in self._templates for part in template.parts]

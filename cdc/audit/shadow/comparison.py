@@ -218,7 +218,11 @@ class _Comparison:
                         self._ends[topic, partition] = records[-1].offset + 1
 
     async def _search_other_topics(self) -> None:
-        """Read each topic with a similar name in whose sample a row has a record."""
+        """Look for the events in topics other than those that the rows map to.
+
+        The topics with the most similar names are sampled. One is read further if its
+        sample has a record that matches an outbox row.
+        """
         others = set(await self._reader.topics()) - self._oldest_ms.keys()
         for topic in get_close_matches(self._unmatched[0], others, _OTHER_TOPICS, 0):
             if topic.startswith("__"):  # Kafka's own

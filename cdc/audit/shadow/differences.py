@@ -16,7 +16,7 @@ _TOOL_HEADERS: Final = ("cdc.", "__debezium.")
 
 
 class Shape(NamedTuple):
-    """What is compared of a record, in bounded size.
+    """The parts of a record that the shadow audit compares, with the value cut short.
 
     Attributes:
         partition: None if any will do, as for an event without a key.
@@ -62,7 +62,10 @@ def shape_of(
 
 
 def differences(ours: Shape, theirs: Shape) -> Iterator[Difference]:
-    """Yield the parts that differ, except a partition that follows from another."""
+    """Yield each difference between walferry's record and another publisher's.
+
+    A different partition is not reported if the topic or the key differs too.
+    """
     if ours.topic != theirs.topic:
         yield Difference("topic", ours.topic, theirs.topic)
     if ours.key != theirs.key:

@@ -52,8 +52,8 @@ class ShadowReport:
 
     Attributes:
         limit: the number of findings that are listed per kind.
-        kinds: the number of findings by part and header name. A row without a record
-            has its verdict as the part.
+        kinds: the number of findings by (part, header name), where the part is what
+            differs, such as ``key``. For a row without a record, it is the verdict.
 
     """
 
@@ -67,7 +67,10 @@ class ShadowReport:
     def add_pair(
         self, event_id: str, place: dict[str, Any], found: Sequence[Difference]
     ) -> None:
-        """Count a row whose record is at ``place``."""
+        """Count a row that has a record as equal or different, and list differences.
+
+        ``place`` holds the record's topic, partition and offset.
+        """
         self.counts["different" if found else "equal"] += 1
         for example in found:
             self._list(id=event_id, **place, **example._asdict())
