@@ -109,7 +109,10 @@ def relay_of(settings: Settings) -> RelayConfig:
 
 
 def _destination(settings: Settings) -> Destination | None:
-    """Return where events go; None for a command that runs without a sink's address."""
+    """Return the identity of the sink's address and topics; None without an address.
+
+    Some commands run without the sink being configured.
+    """
     kind, naming = sink_kinds().get(settings.sink), _naming(settings)
     try:
         at = kind.location(getattr(settings, kind.group)) if kind else Location("")

@@ -136,7 +136,7 @@ class Alarms:
         may_lack: bool = False,
         is_recovering: bool = False,
     ) -> tuple[Change, ...]:
-        """Evaluate a reading, add it to the history, and return the alarm changes.
+        """Update the alarms and ``history`` from the slots' state; return the changes.
 
         ``consumer`` holds the findings that consumers report about themselves, each
         with its slot name. With ``may_lack``, a named slot that has never been seen
@@ -189,7 +189,11 @@ class Alarms:
         return tuple(change for change in changes if change is not None)
 
     def failed(self, reason: str, now: datetime) -> tuple[Change, ...]:
-        """Record a failed reading, leaving all other alarms unchanged."""
+        """Record a failure to query the slots; return the alarm change, if any.
+
+        Persistent failures raise an alarm of their own. All other alarms stay
+        unchanged.
+        """
         self._failing_since = self._failing_since or now
         failing_s = max(0.0, (now - self._failing_since).total_seconds())
         was = self._levels(_SERVER).get(Kind.READING_FAILED, Level.OK)
@@ -226,7 +230,7 @@ class Alarms:
         self._known |= present
 
     def _expire(self, reading: Reading) -> None:
-        """Forget the drops and replacements that no longer need an alarm."""
+        """Forget the dropped or recreated slots that no longer need an alarm."""
         now = reading.server.at
         for slot in reading.slots:
             if slot.active and slot.is_walferry:

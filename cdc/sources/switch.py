@@ -238,7 +238,10 @@ def _successor_position(old: Position, new: Position) -> Position:
 
 
 class _CutoffAtLock:
-    """A cutoff after everything committed by the time the relay gets the lock."""
+    """Decides how far to publish from the slot before switching to polling.
+
+    The cutoff follows everything committed by the time the leader lock is acquired.
+    """
 
     filter: CutoffFilter
     _cut: Overlap

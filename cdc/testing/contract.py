@@ -36,7 +36,7 @@ RETURNING id::text"""
 
 @dataclass(frozen=True, kw_only=True)
 class Destination:
-    """An empty destination, as the tests see it.
+    """An initially empty broker or store that the sink under test writes to.
 
     Attributes:
         settings: the ``CDC_`` variables that select and configure the sink.
@@ -58,7 +58,7 @@ class Destination:
 
 
 class _Outbox:
-    """Commits events, and compares the destination with those that must arrive."""
+    """Commits test events, and checks that they arrive at the destination."""
 
     def __init__(self, deployment: Deployment, destination: Destination) -> None:
         self._deployment = deployment
@@ -100,10 +100,10 @@ class _Outbox:
 
 @pytest.mark.asyncio
 class SinkContract:
-    """The contract, as pytest methods.
+    """The pytest tests that every sink must pass; subclass this to test a sink.
 
-    ``postgres_dsn`` is a superuser's connection string for a test server with
-    ``wal_level = logical``. Each test creates and drops its own database and slot.
+    The fixture ``postgres_dsn`` is a superuser's connection string for a test server
+    with ``wal_level = logical``. Each test creates and drops its own database and slot.
     """
 
     @pytest_asyncio.fixture
@@ -189,7 +189,10 @@ class SinkContract:
     async def test_rejected_event_follows_each_policy(
         self, deployment: Deployment, destination: Destination
     ) -> None:
-        """Check ``stop``, ``skip`` and ``park``, which blocks only the event's key."""
+        """Check the policies for a rejected event: ``stop``, ``skip`` and ``park``.
+
+        Parking must hold back only the later events with the same key.
+        """
         outbox = _Outbox(deployment, destination)
         await outbox.commit("a")
         rejected = await outbox.commit_rejected("a")

@@ -57,7 +57,7 @@ class Command:
         return await asyncio.to_thread(_get, port, path)
 
     async def document(self, path: str) -> dict[str, Any]:
-        """Return the JSON of a route that has to answer in every state."""
+        """Fetch JSON from one of the relay's HTTP routes, asserting status 200."""
         code, body = await self.get(path)
         assert code == 200, f"{path} answers {code}"  # noqa: PLR2004
         return dict(json.loads(body))

@@ -179,7 +179,10 @@ class MemorySink(Sink):
         return [ok("sink.memory", counted(len(constant_topics), "constant topic"))]
 
     def _deliver(self, delivery: asyncio.Future[None], events: list[Event]) -> None:
-        """Store the events whose topics exist; the delivery waits for the others."""
+        """Store the events whose topics exist, and queue the others.
+
+        ``delivery`` is resolved once all of its events are stored.
+        """
         self._keep(event for event in events if event.topic not in self._missing)
         rest = [event for event in events if event.topic in self._missing]
         if rest:
@@ -281,7 +284,7 @@ class MemoryPositions(PositionStore):
 
 
 class MemoryParking:
-    """A parking store backed by a list.
+    """An in-memory store for parked events: rejected ones that await a retry.
 
     Attributes:
         records: the (key, document) pairs, in order.

@@ -60,11 +60,14 @@ class ScriptedStream:
         self._arrived.set()
 
     def received(self, position: Lsn) -> None:
-        """Record a position that was read from a commit."""
+        """Record the end LSN of a transaction that was read, so it can be confirmed."""
         self._received = max(self._received, position)
 
     def confirm(self, position: Lsn) -> None:
-        """Record a position; raise ValueError for one that a relay must not confirm."""
+        """Record a confirmed LSN; raise ValueError if it is out of range.
+
+        It must lie between the last confirmed LSN and the last received one.
+        """
         if position > self._received:
             raise ValueError(
                 f"{position} is beyond {self._received}, the last received"

@@ -96,7 +96,7 @@ class Column(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
 class Relation:
-    """One layout of a table. Each layout is one object, compared by identity.
+    """A table's name and columns at one point in the stream, compared by identity.
 
     Attributes:
         oid: None if the plugin does not report it (wal2json).
@@ -114,7 +114,7 @@ class Relation:
 
     @property
     def wire_key(self) -> int | bytes:
-        """How the plugin identifies the table in a row's message."""
+        """The table's id in row messages: its oid, or wal2json's schema and name."""
         if self.json_prefixes:
             return self.json_prefixes[0].partition(b',"columns":[')[0]
         return self.oid or 0
@@ -183,7 +183,7 @@ class Skipped:
 
 
 def skip(kind: SkipKind) -> Callable[..., Skipped]:
-    """Return a decoder for messages of which only the kind matters."""
+    """Return a decoder that ignores its message and returns ``Skipped`` of ``kind``."""
     skipped = Skipped(kind=kind)
     return lambda *_message: skipped
 

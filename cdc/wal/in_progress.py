@@ -63,7 +63,11 @@ class Uncommitted:
 
 @dataclass(frozen=True, slots=True)
 class Committed:
-    """A transaction's kept messages are due, between ``begin`` and ``end``."""
+    """The commit of a transaction that was streamed while it was still open.
+
+    The caller now passes on ``begin``, then the messages that it has buffered for
+    ``xid``, then ``end``.
+    """
 
     xid: int
     begin: bytes
@@ -82,7 +86,10 @@ Part: TypeAlias = "list[Frame] | Uncommitted | Committed | Aborted"
 
 
 class Demultiplexer:
-    """Separates the streamed transactions of one connection from its other frames."""
+    """Separates transactions streamed before their commit from all other frames.
+
+    Each replication connection needs its own instance.
+    """
 
     def __init__(self) -> None:
         self._block_xid: int | None = None
@@ -96,7 +103,10 @@ class Demultiplexer:
         return self._block_xid is not None
 
     def split(self, frames: list[Frame]) -> Iterator[Part]:
-        """Yield the parts of the next frames, in order.
+        """Split frames into ordinary ones and those of in-progress transactions.
+
+        Yields, in order, lists of ordinary frames and Uncommitted, Committed or
+        Aborted.
 
         Raises DecodeError if a message of a streamed transaction is malformed or out of
         sequence.
@@ -125,7 +135,10 @@ class Demultiplexer:
         yield from self._content(frames[start:])
 
     def _content(self, frames: list[Frame]) -> Iterator[Part]:
-        """Yield the frames between two control messages."""
+        """Yield frames that contain no Stream Start, Stop, Commit or Abort.
+
+        Between a Start and a Stop, all but keepalives are wrapped in Uncommitted.
+        """
         if self._block_xid is not None:
             messages = [frame for frame in frames if isinstance(frame, bytes)]
             if unexpected := set(map(_first, messages)) - _IN_BLOCK:
@@ -187,7 +200,10 @@ def subtransactions(xid: int, messages: list[bytes]) -> set[int]:
 
 
 def as_ordinary(messages: list[bytes], rolled_back: Collection[int]) -> list[Frame]:
-    """Convert kept messages to version 1, without the changes that were rolled back."""
+    """Convert a streamed transaction's messages to pgoutput protocol version 1.
+
+    Changes made by the subtransactions in ``rolled_back`` are dropped.
+    """
     if rolled_back:
         undone = {xid.to_bytes(4) for xid in rolled_back}
         messages = [
@@ -199,7 +215,10 @@ def as_ordinary(messages: list[bytes], rolled_back: Collection[int]) -> list[Fra
 
 
 def _without_xid(message: bytes) -> bytes:
-    """Remove the xid that follows the tag in a block; an Origin message has none."""
+    """Remove the xid that follows the type byte in a streamed transaction's message.
+
+    An Origin message has none, and is returned unchanged.
+    """
     if message[0] == _ORIGIN:
         return message
     # Joining two slices would copy a large row twice.

@@ -27,7 +27,7 @@ Larger chunks fragment the heap.
 
 
 def abridged(text: bytes) -> bytes:
-    """Replace each large string by ``[start,end]``, the offsets of its content."""
+    """Replace each JSON string over 1 MiB by ``[start,end]``, its content's offsets."""
     if len(text) <= LARGE_BYTES:
         return text
     parts: list[bytes] = []
@@ -40,7 +40,10 @@ def abridged(text: bytes) -> bytes:
 
 
 def unescaped(text: bytes, start: int, end: int, *, prefix: bytes = b"") -> bytes:
-    """Return the content of a string as UTF-8; raise ValueError if it is invalid."""
+    """Return ``prefix`` plus the JSON string content ``text[start:end]``, unescaped.
+
+    The result is UTF-8. Raises ValueError if the content is invalid.
+    """
     out = io.BytesIO()
     out.write(prefix)
     for chunk in _CHUNK.finditer(text, start, end):

@@ -61,7 +61,9 @@ _FULL_SHARE: Final = 0.8
 
 
 class ReadPacing:
-    """A token bucket for reads; times are seconds of any steady clock.
+    """A token bucket that spaces out reads of a busy replication socket.
+
+    Fewer, larger reads cost less CPU. Times are seconds on any monotonic clock.
 
     Args:
         buffer_bytes: returns the current size of the TCP receive buffer.
@@ -74,7 +76,7 @@ class ReadPacing:
         self._frames = self._size_bytes = self._rowless_frames = 0
 
     def count(self, frames: int, size_bytes: int, *, has_rows: bool = True) -> None:
-        """Account for a read."""
+        """Record a socket read's frames and bytes, which determine the next pause."""
         self._rowless_frames = 0 if has_rows else self._rowless_frames + frames
         self._frames += frames
         self._size_bytes += size_bytes

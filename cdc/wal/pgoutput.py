@@ -182,7 +182,11 @@ class Decoder:
 
 
 def _values(payload: bytes, offset: int, count: int) -> list[Value]:
-    """Slice out a tuple's values; the final check catches an excessive length."""
+    """Return the ``count`` column values of the TupleData at ``offset``.
+
+    Lengths are not checked one by one. One check at the end raises DecodeError unless
+    the values end exactly where the payload does.
+    """
     values: list[Value] = []
     for _ in range(count):
         kind = payload[offset]
@@ -204,7 +208,10 @@ def _values(payload: bytes, offset: int, count: int) -> list[Value]:
 
 
 def _record_values(payload: bytes, offset: int, count: int) -> list[Value]:
-    """Slice out the values of ``record_send()``: each follows an oid and a length."""
+    """Return the column values of a polled row, in ``record_send()`` format.
+
+    Each value is preceded by its type oid and its length.
+    """
     values: list[Value] = []
     for _ in range(count):
         (length,) = _uint32(payload, offset + 4)

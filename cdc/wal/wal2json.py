@@ -272,7 +272,10 @@ def _value(value: object, column_type: ColumnType, payload: bytes) -> Value:
 
 
 def _prefix(text: bytes, column_type: ColumnType) -> bytes:
-    """Return the prefix that the plugin strips from a bytea, but not from a domain."""
+    """Return the hex prefix to put back before a bytea value; empty if none is due.
+
+    wal2json strips that prefix from a bytea, but not from a domain over bytea.
+    """
     is_cut = column_type is ColumnType.BYTEA and not text.startswith(b"\\")
     return _HEX_PREFIX if is_cut else b""
 

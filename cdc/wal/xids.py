@@ -23,10 +23,10 @@ def precedes(xid: int, other: int) -> bool:
 
 
 def full_at_or_before(xid: int, limit: int) -> int:
-    """Return the highest full id up to ``limit`` that has these 32 bits."""
+    """Return the highest 64-bit id up to ``limit`` whose low 32 bits are ``xid``."""
     return limit - ((limit - xid) & MASK)
 
 
 def full_at_or_after(xid: int, limit: int) -> int:
-    """Return the lowest full id from ``limit`` on that has these 32 bits."""
+    """Return the lowest 64-bit id from ``limit`` on whose low 32 bits are ``xid``."""
     return limit + ((xid - limit) & MASK)

@@ -69,9 +69,9 @@ async def create_slot(  # noqa: PLR0913 - mirrors the server function's argument
     the slot already retains WAL during that wait.
 
     ``plugin=None`` creates a physical slot that reserves WAL immediately. A failover
-    slot is synchronized to standbys; by default, an ordinary logical slot is one where
-    that suits the server. ``timeout_s=0`` waits indefinitely. On timeout, raises
-    SlotNotReady and leaves no slot behind.
+    slot is synchronized to standbys; with ``failover=None``, :func:`failover_flag`
+    decides for a logical slot that is neither temporary nor two-phase. ``timeout_s=0``
+    waits indefinitely. On timeout, raises SlotNotReady and leaves no slot behind.
     """
     if (plugin and not (temporary or two_phase)) or failover:
         failover = await failover_flag(connection, wanted=failover)
@@ -150,7 +150,10 @@ async def existing_slot(connection: Connection, name: str) -> Slot:
 
 
 async def read_standbys(connection: Connection) -> Standbys:
-    """Return what a server shows of its standbys; any role may read it."""
+    """Read whether the server has standbys, and whether slots are copied to them.
+
+    This needs no privilege.
+    """
     (standbys,) = await connection.records(Standbys, _STANDBYS.encode())
     return standbys
 
@@ -166,9 +169,11 @@ def has_failover_slots(connection: Connection) -> bool:
 
 
 async def failover_flag(connection: Connection, *, wanted: bool | None) -> bool:
-    """Return whether a new slot gets the failover flag; None lets the server decide.
+    """Return whether a new slot should be created as a failover slot.
 
-    Raises ServerRefused if it is wanted on a server before 17.
+    If ``wanted`` is None, it should be on a primary of Postgres 17 or later, unless
+    Patroni copies the slots instead. Raises ServerRefused if ``wanted`` is true on an
+    older server.
     """
     if has_failover_slots(connection):
         return (

@@ -67,7 +67,10 @@ async def read_checkpoint(connection: Connection) -> Checkpoint | None:
 
 
 async def _call(connection: Connection, function: str, *arguments: object) -> Any:
-    """Return the result of a function's query, or None if it is not available."""
+    """Run the query in ``_QUERIES`` for a Postgres function, and return its value.
+
+    Returns None if the function is missing, or the server refuses the call.
+    """
     # Asking first keeps errors out of the server's log.
     ((may_call,),) = await connection.rows(_MAY_CALL, (f"pg_catalog.{function}",))
     if not may_call:

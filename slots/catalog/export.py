@@ -60,8 +60,8 @@ async def create_slot_with_snapshot(
     """Create a logical slot and export the snapshot at its starting point.
 
     This waits for every open write transaction in the cluster, including prepared ones.
-    Cancellation or a timeout leaves no slot behind. By default, it is a failover slot
-    where that suits the server.
+    Cancellation or a timeout leaves no slot behind. With ``failover=None``, the
+    server's version and settings decide whether it is a failover slot.
 
     Do not use ``replication`` until the snapshot has been imported. ``connection`` is
     an ordinary connection to the same server.
@@ -114,9 +114,10 @@ async def _create(replication: Connection, query: sql.Composed) -> Exported:
 
 
 async def _blockers(connection: Connection, began_at: float) -> str:
-    """Describe the open transactions that began before the wait, or may have.
+    """Describe the open transactions that may be blocking a slot's creation.
 
-    Without pg_monitor, the start time of another role's transaction is unknown.
+    These began before ``began_at``, or at an unknown time: without pg_monitor, the
+    start of another role's transaction is hidden.
     """
     # Measure the wait before querying the transactions' ages, so that a borderline
     # transaction is listed.

@@ -80,7 +80,10 @@ class WalDirectory:
 
 
 async def read_wal_directory(connection: Connection) -> WalDirectory:
-    """Read as much as the current role may see; no privilege is required."""
+    """Read when the WAL segments were written, and where the data directory is.
+
+    No privilege is required: whatever the role may not see is left empty.
+    """
     row = await connection.row(_PLACE)
     if row is None:
         return WalDirectory()

@@ -112,7 +112,11 @@ def _check(
 def _limits(
     texts: list[str] | None, warning: str | None, critical: str | None
 ) -> Limits:
-    """Read the thresholds; ``-w`` and ``-c`` set retained WAL or its budget share."""
+    """Build the alarm thresholds from ``--limit``, ``-w`` and ``-c``.
+
+    ``-w`` and ``-c`` limit the retained WAL, either as a size or as a percentage of
+    what the slot may retain.
+    """
     if warning is None and critical is None:
         return read_limits(texts)
     limits = read_limits(texts, dict.fromkeys(_SIZE_LIMITS, "off"))
@@ -141,7 +145,10 @@ def _missing(name: str) -> Finding:
 
 
 def _report(found: Iterable[SubjectFinding], well: str, numbers: str = "") -> int:
-    """Print the line; return the exit code."""
+    """Print the Nagios status line, and return the worst finding's exit code.
+
+    ``well`` is the text to print without findings; ``numbers`` is the performance data.
+    """
     worst_first = sorted(found, key=lambda pair: -pair[0].level)
     level = worst_first[0][0].level if worst_first else Level.OK
     text = "; ".join(
@@ -164,7 +171,7 @@ def _healthy_summary(slots: Sequence[Diagnosis]) -> str:
 
 
 def _numbers(found: Diagnosis, limits: Limits) -> str:
-    """Return a slot's performance data: value;warning;critical;minimum."""
+    """Return a slot's Nagios performance data: value;warning;critical;minimum."""
     name, retained, left = found.slot.name, found.retained_bytes, found.budget
     if retained is None:
         return f"'{name}_retained'=U"

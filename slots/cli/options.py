@@ -121,9 +121,11 @@ Names = Annotated[
 def command(
     name: str, *, example: str
 ) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    """Register a command whose first argument is a Target, built from three options.
+    """Return a decorator that registers a function as a ``slots`` subcommand.
 
-    Typer inspects the signature, so the options replace ``target`` in it.
+    The function's first argument, a Target, is built from ``--dsn``,
+    ``--password-file`` and ``--password-command``. These options replace it in the
+    signature that Typer inspects.
     """
 
     def add(function: Callable[..., None]) -> Callable[..., None]:
@@ -175,7 +177,7 @@ def _file_values() -> dict[str, str]:
 
 
 def _from_files(target: Target) -> Target:
-    """Complete a target that has no DSN from the relay's settings files.
+    """Fill in the target's missing DSN and password from ``.env`` or ``cdc.toml``.
 
     PG* variables that name another server take precedence, unless --config is given.
     """

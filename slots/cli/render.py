@@ -158,7 +158,7 @@ def cause_lines(found: Diagnosis) -> list[Text]:
 
 
 def disk_lines(reading: Reading, slot: Slot | None, usage: DiskUsage) -> list[Text]:
-    """Return what else takes disk space; empty if there is nothing to report."""
+    """Return lines on disk usage other than the slot's WAL; empty if there is none."""
     found = disk_causes(reading, slot, usage)
     size = f" (pg_wal holds {show_bytes(usage.wal_bytes)})" if usage.wal_bytes else ""
     title = Text(f"other disk usage{size}:", style="bold")
@@ -175,7 +175,7 @@ def _cause_lines(found: Iterable[Cause]) -> Iterator[Text]:
 def picture(
     view: View, limits: Limits, names: Collection[str], server: str, *, width: int
 ) -> RenderableType:
-    """Render the result of one poll for a terminal of the given width."""
+    """Render one screen of ``slots watch``: the slot table, plots and alarms."""
     if view.reading is None:
         reason = _text(f"{server}: {view.error}", style="bold red")
         return Group(reason, *_alarm_lines(view))

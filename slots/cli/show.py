@@ -152,10 +152,11 @@ async def sample_slots(
     sample_s: float = 0,
     limit_s: float = LIMIT_S,
 ) -> tuple[Reading, History]:
-    """Read the slots twice, ``sample_s`` apart, to measure rates.
+    """Read the slots twice, ``sample_s`` apart; return the last reading and history.
 
-    A single reading suffices if the server shows when its WAL segments were written.
-    ``limit_s`` applies to connecting, and again to the readings excluding the pause.
+    With ``sample_s=0`` they are read once, which still gives rates if the server shows
+    when its WAL segments were written. ``limit_s`` is the timeout for connecting, and
+    again for the queries, excluding the pause.
     """
     connection = await _connect(target, limit_s)
     async with connection, connection.within(limit_s + sample_s):

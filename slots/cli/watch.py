@@ -94,7 +94,10 @@ def watch(
     listen: str | None = None,
     notify: SecretStr | None = None,
 ) -> None:
-    """Watch until SIGINT or SIGTERM, or poll once; pending alarms are still sent."""
+    """Monitor slots until SIGINT or SIGTERM, or for a single poll with ``once``.
+
+    Pending alarm notifications are sent before this returns.
+    """
     _log_to_stderr()
     names = names or ()
     registry = CollectorRegistry()

@@ -37,7 +37,10 @@ _log = structlog.get_logger("cdc.relay")
 
 
 class SlotWatch(Watch):
-    """The :class:`~cdc.relay.monitoring.SourceWatch` of a replication slot."""
+    """Monitors the relay's own slot, for its alarms, metrics and status page.
+
+    Implements :class:`~cdc.relay.monitoring.SourceWatch`.
+    """
 
     # The relay compares a new slot with its stored position, and stops at a gap. This
     # alarm cannot tell that case from the relay's own recovery.
@@ -67,7 +70,7 @@ class SlotWatch(Watch):
 
     @override
     async def poll(self) -> View:
-        """Sample the slot, and find the oldest event if the relay is held up."""
+        """Read the slot's state; if the relay lags, find its oldest waiting event."""
         view, runtime = await super().poll(), self._runtime
         halt, window = runtime.halt, runtime.window
         behind_since_s = self._behind_since_s(view)
@@ -97,7 +100,12 @@ class SlotWatch(Watch):
         return view
 
     def _behind_since_s(self, view: View) -> float:
-        """Return the Unix time of the first sampled WAL that the stream lacks."""
+        """Return the Unix time since which the relay has been behind the server's WAL.
+
+        Each call notes the current end of the WAL. The result is the time of the oldest
+        such LSN that the relay has not reached, or now if it has reached them all or is
+        not streaming.
+        """
         ends, window, now_s = self._wal_ends, self._runtime.window, time.time()
         if window is None:
             return now_s
@@ -133,7 +141,10 @@ class SlotWatch(Watch):
         await super().close()
 
     def findings(self) -> list[Finding]:
-        """Return the slot's alarms, except inactivity, which the relay explains."""
+        """Return the slot's active alarms, except the one for an inactive slot.
+
+        The relay reports by itself why it is not streaming.
+        """
         return [
             Finding(alarm.kind, alarm.level, alarm.text, alarm.remedy)
             for alarm in (self.latest.alarms if self.latest else ())

@@ -194,9 +194,10 @@ async def read_server_state(
     config: SourceConfig,
     known: Position | None = None,
 ) -> ServerState:
-    """Read the state against which a stored position is validated.
+    """Read the server's identity, timelines, slot and publication.
 
-    The replication connection must not be streaming yet.
+    A stored position is validated against these. The replication connection must not be
+    streaming yet.
     """
     ((system_id, timeline, position, database),) = await replication.rows(
         "IDENTIFY_SYSTEM"

@@ -77,6 +77,6 @@ async def read_names(
 async def published_tables(
     connection: Connection, publication: str
 ) -> list[TableIdentity]:
-    """Return the tables that a publication lists one by one, without their names."""
+    """Return the tables that a publication lists explicitly; only the oids are set."""
     rows = await connection.rows(_PUBLISHED, [publication])
     return [TableIdentity("", oid, 0) for (oid,) in rows]

@@ -84,7 +84,8 @@ SELECT (SELECT nspname::text FROM pg_catalog.pg_namespace WHERE oid = c.relnames
 class Partition:
     """A leaf partition or unpartitioned table, and the current role's privileges on it.
 
-    The fields from ``added_by`` to ``is_changed`` are the parts of :attr:`lineage`.
+    The fields from ``added_by`` to ``is_changed`` are the parts of :attr:`lineage`,
+    which tells when and how the partition joined its parent.
 
     Attributes:
         root: the oid of the partitioned table, or its own.

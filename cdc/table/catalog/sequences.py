@@ -53,7 +53,10 @@ async def read_sequences(
 async def read_changes(
     connection: Connection, tables: Iterable[int], sequences: Iterable[int]
 ) -> list[int]:
-    """Return the transactions that may have restarted ``seq``, oldest first."""
+    """Return the xids that last altered the sequences or the tables' ``seq`` columns.
+
+    Any of them may have restarted the numbering. The oldest comes first.
+    """
     rows = await connection.rows(_CHANGED_BY, [list(sequences), list(tables)])
     return [xid for (xid,) in rows]
 
@@ -61,6 +64,6 @@ async def read_changes(
 async def read_last_value(
     connection: Connection, sequences: Iterable[int]
 ) -> int | None:
-    """Return the last number drawn; None if there is none or we may not read it."""
+    """Return the sequences' highest last value; None if unused or unreadable."""
     ((value,),) = await connection.rows(_LAST_VALUE, [list(sequences)])
     return None if value is None else int(value)

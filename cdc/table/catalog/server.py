@@ -60,7 +60,7 @@ SELECT (SELECT active_pid FROM pg_catalog.pg_replication_slots
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServerInfo:
-    """The result of :func:`read_server`; None where the role lacks privileges."""
+    """The server's version, settings and limits; None for an unavailable setting."""
 
     version: int
     version_text: str

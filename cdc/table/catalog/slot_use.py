@@ -131,7 +131,10 @@ async def read_slot_place(connection: Connection, name: str) -> SlotPlace | None
 async def read_table_positions(
     connection: Connection, slot: str
 ) -> list[StoredPosition]:
-    """Return the positions that name a slot, from every readable position table."""
+    """Return the stored positions of all relays that use ``slot``.
+
+    Searches every ``walferry_position`` table that the current role may read.
+    """
     found: list[StoredPosition] = []
     for table in await connection.rows(_POSITION_TABLES):
         rows = await connection.rows(_POSITIONS.format(sql.Identifier(*table), slot))

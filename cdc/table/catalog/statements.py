@@ -26,7 +26,7 @@ _DEFAULT_PLUGINS: Final = ("pgoutput", "test_decoding")
 
 
 def statement(template: LiteralString, *parts: object) -> str:
-    """Substitute a part for each ``{}``.
+    """Return ``template`` as SQL text, with a quoted part in place of each ``{}``.
 
     Tables and ``sql.Identifier`` are quoted as identifiers, and strings as literals.
     """
@@ -54,7 +54,7 @@ def table_statements(config: SourceConfig) -> list[str]:
 
 
 def comment(text: str) -> str:
-    """Return a SQL comment that no line break in a name can end."""
+    """Return ``text`` as a ``--`` SQL comment, with its line breaks escaped."""
     return f"-- {printable(text)}"
 
 
@@ -77,7 +77,10 @@ def create_table(table: TableName) -> str:
 
 
 def create_publication(publication: str, tables: Sequence[TableName]) -> str:
-    """Return the statement for a publication of inserts, attributed to root tables."""
+    """Return the statement that creates an insert-only publication of ``tables``.
+
+    A partition's rows are published under the name of its root table.
+    """
     return statement(
         "CREATE PUBLICATION {} FOR TABLE {}"
         " WITH (publish = 'insert', publish_via_partition_root = true);",
@@ -99,7 +102,11 @@ def add_to_publication(
 def publish_all_columns(
     publication: str, table: TableName, row_filter: str | None
 ) -> str:
-    """Return a transaction that removes a table's column list atomically."""
+    """Return SQL that removes a table's column list from a publication.
+
+    It drops the table from the publication and adds it again with ``row_filter``, in
+    one transaction.
+    """
     drop = statement(
         "ALTER PUBLICATION {} DROP TABLE {};", sql.Identifier(publication), table
     )
@@ -123,7 +130,11 @@ def ensure_publication(publication: str, tables: Sequence[TableName]) -> str:
 
 
 def create_slot(slot: str, plugin: str, *, if_missing: bool = False) -> str:
-    """Return the statement for the slot, with the failover flag where that suits."""
+    """Return a ``DO`` block that creates a logical replication slot.
+
+    It is a failover slot on a primary of Postgres 17 or later, unless Patroni copies
+    the slots instead.
+    """
     create = statement(
         "PERFORM pg_catalog.pg_create_logical_replication_slot({}, {}", slot, plugin
     )

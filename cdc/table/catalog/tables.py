@@ -329,8 +329,9 @@ async def may_have_been_partition(
 ) -> bool:
     """Return whether a table may have been a partition when ``xid`` wrote to it.
 
-    ATTACH and DETACH update every column's row in ``pg_attribute``; GRANT, TRUNCATE,
-    VACUUM and most forms of ALTER TABLE do not.
+    True if the table is gone, or if all its columns' rows in ``pg_attribute`` have
+    changed since. ATTACH and DETACH update all those rows; GRANT, TRUNCATE, VACUUM and
+    most forms of ALTER TABLE do not.
     """
     named = {"schema": schema, "name": name, "xid": xid}
     row = await connection.row(_COLUMNS_CHANGED, named)

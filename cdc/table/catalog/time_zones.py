@@ -70,7 +70,11 @@ class Zones(NamedTuple):
 async def read_zones(
     connection: Connection, table: Table, column: str, configured: str
 ) -> Zones:
-    """Return the zones of a column; raise SettingsError for an unknown name."""
+    """Return the time zones that a ``timestamp`` or ``date`` column may be in.
+
+    ``configured`` is the zone that the user has set, if any. Raises SettingsError if it
+    is not the name of a time zone.
+    """
     found = table.columns.get(column)
     if found is None or found.type not in _LOCAL_TYPES:
         return Zones()
@@ -94,12 +98,18 @@ async def read_zones(
 
 
 def earliest_local(moment: sql.Composable, zones: tuple[str, ...]) -> sql.Composable:
-    """Return SQL for the earliest local time of a row written from ``moment`` on."""
+    """Return SQL for the earliest local time of a row written from ``moment`` on.
+
+    The writer may have been in any of ``zones``. Without zones, returns ``moment``.
+    """
     return _extreme(sql.SQL("LEAST"), moment, zones, "1 hour")
 
 
 def latest_local(moment: sql.Composable, zones: tuple[str, ...]) -> sql.Composable:
-    """Return SQL for the latest local time of a row written up to ``moment``."""
+    """Return SQL for the latest local time of a row written up to ``moment``.
+
+    The writer may have been in any of ``zones``. Without zones, returns ``moment``.
+    """
     return _extreme(sql.SQL("GREATEST"), moment, zones, "-1 hour")
 
 

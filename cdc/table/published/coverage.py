@@ -70,10 +70,10 @@ async def cover(
 async def take_over(
     connection: Connection, first: Position, tables: Collection[int]
 ) -> Position:
-    """Return a first position in which no row of these tables is in doubt.
+    """Return the first position for a slot taken over from another consumer.
 
-    The slot's previous consumer has delivered the rows before the slot's LSN, and the
-    stream has all the others.
+    It marks no row of ``tables`` as possibly missed: the previous consumer has
+    delivered the rows before the slot's LSN, and the stream has all the others.
     """
     end = await next_transaction(connection)
     return covering(first, tables, whole=tables, next_xid=end).with_coverage(

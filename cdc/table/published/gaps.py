@@ -65,7 +65,10 @@ def _is_in(gap: Gap, time_column: str | None, zones: tuple[str, ...]) -> sql.Com
 
 
 def _limit(latest: Latest, zones: tuple[str, ...]) -> sql.Composable:
-    """Return the highest value that a gap's rows can have in the time column."""
+    """Return SQL for the latest creation time that a possibly missed row can have.
+
+    ``latest`` was recorded with the range of xids that the relay may have missed.
+    """
     time = sql.Literal(latest.time)
     if latest.column or not zones:
         return time

@@ -68,14 +68,18 @@ SELECT one FROM found WHERE one IS NOT NULL
 
 
 def receipt(id_column: str | None) -> sql.Composed:
-    """Return the expression for a row's receipt."""
+    """Return SQL for a row's receipt: a hash of its ``txid``, ``seq`` and id.
+
+    A polling relay stores this hash as proof that it has read the row.
+    """
     return _RECEIPT.format(sql.Identifier(id_column) if id_column else sql.NULL)
 
 
 def predates(receipts: Receipts) -> sql.Composed:
     """Return the condition for a row written before the relay began keeping receipts.
 
-    A backfill gives these row versions their receipts later.
+    A receipt is a hash that a polling relay stores as proof that it has read a row. A
+    backfill adds the receipts of these older rows later.
     """
     return sql.SQL("({0} < {1} AND {0} <> ALL ({2}::int8[]))").format(
         ROW_XID, receipts.since, list(receipts.running)
@@ -83,9 +87,11 @@ def predates(receipts: Receipts) -> sql.Composed:
 
 
 def is_unpolled(position: Position, id_column: str | None) -> sql.Composable:
-    """Return the condition for a row that polling has passed without reading it.
+    """Return the SQL condition for a row that polling may have missed.
 
-    The table must have the columns ``txid`` and ``seq``.
+    Polling has moved past the row's ``txid``, but nothing proves that it read the row.
+    This happens to a row that is inserted with an old, copied ``txid``. The table must
+    have the columns ``txid`` and ``seq``.
     """
     receipts = position.polling.receipts
     if receipts is None:
@@ -105,6 +111,6 @@ def is_unpolled(position: Position, id_column: str | None) -> sql.Composable:
 
 
 async def relay_names(connection: Connection, polls: sql.Identifier) -> list[str]:
-    """Return the names of the relays that have polls in a poll table."""
+    """Return the names of the relays that record their progress in table ``polls``."""
     names = await connection.rows(_NAMES.format(polls))
     return [name for (name,) in names if not name.startswith(NAME_PREFIX)]

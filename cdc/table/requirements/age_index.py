@@ -31,7 +31,10 @@ SELECT pg_catalog.sum(reltuples) >= %(rows)s
 async def age_index_warnings(
     connection: Connection, table: Table, column: str, pending: Sequence[str]
 ) -> list[CheckResult]:
-    """Warn if a table is large, and still needs the ``pending`` index statements."""
+    """Warn about the missing index on the time ``column``, if the table is large.
+
+    ``pending`` has the statements that would create the index, for the remedy.
+    """
     limits = {"oid": table.oid, "rows": LARGE_ROWS, "bytes": _LARGE_BYTES}
     if await connection.row(_IS_LARGE, limits) != (True,):
         return []

@@ -42,9 +42,9 @@ Steps: TypeAlias = "Callable[[Connection, ServerInfo], AsyncIterator[CheckResult
 async def check(
     target: Target, config: SourceConfig, *more: Steps
 ) -> list[CheckResult]:
-    """Run the common checks and further steps on the same connection.
+    """Run the Postgres checks that every source shares, and the checks in ``more``.
 
-    The server is tried once, and nothing is changed.
+    All use one connection. A failure to connect is not retried, and nothing is changed.
     """
     results: list[CheckResult] = []
     name = "postgres.connection"

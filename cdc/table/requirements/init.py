@@ -121,7 +121,7 @@ async def _upgrade_steps(
 
 
 async def age_index_steps(catalog: Catalog, config: SourceConfig) -> list[Step]:
-    """Return the steps of ``--upgrade`` that index existing tables by age."""
+    """Return the ``cdc init --upgrade`` steps that index the creation time column."""
     pending = await pending_age_indexes(catalog.connection, config)
     tables = [table for table in catalog.existing if pending.get(table.table_name)]
     statements = [
@@ -148,7 +148,12 @@ async def age_index_steps(catalog: Catalog, config: SourceConfig) -> list[Step]:
 
 
 async def refuse_unsuitable_tables(catalog: Catalog, config: SourceConfig) -> None:
-    """Raise RequirementMissing for a view, or a table that must not be created."""
+    """Raise RequirementMissing if ``cdc init`` can neither use nor create a table.
+
+    Views and foreign tables cannot be used. A missing table is not created if an
+    existing name differs only in case, or if the default table would lack a mapped
+    column.
+    """
     views = [table for table in catalog.existing if not is_table(table)]
     refuse_failures(table_requirements(views, config))
     existing = await read_candidates(catalog.connection, catalog.tables)
@@ -177,7 +182,10 @@ async def refuse_unsuitable_tables(catalog: Catalog, config: SourceConfig) -> No
 
 
 async def run_ddl(connection: Connection, statement: str, *, denied: str) -> None:
-    """Run DDL with time limits; ``denied`` begins the error for a missing privilege."""
+    """Run a DDL statement with a statement timeout and a lock timeout.
+
+    If a privilege is missing, the error message starts with the text ``denied``.
+    """
     try:
         async with statement_limit(
             connection, _STATEMENT_LIMIT_S, lock_s=_LOCK_LIMIT_S

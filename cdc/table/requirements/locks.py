@@ -41,7 +41,7 @@ SELECT COALESCE(pg_catalog.sum(1 + (SELECT pg_catalog.count(*) FROM pg_catalog.p
 async def lock_warnings(
     connection: Connection, tables: Sequence[Table]
 ) -> list[CheckResult]:
-    """Return a warning if the tables would take most of the lock table."""
+    """Warn if reading all ``tables`` would nearly fill Postgres' shared lock table."""
     oids = [table.oid for table in tables if table.oid is not None]
     async with index_lookups(connection):
         ((locks, per_session, sessions),) = await connection.rows(_LOCKS, [oids])

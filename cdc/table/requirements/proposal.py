@@ -28,7 +28,11 @@ _NO_ID: Final = (
 
 
 class _Rule(NamedTuple):
-    """Columns that fit a role: by normalized name, and by type if one is given."""
+    """A rule for recognizing the column that has a role, such as key or payload.
+
+    The column's normalized name must match the regular expression ``names``, and its
+    type must be among ``types``, if any are given.
+    """
 
     role: str
     names: str

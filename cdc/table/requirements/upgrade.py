@@ -45,7 +45,7 @@ async def pending_upgrade(
 async def pending_age_indexes(
     connection: Connection, config: SourceConfig
 ) -> dict[TableName, list[str]]:
-    """Return the index statements still needed by each table with an age column."""
+    """Return, by table, the statements still needed to index its creation time."""
     tables = {str(table): table for table in config.tables}
     async with _planning(connection):
         needed = await age_index_statements(connection, [*tables], config.time_column)
@@ -79,8 +79,9 @@ async def run_upgrade(
 ) -> None:
     """Run the statements of :func:`pending_upgrade` or :func:`pending_age_indexes`.
 
-    If an earlier command's index build is still running, ``plan_again`` then tells
-    which of them are still needed. This keeps the finished index.
+    A statement may wait for an index build that an earlier command left running. After
+    that wait, ``plan_again`` returns the statements that are still needed, so that the
+    finished index is not rebuilt.
     """
     needed: Collection[str] = statements
     try:

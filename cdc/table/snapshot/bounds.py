@@ -62,13 +62,16 @@ class Since:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Unproven:
-    """The rows that may never have been published, as the relay and its source see it.
+    """A filter for the outbox rows that may never have been published.
+
+    A *copy* is a row that polling missed because it was inserted with the ``txid`` of
+    an earlier transaction.
 
     Attributes:
         gaps: the xid ranges of such rows, by the oid of their table or partition.
-        skipped: the ids of further rows.
-        position: the stored position, to add the rows that polling has not read.
-        with_copies: if false, those rows are omitted instead, unless they can have been
+        skipped: the ids of skipped events, whose rows are selected too.
+        position: the stored position, which is needed to find copies.
+        with_copies: if false, copies are omitted, unless they can have been
             inserted during a gap.
         polled: only rows whose ``txid`` is visible in this ``pg_snapshot``.
         queued: transactions whose rows in no gap are waiting to be published, and so
@@ -116,7 +119,7 @@ class Bounds:
 
     @property
     def has_times(self) -> bool:
-        """Whether a time is among the bounds."""
+        """Whether ``since`` or ``until`` is a time, rather than an LSN or event id."""
         return any(end and end.at_ms is not None for end in (self.since, self.until))
 
 

@@ -75,7 +75,11 @@ _IN_ZONE: Final = sql.SQL("pg_catalog.timezone({}::text, {}::timestamp)")
 
 
 class Insert(NamedTuple):
-    """What a row's columns say about its insert.
+    """Evidence of when an outbox row was inserted, to check the order of its key.
+
+    The columns ``txid`` and ``seq`` normally give that order. They can mislead if the
+    sequence was restarted, or if the row is a *copy*: one that was inserted with
+    another row's ``txid``.
 
     Attributes:
         key_hash: equal for the rows with the same table and key.
@@ -86,7 +90,7 @@ class Insert(NamedTuple):
         last_seq: the highest seq with its ``txid``, by which it is sorted.
         last_own_seq: the same, if the other rows that may be copies are left out.
         has_twin: another row has its ``txid`` and seq, so one of them is a copy.
-        is_in_gap: a gap selects it, by its transaction or its time.
+        is_in_gap: its xid or its time is in a range that the relay may have missed.
         drawn: its own ``seq`` if that has restarted, otherwise 0. The field ``seq`` is
             then its rank by ``txid``.
         is_low: ``drawn`` is below that of a row with a lower rank.
@@ -114,7 +118,12 @@ class Insert(NamedTuple):
 async def read_inserts(
     connection: Connection, selection: Selection, mapping: EventMapping
 ) -> AsyncGenerator[Insert, None]:
-    """Yield all rows of the selected keys whose order may be in doubt."""
+    """Yield an :class:`Insert` for each row of the keys that may be sorted wrongly.
+
+    A key's order is in doubt if a ``txid`` may have been copied from another row, or
+    the sequence of ``seq`` was restarted. Only keys with a row in ``selection`` count,
+    but all their rows are yielded.
+    """
     for table in selection.tables:
         if not (table.traits.is_sequenced and table.id_column and table.key_column):
             continue
@@ -157,7 +166,7 @@ async def read_inserts(
 
 
 def _parsed(value: bytes | None) -> int:
-    """Return a number or a boolean in Postgres's text format; 0 for NULL."""
+    """Parse an integer or a boolean from Postgres' text format; 0 for NULL."""
     return value == b"t" if value in (b"t", b"f") else int(value or 0)
 
 

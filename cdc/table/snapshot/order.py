@@ -64,7 +64,7 @@ SELECT ARRAY(SELECT a.attname::text FROM pg_catalog.pg_attribute a
 
 
 class Traits(NamedTuple):
-    """What a table offers for ordering its rows.
+    """The columns and statistics that help to sort a table's rows in commit order.
 
     Attributes:
         readable: the columns that our role may select, system columns included.
@@ -85,7 +85,7 @@ class Traits(NamedTuple):
 
     @property
     def inserted_by(self) -> sql.Composable:
-        """The full id of the transaction that inserted a row, as far as it is known."""
+        """SQL for the 64-bit xid that inserted a row, from ``txid`` or ``xmin``."""
         if not self.is_sequenced:
             return ROW_XID
         return sql.SQL("LEAST({}::text::int8, {})").format(_TXID, ROW_XID)
@@ -114,7 +114,7 @@ def publishing_order(
     all_sequenced: bool = False,
     restored_seq: int = 0,
 ) -> list[sql.Composable]:
-    """Return the sort keys for publishing, the most reliable first.
+    """Return ORDER BY keys that approximate commit order, the most reliable first.
 
     With ``all_sequenced`` every row is known to have a ``txid`` and a ``seq``, and the
     fallback keys, which double the cost of the sort, are omitted. Rows up to
@@ -162,14 +162,20 @@ def publishing_order(
 
 
 def same_transaction(restored_seq: int) -> sql.Composed:
-    """Return the expressions that are equal for rows sorted as one transaction."""
+    """Return the PARTITION BY expressions that group rows by inserting transaction.
+
+    ``txid`` alone is not enough: a row restored from another cluster may share it with
+    a local transaction. Rows with a ``seq`` up to ``restored_seq`` are known to be
+    restored.
+    """
     return _TRANSACTION.format(ROW_XID, restored_seq)
 
 
 def bounding_order(*, tracks_commits: bool) -> list[sql.Composable]:
-    """Return the sort keys for comparing rows with an event given as a bound.
+    """Return the sort keys that place a row before or after a given event's row.
 
-    The last two only distinguish rows within one table.
+    They apply when ``--since`` or ``--until`` is an event id. The last two keys are the
+    row's physical location, and so only distinguish rows within one table.
     """
     if not tracks_commits:
         return [ROW_XID, _STATEMENT, *_PLACE]
@@ -181,8 +187,9 @@ def bounding_order(*, tracks_commits: bool) -> list[sql.Composable]:
 def _time_in_id(column: str, *, is_whole: bool) -> sql.Composable:
     """Return a sort key from the timestamp in the ids, if all are UUIDv7.
 
-    Only some generators count up within a millisecond, so the remaining digits are used
-    only where updates may have destroyed the order of statements.
+    With ``is_whole``, the key is the entire id. Only some generators count up within a
+    millisecond, so that is meant for tables in which updates may have destroyed the
+    order of statements.
     """
     return sql.SQL(
         "CASE WHEN pg_catalog.bool_and("

@@ -51,7 +51,10 @@ async def unpublished_rows(
     own_from: int | None,
     is_copy: bool,
 ) -> Bounds:
-    """Return the bounds of this server's rows that may not have been published.
+    """Return a filter for possibly unpublished rows after a move to another server.
+
+    The position's horizon (the xid below which everything is published) belongs to the
+    old server, so an equivalent is derived from the rows' ``txid`` and times.
 
     Args:
         connection: has the snapshot of ``selection`` open.
@@ -88,7 +91,10 @@ async def unpublished_rows(
 async def _last_copied(
     connection: Connection, selection: Selection, position: Position
 ) -> int:
-    """Return the xid that wrote the last published event's row here; 0 if unknown."""
+    """Return the xid that copied the last published event's row to this server.
+
+    That is the row's ``xmin`` as a 64-bit id, or 0 if the row is not found.
+    """
     last, found = position.last_transaction, [0]
     if last is None or not last.event_id:
         return 0

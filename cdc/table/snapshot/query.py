@@ -163,7 +163,9 @@ class EventPlace:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Selection:
-    """The selected rows of one snapshot.
+    """The tables and filters from which a query for outbox rows is built.
+
+    It is valid only in the database snapshot in which it was made.
 
     Attributes:
         tables: the tables to read.
@@ -209,7 +211,7 @@ def is_published(table: OutboxTable) -> sql.Composed:
 
 
 def is_in_bounds(table: OutboxTable, selection: Selection) -> sql.Composed:
-    """Return the condition for a row inside the bounds."""
+    """Return the SQL condition for a row that passes ``selection.bounds``."""
     return _all(_bounds(table, selection))
 
 
@@ -240,7 +242,11 @@ def rows_query(
 
 
 def _inserted_by(table: OutboxTable, rows: Unproven | None) -> sql.Composable:
-    """Return a row's transaction id, or BEFORE_POLLING."""
+    """Return SQL for the id of the transaction that inserted a row.
+
+    A row that is older than the ``txid`` column, and looks unpublished only because it
+    was updated since, gets BEFORE_POLLING, an id below all others.
+    """
     if rows is None or rows.position is None or not table.traits.is_sequenced:
         return table.traits.inserted_by
     return sql.SQL(
@@ -287,7 +293,7 @@ def ages_query(
 def event_query(
     table: OutboxTable, event: EventId, *, tracks_commits: bool
 ) -> sql.Composed | None:
-    """Return the query for an event's rank, None for a table without ids."""
+    """Return a query for the sort key of an event's row; None without an id column."""
     if table.id_column is None:
         return None
     order = bounding_order(tracks_commits=tracks_commits)
@@ -361,10 +367,11 @@ def in_a_gap(
     position: Position | None = None,
     queued: Collection[int] = (),
 ) -> sql.Composed:
-    """Return the condition for rows in the xid ranges ``gaps``, by partition oid.
+    """Return the SQL condition for rows that the relay may have missed.
 
-    With the relay's position, it includes the rows that polling did not select, except
-    for those of the ``queued`` transactions.
+    ``gaps`` has the xid ranges of such rows, by partition oid. If ``position`` is
+    given, the condition also matches rows that polling moved past without reading,
+    unless their transaction is still ``queued`` for publishing.
     """
     with_txid, zones = table.traits.is_sequenced, table.zones.possible
     partitions = defaultdict[tuple["Gap", ...], list[int]](list)

@@ -128,13 +128,16 @@ class Snapshot:
     async def survey(
         self, config: SourceConfig, mapping: EventMapping, bounds: Bounds
     ) -> Survey:
-        """Summarize the rows inside the bounds."""
+        """Return the count, age and other statistics of the rows within ``bounds``."""
         return (await self.full_survey(config, mapping, bounds, recent_xid=None)).survey
 
     async def locate(
         self, config: SourceConfig, mapping: EventMapping, bounds: Bounds
     ) -> tuple[Selection, int]:
-        """Count the rows inside the bounds, and select them without a second scan."""
+        """Return a Selection of the rows within ``bounds``, and their count.
+
+        The Selection records where the rows are, so reading them needs no second scan.
+        """
         full = await self._summarize(config, mapping, bounds, None)
         return full.selection, full.survey.rows
 
@@ -146,10 +149,10 @@ class Snapshot:
         *,
         recent_xid: int | None,
     ) -> FullSurvey:
-        """Survey the rows inside the bounds, and summarize the others in the same scan.
+        """Summarize the rows inside and outside ``bounds``, in the same table scan.
 
-        Rows written by ``recent_xid`` or a later transaction are grouped separately.
-        If it is None, only the rows inside the bounds are read.
+        Rows written by ``recent_xid`` or a later transaction are counted separately. If
+        ``recent_xid`` is None, only the rows inside the bounds are read.
         """
         full = await self._summarize(config, mapping, bounds, recent_xid)
         restarted = [
@@ -251,7 +254,11 @@ class Snapshot:
     async def select(
         self, config: SourceConfig, mapping: EventMapping, bounds: Bounds
     ) -> Selection:
-        """Inspect the tables, and resolve the bounds."""
+        """Return the Selection from which queries for rows in ``bounds`` are built.
+
+        Reads the tables' definitions, checks privileges, and looks up any event that is
+        given as a bound.
+        """
         async with self._connection.within(_ANSWER_LIMIT_S):
             found = await read_tables(
                 self._connection, config.tables, config.publication, row_filters=True
@@ -284,7 +291,7 @@ class Snapshot:
     async def _place(
         self, tables: list[OutboxTable], end: Since | None
     ) -> EventPlace | None:
-        """Locate the event that a bound names; None for any other kind of bound."""
+        """Find the row named by ``--since`` or ``--until``; None if not an event id."""
         if end is None or not isinstance(end.value, EventId):
             return None
         for table in tables:

@@ -41,7 +41,10 @@ OR pg_catalog.min(seq) FILTER (WHERE {txid} BETWEEN {change} AND {xid})
 async def has_restarted(
     connection: Connection, table: OutboxTable, first_xid: int = 0
 ) -> bool:
-    """Return whether ``seq`` has gone back within the rows from ``first_xid`` on."""
+    """Return whether the sequence that fills the ``seq`` column seems to be reset.
+
+    Only rows whose ``txid`` is at least ``first_xid`` are examined.
+    """
     if not table.traits.is_sequenced:
         return False
     oids = [table.relation.oid or 0]

@@ -120,7 +120,7 @@ async def read_sample(
 
 
 async def _fetch(connection: Connection) -> list[Values]:
-    """Return a few rows, since each may be large, as the server prints them."""
+    """Fetch the cursor's next rows as raw text; only five, since each may be large."""
     result = (
         await connection.execute("FETCH 5 FROM walferry_sample", prepare=False)
     ).pgresult

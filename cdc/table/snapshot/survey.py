@@ -98,28 +98,32 @@ class Group(NamedTuple):
 
     @property
     def is_selected(self) -> bool:
-        """Whether these rows are to be read."""
+        """Whether the rows pass the publication's filter and the requested bounds."""
         return self.is_published and self.is_in_bounds
 
 
 @dataclass(frozen=True, slots=True)
 class TableSummary:
-    """A table's rows in groups; only a :class:`FullSurvey` includes unselected rows."""
+    """Statistics of one table's rows, with a :class:`Group` for each category of row.
+
+    Rows that are not selected for reading are included only in a :class:`FullSurvey`.
+    """
 
     table: OutboxTable
     groups: Sequence[Group]
 
     @property
     def selected(self) -> list[Group]:
-        """The groups that are to be read."""
+        """The groups that pass the publication's filter and the requested bounds."""
         return [group for group in self.groups if group.is_selected]
 
     @property
     def extent(self) -> sql.Composable:
-        """A condition that all selected rows meet, and that needs no scan.
+        """An SQL condition that lets Postgres find the selected rows without a scan.
 
-        It lets the planner choose between addresses and the two indexes. Addresses need
-        no index, but new rows are scattered once VACUUM has freed space.
+        It bounds their ``ctid``, ``txid`` and creation time, so the planner can choose
+        a TID range or the index on either column. A TID range needs no index, but new
+        rows are scattered once VACUUM has freed space.
         """
         if not self.selected:
             return _NO_ROWS
@@ -144,7 +148,10 @@ class TableSummary:
 
     @property
     def left_out(self) -> LeftOut:
-        """The rows that pass the row filter, but are outside the requested bounds."""
+        """Upper limits on the xid and time of the rows outside the requested bounds.
+
+        Rows that the publication's row filter excludes do not count.
+        """
         groups = [
             group
             for group in self.groups
@@ -159,7 +166,7 @@ class TableSummary:
 
     @property
     def is_interleaved(self) -> bool:
-        """Whether an unselected row's ``seq`` is at least the lowest selected one."""
+        """Whether an unselected row follows or ties with a selected one, by ``seq``."""
         first = _numbers(group.first_seq for group in self.selected)
         others = _numbers(
             group.last_seq for group in self.groups if not group.is_selected
@@ -168,7 +175,11 @@ class TableSummary:
 
     @property
     def first_recent_seq(self) -> int:
-        """The lowest ``seq`` of a recent row, or else the highest ``seq`` plus one."""
+        """The lowest ``seq`` written by transaction ``recent_xid`` or a later one.
+
+        ``recent_xid`` was given when the table was scanned. If there is no such row,
+        this is the highest ``seq`` plus one.
+        """
         recent = _numbers(group.first_seq for group in self.groups if group.is_recent)
         last = max(_numbers(group.last_seq for group in self.groups), default=0)
         return min(recent, default=last + 1)
@@ -203,12 +214,16 @@ class Survey(NamedTuple):
 
     @property
     def approximation(self) -> str:
-        """Why the order is only approximate; empty if it is exact."""
+        """Why the rows cannot be sorted in exact commit order; empty if they can."""
         doubts = map(_RESTARTED.format, self.restarted)
         return "; ".join(filter(None, (self.disorder, *doubts)))
 
     def for_later_snapshot(self) -> Survey | None:
-        """Return it with extents that outlast an UPDATE; None if rows lack a txid."""
+        """Return a copy of this summary that can be used in a later snapshot.
+
+        The copy locates the rows by ``txid`` alone, because an UPDATE changes their
+        ``ctid``. Returns None if a row has no ``txid``.
+        """
         if not self.first_xid:
             return None
         by_txid = _FROM_TXID.format(str(self.first_xid))
@@ -219,7 +234,11 @@ class Survey(NamedTuple):
 
 
 class FullSurvey(NamedTuple):
-    """A summary of the selected rows, and of all rows of each table, by oid."""
+    """Statistics of the rows selected for reading, and of the whole tables.
+
+    ``survey`` describes the rows of ``selection``. ``tables``, keyed by oid, also
+    describes the other rows.
+    """
 
     survey: Survey
     selection: Selection
@@ -227,7 +246,7 @@ class FullSurvey(NamedTuple):
 
     @property
     def left_out(self) -> dict[int, LeftOut]:
-        """The rows outside the bounds, by table oid."""
+        """Upper limits on the xid and time of rows outside the bounds, by table oid."""
         found = {oid: summary.left_out for oid, summary in self.tables.items()}
         bounds = self.selection.bounds
         # These tables' unselected rows above the horizon are published, not left out.
@@ -240,9 +259,11 @@ class FullSurvey(NamedTuple):
 def groups_query(
     table: OutboxTable, selection: Selection, recent_xid: int | None
 ) -> sql.Composed:
-    """Return the query for a table's groups: all if ``recent_xid`` is given.
+    """Return the aggregate query that summarizes a table, one :class:`Group` per row.
 
-    Otherwise only the selected rows are read, for which an index may suffice.
+    With ``recent_xid`` it scans the whole table, and groups the rows from that xid on
+    separately. Otherwise only the selected rows are read, for which an index may
+    suffice.
     """
     oldest_s: sql.Composable = sql.SQL("0")
     first_time: sql.Composable = _NULL
@@ -288,7 +309,10 @@ def groups_query(
 def survey_of(
     summaries: Sequence[TableSummary], *, has_times: bool, at_ms: int, xmax: int
 ) -> Survey:
-    """Combine the summaries of a snapshot's tables, given its time and its xmax."""
+    """Combine per-table summaries into one summary of all selected rows.
+
+    ``at_ms`` and ``xmax`` are those of the snapshot in which the tables were read.
+    """
     selected = [group for summary in summaries for group in summary.selected]
     disorder = [
         f"{count} rows of {summary.table.name} have no txid and seq"

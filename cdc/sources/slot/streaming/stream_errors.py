@@ -60,7 +60,7 @@ def awaits_standby(notice: str) -> bool:
 def skipped_publication(
     sqlstate: str | None, notice: str, publication: str | None
 ) -> RequirementMissing | None:
-    """Return the error for a notice that the server skips the publication's rows.
+    """Return an error if a server notice says that the publication is being skipped.
 
     Returns None for any other notice. The notice is recognized by its SQLSTATE, which
     it shares only with the notice that the server is waiting for a standby.
@@ -79,7 +79,7 @@ def skipped_publication(
 
 
 def without_standby(slot: str) -> str:
-    """Return the remedy for a standby that the server is waiting for."""
+    """Return advice for a stream that is stalled because Postgres awaits a standby."""
     return f"start that standby; `slots why {slot}` shows how to stop waiting for it"
 
 

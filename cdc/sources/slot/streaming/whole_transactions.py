@@ -51,7 +51,10 @@ _NEEDS_DISK: Final = (
 
 @dataclass(slots=True)
 class Streaming:
-    """Whether to ask for in-progress transactions; a relay's sessions share it."""
+    """Whether to ask Postgres to stream large transactions before they commit.
+
+    The object outlives each connection, so streaming stays off once it has failed.
+    """
 
     is_on: bool = True
 
@@ -109,7 +112,11 @@ class WholeTransactions:
             raise
 
     def _take_parts(self) -> list[Frame]:
-        """Return the ordinary frames, up to the Begin of a streamed transaction."""
+        """Return the queued frames that are ready, and spool the uncommitted ones.
+
+        Stops when a spooled transaction commits. Its Begin is then the last frame
+        returned, and :meth:`_hand_on` supplies the rest.
+        """
         ready: list[Frame] = []
         while self._parts and self._due is None:
             match self._parts.popleft():
@@ -127,7 +134,11 @@ class WholeTransactions:
     async def _hand_on(
         self, committed: Committed, chunks: Iterator[list[bytes]]
     ) -> list[Frame]:
-        """Return the next chunk of a committed transaction, and finally its end."""
+        """Return the next chunk of frames of a spooled transaction that has committed.
+
+        Changes of rolled-back savepoints are dropped. Once ``chunks`` is exhausted,
+        returns the closing frames, which end with the Commit.
+        """
         messages = next(chunks, None)
         if messages is None:
             self._spool.discard(committed.xid)
@@ -154,8 +165,9 @@ class WholeTransactions:
     def failure(self) -> CdcError | None:
         """Why the stream has ended; None while it runs.
 
-        A decoding error that :meth:`read` has not reached only causes a reconnect.
-        Otherwise, the transaction that is being handed on would be blamed for it.
+        While earlier frames still wait to be read, a decoding error is reported as
+        StreamLost, which only causes a reconnect. Otherwise the relay would blame the
+        earlier transaction that it is still reading.
         """
         failure = self._stream.failure
         if isinstance(failure, DecodingFailed) and (self._parts or self._due):

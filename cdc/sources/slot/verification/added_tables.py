@@ -34,7 +34,10 @@ _log = structlog.get_logger("cdc.relay")
 def new_tables(
     position: Position | None, tables: Mapping[TableName, int]
 ) -> dict[TableName, int]:
-    """Return the tables that the stored position shows to be new to the relay."""
+    """Return those of ``tables`` whose oid the stored position does not list yet.
+
+    Empty if there is no position or it lists no table, as before the first start.
+    """
     known = (
         {covered.table for covered in position.coverage.covered} if position else set()
     )
@@ -42,12 +45,16 @@ def new_tables(
 
 
 def additions_name(relay: str) -> str:
-    """Return the name under which a relay's added tables are stored."""
+    """Return the position store's key for tables that ``cdc init`` adds to a relay."""
     return f"{relay}+added"
 
 
 async def read_additions(positions: PositionStore, position: Position) -> Position:
-    """Return the added tables that the relay has not picked up yet, if any."""
+    """Return a position listing the tables that ``cdc init`` has added to a relay.
+
+    It is stored separately from the relay's own ``position``. The result lists no
+    tables if none were added on this cluster, or the relay has already picked them up.
+    """
     name = additions_name(position.name)
     if stored := await positions.read(name):
         added = parse_stored(stored)
@@ -60,7 +67,10 @@ async def read_additions(positions: PositionStore, position: Position) -> Positi
 async def record_additions(
     config: RelayConfig, positions: PositionStore, position: Position
 ) -> list[str]:
-    """Record new tables for the next start to backfill; return a line for each."""
+    """Record newly configured tables; return a message to print for each.
+
+    At its next start, the relay publishes the rows written to them from now on.
+    """
     async with await connect(config.target) as connection:
         tables = await require_tables(connection, config.source)
         new = new_tables(

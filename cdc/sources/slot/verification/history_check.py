@@ -42,10 +42,9 @@ SELECT pg_catalog.pg_snapshot_xmax(pg_catalog.pg_current_snapshot())::text::int8
 async def check_history(state: SlotState, known: Position) -> tuple[Position, str]:
     """Check that this server has the WAL that the stored position refers to.
 
-    Returns:
-        The position to resume from, and the reason why its xid horizon cannot be
-        trusted; the reason is empty if it can.
-
+    Returns the position to resume from, and a reason to distrust its horizon (the xid
+    below which every transaction counts as published). The reason is empty if the check
+    passes.
     """
     try:
         verify(known, state.server)
@@ -140,15 +139,18 @@ async def _other_commit(connection: Connection, last: LastTransaction) -> str:
 async def check_horizon(
     connection: Connection, position: Position, config: RelayConfig, *, started_us: int
 ) -> tuple[Position, str]:
-    """Check that the xid horizon of a resumed position is valid on this server.
+    """Check that this server has not reused xids that count as already published.
 
-    Any one of these proves it. First, the server has not restarted since the position
-    was last confirmed. Second, the row of the last published event exists; this proves
-    the horizon only as it was at that event. Third, no transaction below the horizon is
-    open, and none of their rows has a timestamp later than the time by which they had
-    all ended.
+    Those are the xids below the position's *horizon*. A server that was restored from a
+    backup may assign them again.
 
-    Returns the same pair as :func:`check_history`.
+    Any one of three facts proves the horizon valid. First, the server has not restarted
+    since the position was last confirmed. Second, the row of the last published event
+    exists; this proves the horizon only as it was at that event. Third, no transaction
+    below the horizon is open, and none of their rows has a timestamp later than the
+    time by which they had all ended.
+
+    Returns the position to resume from, and why the check failed; empty if it passed.
     """
     horizon, last = position.coverage.horizon, position.last_transaction
     if horizon is None or started_us == position.identity.server_started_us:
@@ -172,7 +174,7 @@ async def check_horizon(
 async def _last_row_exists(
     connection: Connection, last: LastTransaction, config: RelayConfig
 ) -> bool:
-    """Return whether the row of the last event is in one of the tables."""
+    """Return whether the last published event's row is still in an outbox table."""
     if not is_unique(last.event_id):
         return False
     source = config.source

@@ -63,7 +63,10 @@ _log = structlog.get_logger("cdc.relay")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Lease(SlotState, LeaderLease):
-    """Leadership: no other relay with this name streams or stores a position."""
+    """The leader's hold on the relay's advisory lock, and the state read under it.
+
+    While it is held, no other relay with this name streams or stores a position.
+    """
 
     keeping: asyncio.Task[None]
     """Keeps the lock's connection alive."""
@@ -78,11 +81,14 @@ class Lease(SlotState, LeaderLease):
 
     @property
     def history(self) -> str:
-        """A token that changes whenever event positions may be reused."""
+        """A token for the server's cluster, timeline, start time and outbox tables.
+
+        When it changes, the same event position may refer to a different event.
+        """
         return history_of(self.server, self.config.source.tables)
 
     async def hand_over(self) -> Connection:
-        """Stop the keepalive and hand the lock's connection to the stream."""
+        """Stop pinging the connection that holds the lock; return it for streaming."""
         async with self.replication.lock:  # do not cancel a query in flight
             self.keeping.cancel()
         return self.replication
@@ -135,10 +141,11 @@ class Lease(SlotState, LeaderLease):
         return known is not None and known.identity.server_started_us != started_us
 
     def unverified(self, position: Position) -> Position:
-        """Return a position to store before the stream has verified the WAL history.
+        """Return ``position`` with the previously stored start time of the server.
 
-        The position keeps the server start time that was stored before. Storing the
-        current one would mark this server's WAL history as verified.
+        Storing the current start time would record that the server was merely
+        restarted, and not restored from a backup. That must wait until the stream has
+        confirmed it.
         """
         proven_us = (self.position() or position).identity.server_started_us
         return position.with_identity(server_started_us=proven_us)
@@ -218,10 +225,12 @@ async def lead(
 ) -> AsyncIterator[Lease]:
     """Acquire a relay's lock for a command; abort the block if the lock is lost.
 
-    Opens and closes the position store. Waits up to ``wait_s`` for the lock. On a
-    restarted or promoted server, it also waits for signs that the relay is running on
-    another one, of which this may be a copy. That is needless if the process
-    ``has_run`` as the relay's leader or standby, and has merely followed a failover.
+    Opens and closes the position store. Waits up to ``wait_s`` for the lock.
+
+    A restarted or promoted server may be a copy of one on which the relay still runs,
+    so this also waits for signs of such a relay. ``has_run`` skips that wait: the
+    process has already been the leader or a standby, and has merely followed a
+    failover.
 
     Raises:
         SlotBusy: a relay with this name is running; the message says where.

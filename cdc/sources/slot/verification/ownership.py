@@ -187,7 +187,11 @@ async def other_owners(
 async def epoch_of_slot(
     connection: Connection, config: RelayConfig, positions: PositionStore
 ) -> int:
-    """Return the highest epoch of the relays that could resume from our slot, or 0."""
+    """Return the highest epoch of the relays that could resume from our slot, or 0.
+
+    The epoch is the counter that precedes the LSN in an event's position. It increases
+    when a relay moves to another server or source.
+    """
     slot = await read_slot_place(connection, config.source.slot)
     found = await _resumable(connection, positions, slot) if slot else []
     return max((position.epoch for position in found), default=0)

@@ -45,7 +45,10 @@ def coverage(
 def replication_coverage(
     tables: Sequence[Table], config: SourceConfig, server_version: int
 ) -> Iterator[CheckResult]:
-    """Check the publication, and those tables and columns that exist."""
+    """Check that the tables' rows and mapped columns reach the replication stream.
+
+    Missing tables and columns are skipped; :func:`table_requirements` reports them.
+    """
     if config.uses_publication:
         yield from _publication(tables, config)
     for table in filter(is_table, tables):

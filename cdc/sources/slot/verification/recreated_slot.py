@@ -49,7 +49,8 @@ async def recreated_because(
 ) -> str:
     """Return evidence that the slot was created after a restore; empty if none.
 
-    The leader warns if it cannot look for evidence.
+    On a server restored from a backup, a new slot can have a plausible LSN and still
+    lack events. With ``is_leader``, logs a warning if the check cannot be made.
     """
     slot_at, slot = server.slot_at, config.source.slot
     if slot_at is None or not _is_unverifiable(slot_at, known, server):

@@ -29,7 +29,7 @@ class RowCheck(NamedTuple):
     """The result of searching the outbox for signs that the server was restored.
 
     Attributes:
-        divergence: evidence that xids below the stored horizon were assigned again;
+        divergence: evidence that xids that count as published were assigned again;
             empty if there is none.
         undated: the number of rows that prove nothing, for lack of a usable time.
 
@@ -42,10 +42,11 @@ class RowCheck(NamedTuple):
 async def check_rows(
     connection: Connection, position: Position, config: RelayConfig, *, started_us: int
 ) -> RowCheck:
-    """Look for evidence that xids below the position's horizon were assigned again.
+    """Search the outbox for evidence that a restored server has reused xids.
 
-    All those transactions had ended when the horizon was stored. So none of them can
-    still be open, or have a row with a later timestamp, unless the server was restored.
+    The position stores an xid, its horizon, below which all transactions had ended.
+    Unless the server was restored from a backup, none of them can still be open, or
+    have a row that is dated after they had ended.
     """
     horizon = position.coverage.horizon
     if horizon is None:

@@ -67,7 +67,7 @@ def requirements(server: ServerInfo, config: SourceConfig) -> Iterator[CheckResu
 def decoding_requirements(
     server: ServerInfo, config: SourceConfig
 ) -> Iterator[CheckResult]:
-    """Check what only logical decoding requires of the server."""
+    """Check that the server can do logical decoding with the configured plugin."""
     yield _primary(server)
     yield _wal_level(server)
     if config.plugin == WAL2JSON and server.encoding not in {"UTF8", "SQL_ASCII"}:
@@ -272,7 +272,8 @@ def _slot_kind(
 def slot_in_use(slot: Slot, application: str) -> CheckResult:
     """Warn if another consumer is streaming from the slot.
 
-    A relay and its commands share an application name, unless the DSN sets one.
+    This relay is recognized by its ``application`` name, which it shares with its
+    ``cdc`` commands unless the DSN sets one.
     """
     name = "slot.free"
     if not slot.active:

@@ -106,7 +106,7 @@ class SlotState:
         """Return the position for a first start, which begins at the slot's LSN.
 
         If `cdc adopt` has taken the slot over from another relay, the position keeps
-        that relay's epoch.
+        that relay's epoch (the counter that precedes the LSN in event positions).
         """
         source = self.config.source
         first = first_position(
@@ -118,7 +118,11 @@ class SlotState:
         return first
 
     def resumed(self, position: Position) -> Position:
-        """Return a stored position adapted to this server, with the next term."""
+        """Return a stored position adapted to this server, for a new leader.
+
+        Its term, which counts successive leaders, is incremented. After a failover, it
+        is rewound to where the new timeline began.
+        """
         source = self.config.source
         return resumed(position, self.server, slot=source.slot, plugin=source.plugin)
 
@@ -133,7 +137,11 @@ class SlotState:
         *,
         is_slot_new: bool = False,
     ) -> Position:
-        """Return a position that lists these tables as published; see :func:`cover`."""
+        """Return the position with the xid from which each table's rows are published.
+
+        Rows that a new table already has are recorded as unpublished; see
+        :func:`cover`.
+        """
         column = self.config.source.time_column
         return await cover(
             self.connection, position, tables, column, is_quiet=is_slot_new
@@ -174,10 +182,10 @@ class SlotState:
         )
 
     def _prepared(self, first: Position) -> Position:
-        """Add the tables that :func:`prepare` recorded to the first position.
+        """Return ``first`` plus the tables recorded when the slot was created.
 
-        Returns ``first`` itself if nothing was recorded, or if the server, the slot or
-        the publication has changed since.
+        Returns ``first`` itself if :func:`prepare` recorded nothing, or if the server,
+        the slot or the publication has changed since.
         """
         if self.stored is None:
             return first
@@ -228,10 +236,10 @@ def _readable(stored: StoredPosition | None) -> Position | None:
 
 
 async def prepare(state: SlotState) -> None:
-    """Record which tables have rows when a slot is created, for the first start.
+    """Record which outbox tables already have rows, right after creating the slot.
 
-    Otherwise rows written before that start could not be distinguished from rows that
-    predate the slot.
+    Without this, the relay's first start could not distinguish the rows that predate
+    the slot from those written since, which the slot will stream.
     """
     tables = (await require(state.connection, state.config.source)).tables
     first = state.first_position()
@@ -243,7 +251,7 @@ async def prepare(state: SlotState) -> None:
 async def inspect(
     config: RelayConfig, positions: PositionStore
 ) -> AsyncIterator[SlotState]:
-    """Read a relay's state without taking its lock; it may be running."""
+    """Read a relay's state without taking its lock, so the relay may keep running."""
     async with open_connections(config.target) as (connection, replication), positions:
         # A running relay stores a position and then confirms it. If the slot were read
         # after the position, it could be ahead, as if someone else had moved it.
@@ -311,6 +319,8 @@ async def _published(
     """After a failover, return the commit LSN of the newest event in the sink.
 
     A relay that died with the primary may have published beyond its stored position.
+    Returns None if there was no failover, or the sink has no event with a comparable
+    LSN.
     """
     if known.identity.timeline not in server.switches:
         return None
@@ -322,7 +332,10 @@ async def _published(
 
 
 def history_of(server: ServerState, tables: Sequence[TableName]) -> str:
-    """Return a token that changes whenever event positions may be reused."""
+    """Return a token for the server's cluster, timeline, start time and ``tables``.
+
+    When it changes, the same event position may refer to a different event.
+    """
     # A restored disk keeps its system identifier and timeline, hence the start time. A
     # different set of tables changes how a transaction's events are numbered.
     start = f"{server.system_id}.{server.timeline}.{server.started_us}"
