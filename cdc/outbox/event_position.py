@@ -48,7 +48,10 @@ class EventPosition(NamedTuple):
 
 
 def transaction_prefix(epoch: int, number: int) -> bytes:
-    """Return a position without its ordinal."""
+    """Return the ``EPOCH-NUMBER-`` part of ``cdc.position`` for a transaction.
+
+    Each event appends its own index within the transaction.
+    """
     return b"%04X-%016X-" % (epoch, number)
 
 
@@ -58,7 +61,11 @@ def transaction_of(epoch: int, number: int) -> str:
 
 
 def position_header(prefix: bytes, ordinal: int) -> tuple[str, bytes]:
-    """Return the header of one event, given its :func:`transaction_prefix`."""
+    """Return an event's ``cdc.position`` header, as a name and a value.
+
+    ``prefix`` comes from :func:`transaction_prefix`, and ``ordinal`` is the event's
+    index within its transaction.
+    """
     return POSITION, b"%b%08X" % (prefix, ordinal)
 
 

@@ -191,7 +191,10 @@ class Binder:
         return self._tombstoned(self._encoded(names, form, schema, is_optional=True))
 
     def _tombstoned(self, field: Field) -> Field:
-        """Make an empty payload read as None, if tombstones are configured."""
+        """Wrap the payload field so that blank text becomes None, a tombstone.
+
+        The field is returned unchanged unless ``tombstone_on_empty`` is configured.
+        """
         if not self._mapping.encoding.tombstone_on_empty:
             return field
 
@@ -224,7 +227,11 @@ class Binder:
         return Field(at, at >= 0 and self._columns[at].type is ColumnType.BYTEA)
 
     def _place(self, names: Sequence[str]) -> int:
-        """Return the index of the first of these columns; -1 for no names."""
+        """Return the index of the first column in ``names`` that the table has.
+
+        Returns -1 if ``names`` is empty. Raises ColumnMissing if the table has none of
+        them.
+        """
         for name in names:
             if name in self._places:
                 return self._places[name]
@@ -248,7 +255,11 @@ def _unhex(value: bytes) -> bytes:
 
 
 def _micros(value: bytes | None) -> bytes | None:
-    """Like ``times.epoch_microseconds``, but the result must be a JSON number."""
+    """Convert a ``timestamp`` value to microseconds since 1970, as a JSON number.
+
+    Unlike ``times.epoch_microseconds``, it raises InvalidRowValue for a value that
+    cannot be converted, such as ``infinity``.
+    """
     number = times.epoch_microseconds(value)
     if number is not None and number == value:
         raise InvalidRowValue(

@@ -32,7 +32,10 @@ def _second_text(seconds: int) -> bytes:
 
 
 def rfc3339(value: bytes | None) -> bytes | None:
-    """Reformat a time column; ``infinity`` and years outside 1 to 9999 pass through."""
+    """Convert a Postgres timestamp to RFC 3339 text in UTC.
+
+    NULL, ``infinity`` and years outside 1 to 9999 are returned unchanged.
+    """
     time_us = _parse_us(value)
     return value if time_us is None else time_text(time_us)
 
@@ -44,7 +47,11 @@ def epoch_microseconds(value: bytes | None) -> bytes | None:
 
 
 def record_timestamp(value: bytes | None) -> ColumnTime | None:
-    """Read a time, or milliseconds since 1970; raise MappingError for anything else."""
+    """Convert a column's value to a broker record's timestamp; None for NULL.
+
+    The value must be a time, or milliseconds since 1970. Anything else raises
+    MappingError.
+    """
     if value is None:
         return None
     is_number = value.isdigit() and len(value) <= _BIGINT_DIGITS

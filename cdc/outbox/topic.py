@@ -57,7 +57,11 @@ def check_topic(name: str) -> str | None:
 
 
 def any_name(name: str) -> str | None:
-    """Accept every name except the empty one, which marks a rejected event."""
+    """Validate a topic name for a sink that has no naming rules.
+
+    Returns what is wrong, or None if the name is legal. Only the empty name is illegal,
+    because the relay uses it to mark rejected events.
+    """
     return None if name else "it is empty"
 
 
@@ -222,7 +226,11 @@ class RowTemplate:
 
 
 def sent(value: Value) -> bytes | None:
-    """Return a value; raise MappingError if the stream omitted it from an insert."""
+    """Return a column value of an inserted row, checking that Postgres sent it.
+
+    Raises MappingError for the marker of an unchanged TOAST value, which an insert
+    should never have.
+    """
     if value is UNCHANGED:
         raise MappingError("an inserted row is missing one of its values")
     return value

@@ -77,11 +77,11 @@ class Publisher(Protocol):
 
     @property
     def troubles(self) -> Sequence[str]:
-        """See :class:`cdc.sinks.Sink`."""
+        """The reasons why deliveries are delayed; see :class:`cdc.sinks.Sink`."""
         ...
 
     async def publish(self, batch: EventBatch) -> Delivery:
-        """See :class:`cdc.sinks.Sink`."""
+        """Send a batch; return an awaitable that completes when it is acknowledged."""
         ...
 
 
@@ -253,7 +253,11 @@ class Parking:
         return True
 
     def remedy(self, position: str) -> str:
-        """Return the command that parks one event; empty if there is none."""
+        """Return a hint that tells the operator how to park the event at ``position``.
+
+        It is empty if the position is unknown, the sink cannot park events, or
+        ``CDC_ON_REFUSED`` is not ``stop``.
+        """
         store = self._store
         if store.place is None or not position or self._settings.policy != "stop":
             return ""

@@ -70,9 +70,10 @@ class Entry(NamedTuple):
     event_type: str = ""
 
     def is_from(self, epoch: int) -> bool:
-        """Return whether the entry has an xid, and its position is in ``epoch``.
+        """Return whether the entry has an xid that is valid in ``epoch``.
 
-        An xid from another epoch is not comparable, because a restore reuses xids.
+        The epoch is the first part of ``cdc.position``, and changes after a restore. A
+        restore reuses xids, so those of different epochs are not comparable.
         """
         return bool(self.xid) and epoch_of(self.position) == epoch
 
@@ -99,7 +100,7 @@ class Entry(NamedTuple):
 
 
 def settled_entry(members: dict[str, Any]) -> Entry:
-    """Parse :meth:`Entry.facts`."""
+    """Rebuild an entry from the JSON object that :meth:`Entry.facts` returned."""
     return Entry(
         outcome=Outcome(members["outcome"]),
         position=members["position"],
@@ -116,7 +117,7 @@ def settled_entry(members: dict[str, Any]) -> Entry:
 
 
 def parked_entry(members: dict[str, Any]) -> Entry:
-    """Summarize the document of a parked event."""
+    """Build an ``Entry``, which has no payload, from a parked event's stored JSON."""
     is_row, checksum, headers = "row" in members, None, dict(members["headers"])
     if "checksum" in members:  # of a large value, which is then not parsed
         checksum = members["checksum"]
@@ -187,7 +188,10 @@ class XidRange(NamedTuple):
 
 
 def including(known: XidRange | None, entry: Entry) -> XidRange:
-    """Widen a range to include an event."""
+    """Return the xid range ``known``, widened to include an event.
+
+    If ``known`` is None, the range has only that event.
+    """
     xid = entry.xid
     if known is None:
         return XidRange(entry.position, xid, xid)

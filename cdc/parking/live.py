@@ -24,7 +24,10 @@ if TYPE_CHECKING:
 
 
 class LiveRejections:
-    """The :class:`cdc.sinks.interface.RejectionHandler` of one session.
+    """Parks or skips the events that a sink rejects, without a reconnect.
+
+    It is the sink's :class:`cdc.sinks.interface.RejectionHandler` until the relay
+    disconnects.
 
     The stream's filter (``Refusals``) only learns of a parked key at the end of the
     next round of retries. Until then, this class withholds the key's later events.

@@ -15,7 +15,9 @@ if TYPE_CHECKING:
 async def load_outcomes(
     sink: Sink, relay: str, position: Position | None, *, detailed: int = MAX_PARKED
 ) -> Outcomes:
-    """Read a relay's outcomes. Needs no lock, and writes nothing.
+    """Read which of a relay's events were parked, skipped or discarded.
+
+    This needs no lock, and writes nothing.
 
     The position must have been read first, because a parked or skipped event is
     recorded before the position passes it. Only the first ``detailed`` parked events

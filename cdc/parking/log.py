@@ -231,9 +231,11 @@ class ParkedLog:
         return name if relay == self.relay else None
 
     def take(self, key: str, document: bytes | None) -> None:
-        """Apply a record; one without a document is a tombstone.
+        """Update this state with one record of the parking store.
 
-        A document without a version that cannot be parsed is not ours, and is ignored.
+        A ``document`` of None is a tombstone, which deletes the key. Records of other
+        relays are ignored, as are unparsable documents that have no format version,
+        since walferry did not write those.
         """
         name = self.name_of(key)
         if name is None:

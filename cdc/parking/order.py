@@ -43,9 +43,10 @@ class Keys:
             self._topics.setdefault(head.key, set()).add(head.topic)
 
     def has(self, head: ParkedHead) -> bool:
-        """Return whether an event must stay in order with one that was added.
+        """Return whether the set has an event's key, in the event's scope (topic).
 
-        An event whose topic is unknown is ordered with every topic.
+        If so, the event must stay in order with one that was added. An unknown scope
+        matches every scope.
         """
         if head.key not in self._topics:
             return False

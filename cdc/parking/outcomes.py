@@ -110,11 +110,14 @@ class Outcomes:
         is_in_gap: bool,
         is_passed: bool = False,
     ) -> Outcome:
-        """Return the outcome of a row's event, given its 64-bit transaction id.
+        """Return whether a row's event is published, pending, parked and so on.
 
-        ``is_in_gap`` means that the row is in an xid range that the relay may have
-        missed. A row whose xid is at or above the stored horizon is pending, unless the
-        caller sets ``is_passed`` because it knows that the relay has moved past it.
+        ``xid`` is the row's 64-bit transaction id. ``is_in_gap`` means that it is in an
+        xid range that the relay may have missed.
+
+        The stored horizon is the xid below which the relay has handled every
+        transaction. A row at or above it is pending, unless the caller sets
+        ``is_passed`` because it knows that the relay has moved past the row.
         """
         if entry := self.entry_of(event_id, key):
             return entry.outcome
@@ -128,7 +131,7 @@ class Outcomes:
         return Outcome.UNKNOWN if is_unknown else Outcome.PUBLISHED
 
     def named(self, event_id: str) -> list[Entry]:
-        """Return all entries with an id."""
+        """Return the parked, skipped and discarded events that have this id."""
         return [
             entry for some in self._by_id.get(event_id, {}).values() for entry in some
         ]
@@ -141,7 +144,7 @@ class Outcomes:
         return next(iter(self._candidates(event_id, key)), None)
 
     def claim(self, event: Event, table: str, xid: int) -> Entry | None:
-        """Return the record that this very event was parked, skipped or discarded.
+        """Find an outbox row's event among the parked, skipped and discarded ones.
 
         Returns None unless the match is certain.
 

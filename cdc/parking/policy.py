@@ -189,10 +189,12 @@ class Refusals:
         return None if reason and self._is_in_sink(event) else reason
 
     def _is_parked(self, event: Event, position: str) -> bool:
-        """Return whether this is the event that is parked at its position.
+        """Return whether ``event`` is the one that was parked at ``position``.
 
-        Two tables may use the same numeric id. A row that could not be mapped may have
-        another key under the current settings.
+        Another event can get that position if the list of outbox tables changes. Both
+        id and key are compared, because two tables may use the same numeric id. For a
+        row that was parked as unmappable, only the id is, because the current settings
+        may give it another key.
         """
         head = self._parked.get(position)
         if head is not None and head.topic is not None and head.key != event.key:

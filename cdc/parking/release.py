@@ -120,7 +120,9 @@ class Release:
         await self._answer()
 
     def track(self, batch: EventBatch) -> set[str]:
-        """Return the positions to pass to :meth:`delivered` when a batch completes.
+        """Register a batch of retried events, and return their positions.
+
+        Pass the result to :meth:`delivered` when the batch completes.
 
         The returned set is shared: :meth:`keep_parked` removes from it the events that
         turn out not to be deliverable.
@@ -130,9 +132,10 @@ class Release:
         return positions
 
     def keep_parked(self, position: str, reason: str = "") -> bool:
-        """Leave a retried event parked; return False if it is not being retried.
+        """Cancel the retry of the event at ``position``, so that it stays parked.
 
-        Without a reason, the event only waits for an earlier one.
+        ``reason`` is why the sink rejected it; empty if it only waits for an earlier
+        event of its key. Returns False if the event is not being retried.
         """
         positions = self._batch_of.pop(position, None)
         if positions is None:
@@ -145,7 +148,7 @@ class Release:
         return True
 
     async def delivered(self, positions: set[str]) -> None:
-        """Remove retried events that the sink has acknowledged."""
+        """Remove retried events from the parking store once the sink has them."""
         for position in positions:
             del self._batch_of[position]
         await self._remove(positions)

@@ -131,7 +131,11 @@ def with_attachments(position: Position, trees: PartitionTrees | None) -> Positi
 
 
 def gap_of_addition(position: Position, xid: int, lineage: Lineage) -> Gap:
-    """Return the xid range of the rows that a partition had when ``xid`` added it."""
+    """Return the xid range of the rows that a partition had when it was added.
+
+    The relay may never have published those rows. ``xid`` is the transaction that
+    created or attached the partition.
+    """
     attachment = _attachment(position, xid, lineage.evidence)
     if attachment is None:
         # The partition looks newly created. But it may have been attached while an
@@ -149,9 +153,11 @@ def gap_of_addition(position: Position, xid: int, lineage: Lineage) -> Gap:
 def _attachment(
     position: Position, xid: int, evidence: PartitionEvidence
 ) -> Attachment | None:
-    """Return the limits of the rows that ``xid`` brought in with ATTACH PARTITION.
+    """Return upper bounds on the xid and time of an attached partition's old rows.
 
-    Returns None if the transaction is taken to have created new partitions instead.
+    These are the rows that the table already had when transaction ``xid`` ran ATTACH
+    PARTITION. Returns None if that transaction is taken to have created new partitions
+    instead.
     """
     coverage = position.coverage
     if recorded := coverage.attachments_by_xid.get(xid):

@@ -77,17 +77,21 @@ def gaps_of(
 
 
 def without_horizon(position: Position) -> Position:
-    """Return the position with an infinite horizon, so that no row seems pending.
+    """Return a copy of the position that counts every transaction as already read.
 
-    Every row that needs a receipt (the proof that polling has read it) and has none
-    then counts as unproven, however recent it is. The caller must itself exclude the
-    rows that polling has yet to read.
+    Its horizon, the xid below which the relay has read everything, is infinite. A row
+    that lacks the required proof that a poll has read it (a receipt) then counts as
+    possibly missed instead of pending, however recent it is. The caller must itself
+    exclude the rows that polling has yet to read.
     """
     return position.with_coverage(horizon=NO_END)
 
 
 def with_gaps(position: Position, gaps: Mapping[int, Iterable[Gap]]) -> Position:
-    """Return the position with these gaps added; ``gaps`` is keyed by table oid."""
+    """Return the position with more xid ranges marked as possibly unpublished.
+
+    ``gaps`` holds the ranges by table oid.
+    """
     most = _max_gaps_per_table(position)
     return position.with_coverage(
         covered=tuple(
@@ -100,9 +104,10 @@ def with_gaps(position: Position, gaps: Mapping[int, Iterable[Gap]]) -> Position
 
 
 def uncovered_tables(position: Position, tables: Iterable[int]) -> list[int]:
-    """Return the tables whose new rows are not yet recorded as being published.
+    """Return the oids of the tables that the position does not list as streamed.
 
-    Such a table is unknown to the position, or its last gap has no end yet.
+    Either it does not know the table, or it marks all rows from some xid on as possibly
+    unpublished.
     """
     return [
         table
@@ -148,7 +153,10 @@ def with_gaps_published(
     xmin: int,
     next_xid: int,
 ) -> Position:
-    """Return the position after the rows in all gaps were published from a snapshot.
+    """Return the position to store after the possibly missed rows were published.
+
+    Those rows were read from a snapshot of the tables. Their xid ranges (the gaps) are
+    removed from the position.
 
     Args:
         position: the stored position, which covers these tables.
@@ -182,21 +190,22 @@ def with_gaps_published(
 
 
 def interrupted(position: Position) -> Position:
-    """Return the position after a part of the stream was skipped.
+    """Return the position to store after a part of the stream was skipped.
 
-    Every table gets an open gap from the horizon on, which the relay closes when it
-    next starts streaming.
+    In every table, the rows from the oldest possibly unread transaction on are marked
+    as possibly unpublished. That xid range has no end until the relay next starts
+    streaming.
     """
     open_gap = Gap(position.coverage.horizon or 0, NO_END)
     return with_gaps(position, dict.fromkeys(position.coverage.by_table, (open_gap,)))
 
 
 def unproven_between(position: Position, first: int, last: int) -> Position:
-    """Return the position with a gap for xids ``first`` to ``last`` in every table.
+    """Mark the rows of transactions ``first`` to ``last`` as possibly unpublished.
 
-    Rows written in savepoints have higher xids than their transaction. The gap
-    therefore has no end until the relay has recorded a server snapshot in which
-    transaction ``last`` has ended.
+    Returns the position with that xid range added to every table. Rows written in
+    savepoints have higher xids than their transaction, so the range has no end until
+    the relay has recorded a server snapshot in which ``last`` has ended.
     """
     ended = next(
         (sample for sample in position.coverage.samples if sample.xmin > last), None
@@ -231,7 +240,10 @@ def republished(
 def carried_over(
     position: Position, tables: Mapping[str, int], *, next_xid: int
 ) -> tuple[Covered, ...]:
-    """Translate the tables' gaps for a copy of the database on another server.
+    """Work out which rows may be unpublished in a copy of the database.
+
+    The position records such rows as xid ranges (gaps), and the copy is on another
+    server.
 
     The gaps' xids mean nothing there, but the rows' timestamps are unchanged. So each
     table gets at most one gap, which holds every row up to the newest time in its old
@@ -267,9 +279,10 @@ def _at(time_ms: int) -> Latest:
 def _covered(
     position: Position, left_out: Mapping[int, LeftOut], next_xid: int
 ) -> tuple[Covered, ...]:
-    """Return each table with its gaps cut off at the xid that ``left_out`` gives.
+    """Return each table with its ranges of possibly unpublished xids, shortened.
 
-    The caller knows that the rows from that xid on are published, or will be streamed.
+    The ranges are cut off at the xid that ``left_out`` gives for the table. The caller
+    knows that the rows from that xid on are published, or will be streamed.
     """
     found = []
     for table, (end, latest) in left_out.items():
@@ -292,7 +305,10 @@ def _max_gaps_per_table(position: Position) -> int:
 
 
 def _joined(gaps: Iterable[Gap], most: int = MAX_GAPS) -> tuple[Gap, ...]:
-    """Sort gaps, merge those that overlap, and drop empty ones."""
+    """Sort xid ranges, merge those that overlap, and drop empty ones.
+
+    If more than ``most`` remain, the newest are merged too.
+    """
     joined: list[Gap] = []
     for gap in sorted(
         (gap for gap in gaps if gap.first < gap.end), key=attrgetter("first")
@@ -308,7 +324,7 @@ def _joined(gaps: Iterable[Gap], most: int = MAX_GAPS) -> tuple[Gap, ...]:
 
 
 def _later(one: Latest | None, other: Latest | None) -> Latest | None:
-    """Return the time of the newest row in two gaps that are being merged.
+    """Return the later of two row timestamps, for merging their xid ranges.
 
     Returns None if either time is unknown, or the two come from different columns.
     """

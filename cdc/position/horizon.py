@@ -27,7 +27,10 @@ _MAX_RUNNING: Final = 16
 
 
 def sampled(position: Position, sample: TransactionSample) -> Position:
-    """Add a server snapshot to the position, unless its LSN is not the newest."""
+    """Return the position with a server snapshot added to its recent ones.
+
+    The snapshot is ignored unless its LSN is higher than theirs.
+    """
     if position.coverage.samples and sample.lsn <= position.coverage.samples[-1].lsn:
         return position
     samples = (*position.coverage.samples, sample)
@@ -38,7 +41,11 @@ def sampled(position: Position, sample: TransactionSample) -> Position:
 
 
 def acknowledged(position: Position, end_lsn: Lsn) -> Position:
-    """Advance a position to ``end_lsn``, and its horizon with it."""
+    """Return the position after the sink has acknowledged everything to ``end_lsn``.
+
+    This also advances the horizon, the xid below which every transaction is
+    acknowledged, using the server snapshots that were recorded up to that LSN.
+    """
     horizon, running = position.coverage.horizon, position.coverage.running
     for sample in position.coverage.samples:
         if sample.lsn <= end_lsn:
@@ -76,20 +83,27 @@ class Passed(NamedTuple):
     unfinished: frozenset[int] = frozenset()
 
     def includes(self, xid: int, txid: int = 0) -> bool:
-        """Return whether the relay has moved past a row; polled rows need ``txid``."""
+        """Return whether the relay has moved past the transaction that wrote a row.
+
+        ``xid`` may be that of a savepoint. With polling, also pass the row's ``txid``
+        column, which names the top-level transaction.
+        """
         return xid < self.below or (
             xid < self.listed_below and self.unfinished.isdisjoint((xid, txid))
         )
 
 
 def passed(position: Position, still_open: Collection[int]) -> Passed:
-    """Return the transactions that the relay has moved past, given the open ones.
+    """Return the committed transactions that the relay will not read any more.
 
-    One long transaction holds the horizon back, although the relay may have published
-    many later ones. While it is still open, it has no visible rows, so those later
-    transactions count as passed. Once it has committed, any higher xid could belong to
-    one of its savepoints. With polling, a row's ``txid`` names its top-level
-    transaction; with a slot, the position lists the savepoints' xids.
+    These include all below the xid stored as the position's horizon. One long
+    transaction holds that xid back, although the relay may have published many later
+    ones. While it is in ``still_open``, it has no visible rows, so those later
+    transactions are included too.
+
+    Once it has committed, any higher xid could belong to one of its savepoints. With
+    polling, a row's ``txid`` names its top-level transaction; with a slot, the position
+    lists the savepoints' xids.
     """
     coverage = position.coverage
     horizon, running = coverage.horizon or 0, coverage.running
@@ -116,8 +130,9 @@ def passed_below(position: Position, still_open: Collection[int]) -> int:
 def horizon_at(position: Position, lsn: Lsn) -> int | None:
     """Return a lower bound on the xids that commit at or after ``lsn``.
 
-    Returns None if none of the position's recorded snapshots is old enough. The stored
-    horizon is used only if ``lsn`` is at or after the stored position.
+    It comes from the server snapshots that the position recorded up to ``lsn``. The
+    position's own bound (its horizon) counts too, unless ``lsn`` is before the
+    position. Returns None if neither gives a bound.
     """
     known = [sample.xmin for sample in position.coverage.samples if sample.lsn <= lsn]
     if lsn >= position.end_lsn and position.coverage.horizon is not None:
@@ -126,7 +141,10 @@ def horizon_at(position: Position, lsn: Lsn) -> int | None:
 
 
 def rewound(position: Position, lsn: Lsn) -> Position:
-    """Return the position with its horizon and recorded snapshots reset to ``lsn``.
+    """Return the position without what it has learned about xids after ``lsn``.
+
+    Later server snapshots are dropped, and the horizon (the xid below which every
+    transaction is acknowledged) is lowered to match.
 
     This is for a server whose WAL may have diverged after that LSN, and which may
     therefore assign the later xids again.

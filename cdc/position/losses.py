@@ -25,7 +25,11 @@ MAX_LOST_TOPICS: Final = 100
 def lost_topics(
     known: KnownLosses, noticed: Mapping[str, int]
 ) -> tuple[LostTopic, ...]:
-    """Return the stored and the newly noticed lost topics, sorted by name."""
+    """Return the topics that have lost published events, sorted by name.
+
+    This merges the stored ones with ``noticed``, which maps a topic to the time at
+    which the sink found it deleted, recreated or truncated.
+    """
     by_time = sorted({**dict(known.lost_topics), **noticed}.items(), key=itemgetter(1))
     return tuple(sorted(LostTopic(*pair) for pair in by_time[-MAX_LOST_TOPICS:]))
 
@@ -40,9 +44,9 @@ def may_have_pruned_last_row(
 ) -> bool:
     """Return whether retention may have deleted the last published event's row.
 
-    Retention deletes a row only if its xid is below the horizon, and it is at least
-    ``keep_s`` old. If ``keep_s`` is not set, the row may have been pruned at any age,
-    because ``cdc prune --keep`` may run from cron.
+    Retention deletes a row only if its transaction and all older ones are acknowledged,
+    and it is at least ``keep_s`` old. If ``keep_s`` is not set, the row may have been
+    pruned at any age, because ``cdc prune --keep`` may run from cron.
     """
     last, horizon = position.last_transaction, position.coverage.horizon
     if last is None or (horizon is not None and not xids.precedes(last.xid, horizon)):

@@ -115,7 +115,10 @@ def changed_parts(
 def with_current_owner(
     before: Mapping[str, str], now: Mapping[str, str]
 ) -> dict[str, str]:
-    """Return the fingerprint ``before``, adjusted so that a new owner is no change.
+    """Update recorded catalog versions so that a new publication owner is ignored.
+
+    ``before`` and ``now`` are fingerprints, which map each catalog entry that affects
+    the stream to its version. Returns an updated copy of ``before``.
 
     ``ALTER PUBLICATION ... OWNER TO`` gives the publication a new row version, but
     cannot affect the stream. That version is accepted if the owner differs, and the
@@ -134,7 +137,10 @@ def with_current_owner(
 
 
 def renamed_tables(before: Mapping[str, str], now: Publication) -> list[str]:
-    """Return the names that have changed, even if they were changed back."""
+    """Describe each table that was renamed since ``before``, even if renamed back.
+
+    ``before`` holds the versions of the catalog entries at the last check.
+    """
     renamed = []
     for part, version in now.parts.items():
         if part.startswith(NAME) and before.get(part):
@@ -174,8 +180,8 @@ def _is_older(version: str, horizon: int | None) -> bool:
 def remembered(before: Mapping[str, str], now: Publication) -> Mapping[str, str]:
     """Return the versions of the catalog entries to compare with at the next check.
 
-    While a table is outside the publication, the old parts are kept, so that a change
-    is detected when the table is added back.
+    While a table is outside the publication, entries that have disappeared keep their
+    version from ``before``, so that a change is detected when the table is added back.
     """
     return {**before, **now.parts} if now.outside else now.parts
 

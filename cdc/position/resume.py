@@ -51,7 +51,9 @@ def first_position(
 def resumed(
     position: Position, server: ServerState, *, slot: str, plugin: str
 ) -> Position:
-    """Adapt a stored position to this server, and increment its leader term.
+    """Return the stored position, updated for a new leader on this server.
+
+    Its term, the counter that fences earlier leaders, is incremented.
 
     If a standby was promoted, the position is rewound to the LSN at which the new
     timeline began. The snapshots that the relay recorded after that LSN are dropped,
@@ -185,7 +187,11 @@ class ResumeFilter:
         self.passed(transaction.commit_lsn)
 
     def earlier_epoch(self, transaction: Begin) -> int | None:
-        """Return a transaction's epoch, or None if it belongs to the current epoch."""
+        """Return the epoch for a transaction from before a failover; otherwise None.
+
+        The epoch is the first part of ``cdc.position``. A failover that loses events
+        increments it, but earlier transactions keep the old value.
+        """
         epoch = self._position.epoch_at(transaction.commit_lsn)
         return None if epoch == self._position.epoch else epoch
 

@@ -49,10 +49,10 @@ class SlotPlace:
         )
 
     def is_ahead_of(self, position: Position) -> bool:
-        """Return whether the slot has moved further than this position can explain.
+        """Return whether the slot is ahead of where the position's relay left it.
 
         A relay never confirms its slot beyond its stored LSN, though an unfinished
-        resnapshot may have created the slot at a later one. If the slot is past both,
+        recovery may have recreated the slot at a later one. If the slot is past both,
         something else has moved it.
         """
         unfinished = position.recovery.unfinished
@@ -104,7 +104,9 @@ class SlotUse:
     tables: Sequence[OutboxTable] = ()
 
     def unserved(self) -> list[OutboxTable]:
-        """Return other outbox tables that seem to have no slot, unless it is this one.
+        """Return the outbox tables of other services that may depend on this slot.
+
+        These are the tables that no other slot seems to stream.
 
         A slot is assumed to read the publication of the same name. Each remaining slot
         with our plugin can account for one more publication (with wal2json, one more

@@ -302,9 +302,10 @@ def refuse_older_timeline(position: Position, server: ServerState) -> None:
 
 
 def verify(position: Position, server: ServerState) -> None:
-    """Raise SourceMismatch unless a session may start; SlotGone for a lost slot.
+    """Check that the relay can resume from its stored position on this server.
 
-    Checks that need the stream are left to :class:`cdc.position.ResumeFilter`.
+    Raises SourceMismatch if it cannot, or SlotGone for a lost slot. Checks that need
+    the stream are left to :class:`cdc.position.ResumeFilter`.
     """
     found = verify_database(position, server)
     if position.recovery.doubt:
@@ -330,7 +331,10 @@ def verify(position: Position, server: ServerState) -> None:
 
 
 def verify_database(position: Position, server: ServerState) -> Comparison:
-    """Compare identities; raise SourceMismatch for another cluster or database."""
+    """Return how the server's database and tables differ from the position's.
+
+    Raises SourceMismatch if the position belongs to another cluster or database.
+    """
     found = server.compared_with(position)
     if found.change is Change.OTHER_CLUSTER:
         raise _mismatch(position, server, MismatchCause.CLUSTER, found.reason)

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True, eq=False, kw_only=True)
 class SentBatch:
-    """A batch in the window.
+    """A batch of events that was sent to the sink, and awaits acknowledgement.
 
     Attributes:
         events: the number of its events.
@@ -144,9 +144,10 @@ class Window:
             self.full_since = None
 
     def shrink(self, batch: SentBatch, events: int, size_bytes: int) -> SentBatch:
-        """Reduce a batch to its unacknowledged events; return the acknowledged part.
+        """Stop counting the acknowledged part of a batch as in flight; return it.
 
-        The position still does not pass the batch until all of it is acknowledged.
+        ``events`` and ``size_bytes`` are what remains unacknowledged. The position does
+        not pass the batch until all of it is acknowledged.
         """
         done = SentBatch(
             events=batch.events - batch.rejected - events,

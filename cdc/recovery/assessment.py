@@ -70,10 +70,10 @@ async def count_missing(
 async def count_unproven(
     config: RelayConfig, sink: Sink, position: Position
 ) -> tuple[Progress, str]:
-    """Count the rows that the relay has passed without proof that they were published.
+    """Count the rows that the relay will not read, but may never have published.
 
-    If the parking store was lost, the rows of its events are counted too. The second
-    result is then the error message for that loss, and otherwise empty.
+    Returns the counts and an error message, which is empty unless the parking store was
+    lost. In that case, the rows of the lost events are counted too.
     """
     tables, lost = [table.oid for table in position.identity.tables], ""
     async with (

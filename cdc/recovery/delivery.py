@@ -167,10 +167,10 @@ class RowDelivery:
             pending.changed.set()
 
     async def _resume(self) -> None:
-        """Reconnect to the sink and restart the pump, which an error has ended.
+        """Reconnect to the sink and restart the publishing task after it has failed.
 
-        Raises that error instead if it is not retried, or if it is a rejection whose
-        row may be neither parked nor skipped.
+        Re-raises the task's error instead if it is not transient, or if the sink has
+        rejected a row that may be neither parked nor skipped.
         """
         try:
             await self._pump
@@ -198,7 +198,10 @@ class RowDelivery:
         pending.rewind(events)
 
     async def _back_off(self, error: CdcError) -> None:
-        """Disconnect and wait; raise the error if the stream would not retry it."""
+        """Disconnect from the sink, and wait before the next attempt.
+
+        Raises ``error`` instead if a streaming relay would not retry it either.
+        """
         has_delivered = self._pending.has_delivered or bool(self._sink.taken)
         if disposition(error, has_streamed=has_delivered) is not Disposition.RETRY:
             raise error

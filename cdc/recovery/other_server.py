@@ -22,9 +22,10 @@ if TYPE_CHECKING:
 
 
 def can_carry_over(known: Position) -> bool:
-    """Return whether a position can tell which rows are published on another server.
+    """Return whether a position can identify published rows after a server move.
 
-    It needs a horizon, and must not be in the middle of a resnapshot.
+    It must have a horizon (the xid below which every transaction is acknowledged), and
+    no recovery from the table may be unfinished.
     """
     return known.coverage.horizon is not None and known.recovery.unfinished is None
 
@@ -37,7 +38,7 @@ async def carry_over(
     *,
     diverged_at: Lsn | None = None,
 ) -> tuple[Position, Bounds]:
-    """Add to a new server's position which rows were published from the old one.
+    """Work out which rows on a new server were already published from the old one.
 
     ``known`` is the stored position, and ``fresh`` the first one on this server.
     ``diverged_at`` is where this server's timeline left the relay's, if it has.

@@ -30,9 +30,10 @@ _ANSWER: Final = orjson.dumps({"version": VERSION, "answer": {"done": [], "left"
 
 
 class ParkRequests:
-    """Polls an open parking store for requests that arrive from now on.
+    """Watches for ``cdc parked park --all`` while a recovery is running.
 
-    An earlier request may be left from a command that was killed, so it is ignored.
+    That command leaves a request in the parking store, which must be open. A request
+    that is already there may be left from a killed command, so it is ignored.
     """
 
     def __init__(self, store: ParkingStore) -> None:
@@ -43,7 +44,11 @@ class ParkRequests:
         self._has_request = False
 
     async def poll(self) -> bool:
-        """Answer any new request; return whether there has been one so far."""
+        """Return whether an operator has asked this recovery to park the failing rows.
+
+        Each new request is answered in the parking store, where the command waits. Once
+        True, the result stays True.
+        """
         if time.monotonic() - self._polled_at >= REQUEST_POLL_S:
             with suppress(CdcError):  # most recoveries need no parking store
                 await self._answer_new()

@@ -40,7 +40,7 @@ class _Chunk:
 
 
 class PendingChunks:
-    """A queue of chunks of rows, which the pump reads as its ``Source``.
+    """Queues a recovery's chunks of rows as a ``Source`` for the publishing loop.
 
     A chunk stays in memory until it and all earlier chunks are acknowledged.
 

@@ -53,7 +53,7 @@ class Progress:
         }
 
     def plus(self, later: Progress) -> Progress:
-        """Return the counts of this pass over the table and a later one."""
+        """Return the sum of these counts and those of a later pass over the table."""
         return replace(
             self,
             total=self.total + later.total,

@@ -128,9 +128,9 @@ class RowPublisher:
         await self._connection.reconnect()
 
     def accounted(self, position: Position) -> Position:
-        """Return the position, adjusted if the parking store was lost.
+        """Return the position, with the rows of lost parked events marked unpublished.
 
-        The rows of the lost parked events then count as unpublished again.
+        It is returned unchanged unless the parking store has lost its events.
         """
         try:
             self.store.verify(position)
@@ -150,7 +150,11 @@ class RowPublisher:
         return position
 
     def annotate(self, position: Position) -> Position:
-        """Return the position to store, noting parked, skipped and restored rows."""
+        """Return the position with what this run has learned, ready to be stored.
+
+        That is a summary of the parked and skipped events, and the highest ``seq`` of
+        the rows that were restored from another cluster.
+        """
         restored_seq = max(position.coverage.restored_seq, self._restored_seq)
         position = position.with_coverage(restored_seq=restored_seq)
         return self.store.annotate(position)

@@ -107,7 +107,11 @@ def boundary_of(position: Position, survey: Survey) -> Boundary | None:
 async def read_back(
     reader: RecordReader, topic: str, since_ms: int, boundary: Boundary | None
 ) -> AsyncGenerator[list[Record], None]:
-    """Yield a topic's records since a time, except those proven to be too early."""
+    """Yield a topic's records from ``since_ms`` on, in chunks.
+
+    ``boundary`` is a moment before which none of the rows being recovered was
+    committed. Records that provably predate it may be left out.
+    """
     starts = boundary and await _starts(reader, topic, since_ms, boundary)
     if starts:
         readings = [reader.records_from(topic, *start) for start in starts]

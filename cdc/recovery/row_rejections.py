@@ -44,11 +44,14 @@ class RowRejections:
         self._sender.rejection_handler, self._sender.is_recovering = None, False
 
     def track(self, rows: Iterable[Candidate]) -> None:
-        """Note rows, in the order in which they were read, before they are sent."""
+        """Start tracking rows, so that a rejected event can be traced to its row.
+
+        Call this before they are sent, in the order in which they were read.
+        """
         self._rows.update((id(row.event), (row, next(self._numbers))) for row in rows)
 
     def forget(self, rows: Iterable[Candidate]) -> None:
-        """Release rows that will not be sent again."""
+        """Stop tracking rows that will not be sent again, to free their memory."""
         for row in rows:
             del self._rows[id(row.event)]
 
@@ -85,4 +88,8 @@ class RowRejections:
         return is_blocked
 
     async def flush(self) -> None:
-        """Do nothing: a recovery stores its position after the last chunk."""
+        """Do nothing, because rejected rows need not be durable yet.
+
+        They are recorded with their chunk, and a recovery stores its position only
+        after the last chunk.
+        """

@@ -39,7 +39,10 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class SelectedRows:
-    """The rows of a snapshot that are within the bounds; ``survey`` summarizes them."""
+    """The outbox rows that a recovery reads: those in ``snapshot`` within ``bounds``.
+
+    ``survey`` has statistics about them, such as their count and oldest timestamp.
+    """
 
     config: RelayConfig
     snapshot: Snapshot

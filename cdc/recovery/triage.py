@@ -116,7 +116,7 @@ class Exclusions(NamedTuple):
 
 
 class Triage:
-    """Selects the events to send, one chunk at a time, and records the others.
+    """Decides which rows a recovery sends, chunk by chunk, and parks or skips others.
 
     Args:
         store: the open parking store.
@@ -211,9 +211,10 @@ class Triage:
         return True
 
     def reject(self, rejection: RecordRefused) -> bool:
-        """Withhold the current chunk's rejected rows, and those that they block.
+        """Mark the current chunk's rows that the sink rejected as not to be sent.
 
-        Returns False if the rejection names no new event, so that a retry would fail.
+        If such a row is parked and blocks its key, the key's later rows are marked too.
+        Returns False if the error names no new event, so that a retry would fail.
         """
         if is_new := self._rejections.learn(rejection):
             self._sendable()
@@ -247,7 +248,10 @@ class Triage:
         self.settings = self.settings._replace(policy="park")
 
     def parks(self, row: Candidate) -> bool:
-        """Return whether a withheld row is parked, and so blocks its key."""
+        """Return whether a row that is not sent is parked, rather than skipped.
+
+        Only a parked row blocks the later rows of its key.
+        """
         return self._outcome(row) is Outcome.PARKED
 
     def _close_chunk(self) -> None:
@@ -288,9 +292,11 @@ class Triage:
         )
 
     def _require_recorded(self, undecided: Iterable[RejectedEvent]) -> None:
-        """Raise unless the parking store lists these events as skipped.
+        """Raise OperatorNeeded unless the parking store lists these events as skipped.
 
-        Otherwise the next replay would judge their rows by ``txid``, and omit them.
+        They were not sent because a compacted topic may have a newer value for their
+        key. Without a record of that, the next replay would go by their ``txid``
+        column, and omit them as outdated.
         """
         for event in undecided:
             if position_of(event.headers) not in self.store.log.skipped:
@@ -311,7 +317,12 @@ class Triage:
             )
 
     def _followers(self, moved: Entry) -> Iterator[str]:
-        """Yield the positions of parked events that must stay behind ``moved``."""
+        """Yield the positions of parked events that must move along with ``moved``.
+
+        Recovery has given ``moved`` a new position, and retries go in position order.
+        So the next parked events of its key need new positions too. This yields those
+        whose rows recovery does not read.
+        """
         unread = self._unread.after(moved.position, self._parked_from_table)
         return (position for position in unread if position < self._resumes)
 
@@ -389,7 +400,10 @@ class Triage:
         return Outcome.SKIPPED if skips or row.is_undecided else Outcome.PARKED
 
     def head(self, row: Candidate) -> ParkedHead:
-        """Return the scope and key that a row would block if it were parked."""
+        """Return a row's key, and the scope (usually the topic) in which it is ordered.
+
+        If the row is parked, it blocks later events with the same key and scope.
+        """
         log, event = self.store.log, row.event
         if row.entry is not None and row.entry.position in log.events:
             return log.events[row.entry.position]

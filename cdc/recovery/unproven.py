@@ -44,11 +44,13 @@ async def publish_unproven(
     backlog: BacklogReader | None = None,
     polled: Callable[[], Awaitable[Unproven]] | None = None,
 ) -> tuple[Position, Progress]:
-    """Publish the unproven rows; return the position to store, and the counts.
+    """Publish the rows that the relay may have missed, such as those that predate it.
 
-    Rows that the source has yet to deliver are omitted. A relay with a slot passes
-    ``backlog``, which lists the rows that wait in the slot. A polling relay passes
-    ``polled``, which returns a filter for the transactions that it has passed.
+    Returns the position to store, and the row counts.
+
+    Rows that the source has yet to deliver are omitted. A relay with a slot provides
+    ``backlog``, which lists the rows that wait in the slot. A polling relay provides
+    ``polled``, which returns a filter for the transactions that it has already read.
     """
     # This comes first: a transaction that has yet to end may attach a partition.
     ((xmin,),) = await connection.rows(_OLDEST_OPEN)
@@ -80,7 +82,10 @@ async def publish_before_backlog(
     position: Position,
     backlog: BacklogReader | None,
 ) -> Progress:
-    """Publish those rows that neither the sink holds nor the stream will deliver."""
+    """Publish ``rows``, except those that the sink has or the stream will deliver.
+
+    ``backlog`` fills a set with the rows that still wait in the slot.
+    """
     with DiskSet() as pending:
         if backlog is not None and (rows.gaps or rows.skipped):
             await backlog(pending)

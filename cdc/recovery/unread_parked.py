@@ -18,9 +18,10 @@ if TYPE_CHECKING:
 
 
 class UnreadEvents:
-    """Finds the parked events that must follow when an earlier one of their key moves.
+    """Keeps parked events in order when recovery gives one of them a new position.
 
-    It remembers each key's order from before recovery assigned any new position.
+    Retries go in position order, so the later parked events of that key must move too.
+    This finds those whose rows recovery does not read, using each key's original order.
 
     Args:
         parked: all parked events, by position.

@@ -18,7 +18,10 @@ if TYPE_CHECKING:
 async def accept_losses(
     lease: LeaderLease, positions: PositionStore, known: Position | None
 ) -> list[str]:
-    """Store the position without its losses; return a line for each of them."""
+    """Clear the stored position's records of lost events, which ends their alarms.
+
+    Returns the lines to print, one for each loss.
+    """
     if known is None or not known.losses.listed:
         return ["no losses are recorded: nothing to accept"]
     if known.recovery.unfinished is not None:

@@ -120,7 +120,10 @@ class Assembler:
         return self._filter is None
 
     def when_verified(self, callback: Callable[[], None]) -> None:
-        """Call back once :attr:`is_on_our_history` is true, which may be now."""
+        """Call ``callback`` once the stream is known to continue the stored position.
+
+        If that is already known, it is called at once.
+        """
         self._on_verified = callback
         if self.is_on_our_history:
             callback()

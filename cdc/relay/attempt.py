@@ -129,11 +129,14 @@ class Attempt(ABC):
     async def _start_recovery(
         self, lease: LeaderLease, position: Position, reason: str
     ) -> None:
-        """Store the position under this session's term, and enter the resnapshot state.
+        """Record this relay as the leader, and report that it recovers from the table.
 
-        The write lets a failure of the recovery be recorded later, since a stop is only
-        recorded in a position of the same term. ``position`` must be such that a relay
-        that finds it after a crash repeats the whole recovery.
+        ``position`` is stored with this session's term, the counter that identifies a
+        leader. That lets a failure of the recovery be recorded later, since a relay
+        only writes why it stopped into a position with its own term.
+
+        ``position`` must make a relay that finds it after a crash repeat the whole
+        recovery.
         """
         await lease.confirm()
         await claim_term(self._sink.positions, position)
@@ -206,7 +209,7 @@ class Attempt(ABC):
         )
 
     def _warn_of_earlier_rows(self, initial: Position) -> None:
-        """Log that the position from ``cdc init`` leaves out rows of the outbox.
+        """Warn if the outbox has rows from before ``cdc init``, which are not sent.
 
         That command says so too, but often runs in a job whose output nobody reads.
         """
@@ -226,7 +229,10 @@ class Attempt(ABC):
 
     @asynccontextmanager
     async def _recording_stop(self, checkpointer: Checkpointer) -> AsyncIterator[None]:
-        """Store why the ``with`` block ends, for `cdc status`, unless it is retried."""
+        """When the ``with`` block ends, store why the relay stopped, for `cdc status`.
+
+        Nothing is stored for a transient error, because the relay will reconnect.
+        """
         try:
             yield
         except Exception as exc:
@@ -251,7 +257,10 @@ class Attempt(ABC):
                 await self._save(replace(position, last_stop=stop))
 
     async def _save(self, position: Position) -> None:
-        """Store a position that records why the session ends; only log a failure."""
+        """Store a position that records why the session ends.
+
+        If the write fails, the error is logged instead of raised.
+        """
         self._saved = position
         try:
             async with asyncio.timeout(QUERY_TIMEOUT_S):

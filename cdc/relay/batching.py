@@ -134,7 +134,11 @@ class ReplicationSource:
         return batch
 
     async def _gather(self, linger_s: float) -> None:
-        """Consume frames until the batch is full, has lingered, or is interrupted."""
+        """Add the stream's messages to the current batch until it is ready to send.
+
+        It is ready when it is full, or about ``linger_s`` after it got something to
+        send, or when :meth:`interrupt` is called.
+        """
         loop = asyncio.get_running_loop()
         due_at: float | None = None
         while not self._is_interrupted:

@@ -123,9 +123,10 @@ class Checkpointer:
     def add_sample(
         self, sample: TransactionSample, fingerprint: Mapping[str, str]
     ) -> None:
-        """Include a snapshot sample and the publication's state in the next write.
+        """Include a server snapshot and the publication's state in the next checkpoint.
 
-        This triggers a write only if it moves the horizon past the last event.
+        The snapshot shows which transactions have ended. It triggers a write only if it
+        proves that the last event's transaction, and all older ones, are published.
         """
         self._stored = sampled(self._stored, sample).with_identity(
             fingerprint=fingerprint
@@ -138,12 +139,12 @@ class Checkpointer:
         self._stored = with_attachments(self._stored, trees)
 
     def store_proof(self) -> None:
-        """Store the position at once, to record that a new server has been verified.
+        """Request an immediate checkpoint, to record that a new server is verified.
 
         Call this when the stream has shown that the server continues the WAL history of
         the stored position. If the slot is lost later, there may be no other proof of
-        that. Another write follows once the newest sampled snapshot is acknowledged,
-        which gives the position a horizon on this server.
+        that. Another write follows once the LSN of the newest recorded snapshot is
+        acknowledged, to store which of this server's xids are published.
         """
         samples = self._stored.coverage.samples
         self._sampled_at = samples[-1].lsn if samples else 0
@@ -215,12 +216,14 @@ class Checkpointer:
         return self._source.confirmed >= self._stored.end_lsn
 
     def _completes_horizon(self) -> bool:
-        """Return whether a write would move the horizon past the last event's xid.
+        """Return whether an extra checkpoint would mark the last event as published.
 
-        The horizon is the xid below which every transaction is published. Without this
-        write, the last event on a quiet database would stay pending for `cdc audit`,
-        and could not be pruned. The audit also ignores transactions that are still
-        open, so the horizon is checked both with and without them.
+        `cdc audit` and pruning count a row as published only if its xid is below a
+        bound in the checkpoint, the horizon. That bound trails the events, so a quiet
+        database needs one extra write to move it past the last one.
+
+        The audit also uses a second bound, which open transactions do not hold back.
+        The result is True if the write would move either bound past the event.
         """
         last, stored = self._last_transaction, self._stored
         if last is None:

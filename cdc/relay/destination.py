@@ -32,7 +32,7 @@ class Destination(NamedTuple):
 
     @classmethod
     def of(cls, address: str, route: str) -> Self:
-        """Hash a sink's address and route."""
+        """Hash a sink's address, and the text that names its kind and its topics."""
         return cls(digest_of(address), digest_of(route))
 
 
@@ -55,9 +55,15 @@ def standby_limit_s(
     position: LeadersPosition,
     handover_s: float | None,
 ) -> float | None:
-    """Return how long a relay may stand by; None if it has the leader's destination.
+    """Return how many seconds a standby may wait for a leader that publishes elsewhere.
 
-    ``handover_s`` is the value of ``CDC_HANDOVER_S``, where 0 means no limit.
+    After that time the standby fails, because it is probably a second service with the
+    same relay name, and not part of a rolling update. Returns None if both relays have
+    the same destination, and infinity if there is no limit.
+
+    ``position`` says where the standby found the leader's checkpoint, which hints
+    whether two addresses lead to one sink. ``handover_s`` is the configured limit
+    (``CDC_HANDOVER_S``): 0 for no limit, and None if it is not set.
     """
     has_route = ours.route == leaders.route
     if ours == leaders or (has_route and position is LeadersPosition.IN_SINK):

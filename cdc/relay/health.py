@@ -143,7 +143,11 @@ def readiness(activity: Activity) -> Readiness:
 
 
 def _delay(troubles: Sequence[str]) -> tuple[str, str]:
-    """Return the first trouble and its remedy, if any. A heartbeat fits no more."""
+    """Return the sink's first reason for a delay, and its remedy (empty if none).
+
+    Further reasons are only counted, because the text must fit in the relay's
+    heartbeat.
+    """
     first, *others = troubles
     more = f" (and {len(others)} more: see /status or the log)" if others else ""
     return first + more, getattr(first, "remedy", "")

@@ -87,9 +87,11 @@ def summarized(stop: LastStop | None) -> LastStop | None:
 
 
 async def claim_term(positions: PositionStore, position: Position) -> None:
-    """Store an unchanged position under a new leader term, to fence earlier leaders.
+    """Store a position with a new leader's term, to fence earlier leaders.
 
-    It keeps its timestamp, if it has one: that marks the start of a possible outage.
+    The term is a counter that the caller has incremented; the highest one wins. The
+    position keeps its timestamp, if it has one, because that marks the start of a
+    possible outage.
     """
     at_ms = position.stored_at_ms or time.time_ns() // 1_000_000
     document = replace(position, stored_at_ms=at_ms).document()

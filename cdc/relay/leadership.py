@@ -87,7 +87,7 @@ def begun_position(stored: StoredPosition | None) -> Position | None:
 
 
 def parse_stored(stored: StoredPosition) -> Position:
-    """Parse a stored position; raise UnreadablePosition."""
+    """Parse a stored position; raise UnreadablePosition if that fails."""
     try:
         return replace(parse(stored.document), term=stored.term)
     except ValueError as exc:
@@ -108,7 +108,10 @@ async def store_position(positions: PositionStore, position: Position) -> Positi
 async def acquire(
     name: str, take: TakeLock, connection: Connection, *, wait_s: float = LOCK_WAIT_S
 ) -> None:
-    """Acquire a relay's lock for a command; raise SlotBusy, naming its holder."""
+    """Acquire a relay's leader lock for a CLI command.
+
+    Raises SlotBusy, naming the holder, if the lock is not free within ``wait_s``.
+    """
     if not await take(wait_s):
         holder = await lock_holder(connection, name)
         raise SlotBusy(

@@ -20,7 +20,10 @@ class LeaderLease(ABC):
     @property
     @abstractmethod
     def history(self) -> str:
-        """Identifies the source's history; changes when event positions may recur."""
+        """An id for the source's sequence of commits.
+
+        It changes when new events may reuse earlier positions, as after a restore.
+        """
 
     @abstractmethod
     async def confirm(self) -> None:

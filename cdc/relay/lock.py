@@ -110,7 +110,10 @@ class LockHolder:
 
     @property
     def destination(self) -> Destination | None:
-        """Where it publishes; None if it does not, or predates release 0.3.0."""
+        """Hashes of the sink and topics to which the lock's holder publishes.
+
+        None if it is not publishing, or runs a release before 0.3.0.
+        """
         return Destination(*self.announced) if self.streams and self.announced else None
 
     def __str__(self) -> str:

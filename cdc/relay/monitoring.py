@@ -44,9 +44,10 @@ class Monitoring(NamedTuple):
 def backlog_alarm(
     config: RelayConfig, waiting: str, age_s: float, active: Sequence[Finding]
 ) -> list[Finding]:
-    """Return the alarm for events that have waited too long, if any.
+    """Return the alarm for events that have waited too long; empty if there is none.
 
-    ``waiting`` is the subject of its text. The ``active`` alarms provide hysteresis.
+    ``waiting`` starts the alarm's text, as in "3 events are". ``age_s`` is the age of
+    the oldest event. ``active`` holds the current alarms, for hysteresis.
     """
     was = max(
         (alarm.level for alarm in active if alarm.kind is Kind.BACKLOG),
@@ -64,7 +65,10 @@ class SourceWatch(Protocol):
     latest: View | None
 
     async def poll(self) -> object:
-        """Take one sample; lasting failure raises an alarm, never an error."""
+        """Read the source's current state once.
+
+        A failure raises no exception. If it persists, it is reported as an alarm.
+        """
 
     def findings(self) -> list[Finding]:
         """Return the current alarms, as evidence of the relay's health."""

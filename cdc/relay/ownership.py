@@ -45,9 +45,10 @@ class NameTaken(OperatorNeeded):
 
 
 async def require_original(sink: Sink) -> None:
-    """Raise OperatorNeeded if the sink shows that this database is only a copy.
+    """Raise OperatorNeeded if this database is a copy of the one that feeds the sink.
 
-    If the sink cannot tell now, the relay finds out when it tries to take over.
+    The evidence comes from the sink. If that cannot be checked now, the relay finds out
+    when it tries to become the leader.
     """
     with suppress(SinkUnavailable, SinkUncertain, SinkDenied, RequirementMissing):
         await sink.check_takeover()
@@ -142,7 +143,10 @@ async def require_own_position(
 
 
 def confirmed_move(position: Position) -> tuple[Position, list[str]]:
-    """Return the position and output of ``cdc adopt`` for a move to other tables."""
+    """Record an operator's consent (``cdc adopt``) to move a relay to other tables.
+
+    Returns the position to store, and the lines to print.
+    """
     confirmed = replace(position, term=position.term + 1).with_identity(
         may_move=True, former_tables=()
     )
@@ -180,7 +184,10 @@ async def require_stopped(
 async def unused_names(
     connection: Connection, config: RelayConfig, *, keeps_name: bool = False
 ) -> str:
-    """Like :func:`own_names`, but avoid the slots of the server's other relays."""
+    """Suggest settings that give a second relay its own name, slot and publication.
+
+    Unlike :func:`own_names` alone, this avoids the slot names that the server has.
+    """
     taken = [name for (name,) in await connection.rows(_SLOT_NAMES)]
     return own_names(config, keeps_name=keeps_name, taken=taken)
 

@@ -58,7 +58,7 @@ _US: Final = 1_000_000
 
 
 class Pump:
-    """Publishes a source's batches to a sink while the window has room.
+    """Publishes a source's batches to a sink, with a limit on unacknowledged bytes.
 
     Use it as an async context manager, whose exit waits for all acknowledgements. A
     failed delivery ends the block, which raises the sink's first error.
@@ -145,7 +145,7 @@ class Pump:
             del batch  # free its events while they are in the CPU cache
 
     async def _publish_batch(self, batch: EventBatch) -> None:
-        """Wait for room in the window, then publish a batch."""
+        """Wait until the bytes in flight are below the limit, then publish a batch."""
         # Do not wait once the sink has abandoned a batch at shutdown: that batch's
         # space in the window is never freed.
         while self._window.is_full and not self._has_withdrawn:
@@ -182,9 +182,9 @@ class Pump:
             queue.append((delivery, sent, first.event_id))
 
     def _shrink(self, sent: SentBatch, events: int, size_bytes: int) -> None:
-        """Free the window space of the events of a batch that are already delivered.
+        """Stop counting the delivered part of a batch toward the in-flight limit.
 
-        The batch's other events are still waiting for the sink.
+        ``events`` and ``size_bytes`` describe the rest, which still waits for the sink.
         """
         done = self._window.shrink(sent, events, size_bytes + WAITING_BYTES)
         self._has_room.set()

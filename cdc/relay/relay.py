@@ -43,7 +43,7 @@ MIN_LAST_WRITE_S: Final = 0.5
 
 
 class Relay:
-    """Runs the pump and the checkpointer for one attempt to publish.
+    """Publishes events and stores checkpoints, until a stop or a failure.
 
     Args:
         source: provides the batches, and is told each stored position.
@@ -165,7 +165,11 @@ class Relay:
             limit.reschedule(max(due_at, limit.when() or due_at))
 
     def _last_write_s(self) -> float:
-        """Return the time limit of the final write; at shutdown, the time left."""
+        """Return the timeout for storing the final checkpoint, in seconds.
+
+        At shutdown it is the rest of the grace period, but at least enough for one
+        write.
+        """
         deadline = None if self._limit is None else self._limit.when()
         if not self._is_stopping or deadline is None:
             return LAST_WRITE_S
@@ -200,7 +204,11 @@ class Relay:
         )
 
     async def _run_pump(self) -> Exception | None:
-        """Run the pump, and return its error, so that the caller can still drain."""
+        """Run the publishing loop; return the error that ended it, or None.
+
+        The error is not raised, so that the caller can still wait for the events in
+        flight.
+        """
         try:
             await self._pump.run()
         except Exception as exc:  # noqa: BLE001 - run() raises it after draining
@@ -214,9 +222,11 @@ class Relay:
         return failure or self._reason
 
     async def _set_deadline_at_end(self, grace_s: float) -> None:
-        """Set a deadline once the stream has ended, wherever the pump is blocked.
+        """Wait for the source's stream to end, then set a deadline for :meth:`run`.
 
-        A server that is shutting down waits for the relay to disconnect.
+        The deadline applies even if publishing is blocked on the sink. That matters
+        because a Postgres server that is shutting down waits for the relay to
+        disconnect.
         """
         await self._source.ended.wait()
         # If the stream is lost, no acknowledgement can be confirmed. Wait briefly; the

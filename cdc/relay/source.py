@@ -99,10 +99,10 @@ class FrameStream(Protocol):
         """Let the server discard the WAL, or the polls, before a position."""
 
     def check_held(self) -> None:
-        """See :class:`LiveSource`."""
+        """Raise StreamLost if another relay may have taken over; never waits."""
 
     async def finish(self, *, limit_s: float) -> None:
-        """See :class:`LiveSource`."""
+        """Report the last position to the server and stop reading."""
 
 
 TICK_S: Final = 0.001

@@ -85,8 +85,9 @@ async def handover_from(
     config: RelayConfig,
     positions: PositionStore,
 ) -> Handover | None:
-    """Compare our destination with the leader's; None unless they are known to differ.
+    """Return the time limit and error for waiting on a leader that publishes elsewhere.
 
+    Returns None unless the leader's destination is known to differ from this relay's.
     Opens and closes the position store.
     """
     ours, theirs = config.destination, leader and leader.destination
@@ -124,10 +125,10 @@ async def _find_position(
 
 
 async def _require_usable(sink: Sink) -> None:
-    """Raise SinkUnavailable if a sink fails its checks.
+    """Raise SinkUnavailable if a standby's sink fails its health checks.
 
-    Opening it instead could disturb the leader. A sink that stores the position needs
-    no check, because the standby has just read from it.
+    The sink is not opened for publishing, because that could disturb the leader. A sink
+    that stores the position needs no check, because the standby has just read from it.
     """
     positions = sink.positions
     if not isinstance(positions, TablePositions):
@@ -209,7 +210,11 @@ class Standby:
         connection: Connection,
         on_state: Callable[[State, str], None],
     ) -> bool:
-        """Try for the lock for a while; raise Paused if a command wants it back."""
+        """Try briefly to acquire the leader lock; return whether that succeeded.
+
+        With ``gives_way``, first wait until no CLI command asks for the lock, and raise
+        Paused if one asks just as it is acquired.
+        """
         if not self.gives_way:
             return await take(_LEADER_POLL_S)
         while await is_wanted(connection, self._config.name):

@@ -48,10 +48,11 @@ class Running(NamedTuple):
 
 
 class Latest(NamedTuple):
-    """The newest timestamp among a gap's rows, as Postgres prints it in UTC.
+    """The newest timestamp among a range of rows that may be unpublished.
 
-    ``column`` is empty if the time may have been read from the clock instead of the
-    rows. It must then be converted for a column that holds local times.
+    ``time`` is in UTC, as Postgres prints it, and ``column`` is the column that it came
+    from. ``column`` is empty if the time may have come from the clock instead. The time
+    must then be converted for a column that holds local times.
     """
 
     column: str
@@ -141,11 +142,11 @@ class HistoryStart(NamedTuple):
 
 
 class PastResnapshot(NamedTuple):
-    """A finished resnapshot, remembered so that a later replay does not undo it.
+    """A finished recovery of missed events from the outbox table (a resnapshot).
 
-    Its events are newer than every row whose transaction id is below ``follows``. A
-    replay of such a row must not overwrite what the resnapshot published for the same
-    key in a compacted topic.
+    Its events are newer than every row whose transaction id is below ``follows``. It is
+    remembered so that a later replay of such a row does not overwrite the newer value
+    of the same key in a compacted topic.
     """
 
     run_id: str
@@ -154,7 +155,7 @@ class PastResnapshot(NamedTuple):
 
 
 class SlotTakeover(NamedTuple):
-    """The first start on a slot that another publisher, such as Debezium, had used.
+    """Records that the relay took over another publisher's slot, such as Debezium's.
 
     That publisher may have delivered the rows with an xid below ``end``, on the server
     with this system identifier.

@@ -69,7 +69,7 @@ class LastStop(NamedTuple):
         return self.reason.removesuffix(f" ({self.process})")
 
     def is_at(self, event_position: str) -> bool:
-        """Return whether the relay has stopped at this event."""
+        """Return whether the event at this ``cdc.position`` made the relay stop."""
         if self.process:
             return event_position == self.event_position
         return event_position in self.remedy  # a record of an earlier release
@@ -151,8 +151,9 @@ class Position:
     def own_epochs(self) -> tuple[int, ...]:
         """The epochs whose transaction ids are valid on the current server.
 
-        Normally that is only the current epoch. ``cdc switch`` starts a new epoch on
-        the same server, so the xids from before a switch stay valid too.
+        The epoch is the first part of ``cdc.position``. It increases after a restore,
+        so normally only the current one qualifies. But ``cdc switch`` starts a new
+        epoch on the same server, so the xids from before a switch stay valid too.
         """
         switched = self.coverage.switch_epochs
         return switched if self.epoch in switched else (self.epoch,)
@@ -172,9 +173,10 @@ class Position:
         return HistoryStart(min(self.own_epochs), 0)
 
     def epoch_at(self, lsn: int) -> int:
-        """Return the epoch of a transaction that commits at ``lsn``.
+        """Return the epoch (the first part of ``cdc.position``) of a commit at ``lsn``.
 
-        An event keeps its ``cdc.position`` across a failover: sinks deduplicate by it.
+        A commit from before a failover keeps the earlier epoch, so that its events keep
+        their ``cdc.position``, by which sinks deduplicate.
         """
         return self.epoch - sum(lsn < start for start in self.epoch_starts)
 

@@ -41,7 +41,7 @@ class Overlap(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Unfinished:
-    """A resnapshot in progress.
+    """A resnapshot (a recovery of missed events from the table) in progress.
 
     Attributes:
         run_id: the value in the ``cdc.replay`` header of its events.

@@ -35,7 +35,10 @@ if TYPE_CHECKING:
 
 
 class Origin(Enum):
-    """Why recovery has selected a row, which hints whether its ``txid`` was copied.
+    """Why recovery has selected an outbox row.
+
+    This hints whether the row's ``txid`` column names the inserting transaction, or was
+    copied from an older row, as by ``INSERT ... SELECT *``.
 
     A gap is a range of xids whose rows the relay may have missed.
     """
@@ -66,7 +69,9 @@ _PASSED: Final = Origin.UNPOLLED, Origin.GAP_OF_COPIES, Origin.REWRITTEN
 
 
 class Comparison(NamedTuple):
-    """How a row whose ``txid`` may be copied relates to its key's last record.
+    """Evidence of whether an outbox row is newer than its key's last topic record.
+
+    It is needed if the row's ``txid`` column may have been copied from an older row.
 
     Attributes:
         has_higher_seq: the row's ``seq`` is higher than that of the record's row; None
@@ -101,6 +106,9 @@ class Comparison(NamedTuple):
 class Copies:
     """Compares rows that may have a copied ``txid`` with a compacted topic's records.
 
+    ``INSERT ... SELECT *`` gives a new outbox row the ``txid`` column of an old one, so
+    that it looks older than it is.
+
     Give it the outbox rows first (:meth:`note_row`), and then the records
     (:meth:`note_last`).
 
@@ -130,11 +138,18 @@ class Copies:
         self._selects_unpolled = selects_unpolled
 
     def note_row(self, row: Insert) -> None:
-        """Remember a row whose ``txid`` may be copied, or another row of its key."""
+        """Index an outbox row for the later comparison with the topic's records.
+
+        Pass each row whose ``txid`` may have been copied from an older row, and the
+        other rows of its key.
+        """
         self._index.add_row(row)
 
     def note_last(self, topic: str, last: Record | Event, xid: int = 0) -> None:
-        """Remember a key's latest record; ``xid`` is 0 unless it was streamed."""
+        """Remember ``last`` as the latest record of its key in a topic.
+
+        ``xid`` is the record's transaction id; 0 unless it came from the live stream.
+        """
         if self._index.has_rows:
             record = LastRecord(last.event_id, xid, last.timestamp_ms)
             self._index.add_record(topic, last.key, record)
@@ -151,10 +166,11 @@ class Copies:
         return row is not None and self._is_in_doubt(row, event)
 
     def compare(self, table: str, event: Event, xid: int) -> Comparison | None:
-        """Compare a row whose ``txid`` is ``xid`` with the last record of its key.
+        """Collect evidence of whether a row is newer than its key's last topic record.
 
-        Returns None if the ``txid`` cannot have been copied, if the key has no record,
-        or if its last record has this row's id.
+        ``xid`` is the row's ``txid`` column. Returns None if that cannot have been
+        copied from an older row, if the key has no record, or if its last record has
+        this row's id.
         """
         index = self._index
         row = index.has_rows and index.possible_copy(table, event.event_id, xid)

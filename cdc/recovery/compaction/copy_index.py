@@ -18,7 +18,11 @@ if TYPE_CHECKING:
 
 
 class LastRecord(NamedTuple):
-    """The latest record of a key in a topic; ``xid`` is 0 unless it was streamed."""
+    """The latest record of a key in a topic.
+
+    ``xid`` is its transaction id if it came from the live stream, and otherwise 0, as
+    for a replayed record.
+    """
 
     event_id: str
     xid: int
@@ -70,7 +74,11 @@ class CopyIndex:
         return self._insert(("row", key_hash, event_id))
 
     def possible_copy(self, table: str, event_id: str, txid: int) -> Insert | None:
-        """Return this row, unless its ``txid`` is known to be its own."""
+        """Return an indexed row if its ``txid`` may have been copied from another.
+
+        Returns None if the row is not indexed, or if transaction ``txid`` is known to
+        have inserted it.
+        """
         return self._insert(("copy", table, event_id, txid))
 
     def last_record(self, event: Event) -> LastRecord | None:

@@ -95,7 +95,7 @@ class NewerValues:
         marks_of: Callable[[Event, int], list[Member]],
         looks_replayed: Callable[[Event], bool],
     ) -> None:
-        """Rank each key's rows in order, and find the last one that the topic has.
+        """Rank each key's rows by age, and note the last one that the topic has.
 
         The rows before that one are outdated: compaction may have removed their
         records, and they must not be sent again.
@@ -140,7 +140,10 @@ class NewerValues:
         return Decision.SEND
 
     def _if_inserted_by(self, row: Candidate, xid: int, mark: Member) -> Decision:
-        """Return the decision on a row, assuming that ``xid`` has inserted it."""
+        """Decide whether to send a row, assuming that transaction ``xid`` inserted it.
+
+        It is omitted if the compacted topic would then have its value or a newer one.
+        """
         event, entry = row.event, row.entry
         if self._transactions.has_later_record(event, xid, entry):
             return Decision.OMIT
@@ -165,7 +168,7 @@ class NewerValues:
 def decision_on_copy(
     copy: Comparison, by_txid: Decision, by_xmin: Decision
 ) -> Decision:
-    """Decide about a row whose ``txid`` may have been copied from another row.
+    """Decide whether to send a row that may have copied an older row's ``txid``.
 
     ``by_txid`` is the decision if the transaction in its ``txid`` column inserted the
     row, and ``by_xmin`` the decision if the one in its ``xmin`` did.
@@ -182,7 +185,10 @@ def decision_on_copy(
 
 
 def _by_columns(copy: Comparison, by_txid: Decision, by_xmin: Decision) -> Decision:
-    """Judge a row whose ``txid`` may be copied by its seq and its time column.
+    """Decide from a row's ``seq`` and timestamp whether to send it or omit it.
+
+    This is for a row whose ``txid`` may have been copied from an older row. ``by_txid``
+    and ``by_xmin`` are the decisions if the transaction in that column inserted it.
 
     Sequences can be reset, times can be postdated, and transactions can commit out of
     order. So the row's other columns overrule its ``txid`` only if they all agree.
@@ -205,7 +211,7 @@ def _by_columns(copy: Comparison, by_txid: Decision, by_xmin: Decision) -> Decis
 
 
 def _if_earlier(origin: Origin, by_txid: Decision) -> Decision:
-    """Judge a row that seems older than the last record of its key.
+    """Decide whether to send a row that seems older than its key's last record.
 
     Its ``seq`` is lower than that of the record's row, and its timestamp and ``xmin``
     do not suggest that it is newer.
@@ -218,7 +224,7 @@ def _if_earlier(origin: Origin, by_txid: Decision) -> Decision:
 def _if_inconclusive(
     copy: Comparison, by_txid: Decision, by_xmin: Decision
 ) -> Decision:
-    """Judge a row whose columns do not show if it is newer than its key's last record.
+    """Decide whether to send a row that may be older or newer than its key's record.
 
     Either the row has a lower ``seq`` than the record's row but a later timestamp, or
     the ``seq`` values cannot be compared and the timestamp does not show it to be

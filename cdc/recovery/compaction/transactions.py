@@ -89,7 +89,11 @@ class Transactions:
         self._newest: dict[tuple[str, bytes | None], str] = {}
 
     def note(self, topic: str, record: Record) -> int:
-        """Remember a topic's next record; return its xid, or 0 if not comparable."""
+        """Remember a topic's next record as the latest of its key; return its xid.
+
+        Returns 0 if the record has no xid that is valid on this server, as after a
+        replay or a restore.
+        """
         known, headers, key = self._known, dict(record.headers), record.key
         if follows := self._resnapshots.get(headers.get("cdc.replay") or b""):
             known.set(("follows", topic, key), follows)

@@ -35,9 +35,10 @@ def sort_keys(row: Insert) -> SortKeys:
 
 
 def is_order_uncertain(one: SortKeys, other: SortKeys) -> bool:
-    """Return whether either of two rows could be the newer one.
+    """Return whether either of two outbox rows could be the newer one.
 
-    That is so if their order depends on whether some row's ``txid`` was copied.
+    Each argument is the highest and lowest sort key that a row can have. The two differ
+    if some row may have copied its ``txid`` column from an older row.
     """
     (highest, lowest), (other_highest, other_lowest) = one, other
     if highest[0] == other_highest[0]:  # one transaction, which is ordered by seq
@@ -79,11 +80,11 @@ def looks_older(row: Insert, other: Insert, timestamp_ms: int) -> bool:
 
 
 def may_precede(row: Insert, other: Insert, timestamp_ms: int) -> bool:
-    """Return whether ``row`` may have committed first, although its ``seq`` is higher.
+    """Return whether ``row`` may have committed before ``other`` despite a higher seq.
 
     That is possible only if the transaction of ``other`` inserted a further row later.
-    ``timestamp_ms`` is the timestamp of the record that was streamed for ``other``, or
-    0.
+    ``timestamp_ms`` is the timestamp of the record that was streamed for ``other``; 0
+    if there is none.
     """
     if (
         row.xid == other.xid
