@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 class SlotMetrics(Collector):
-    """Prometheus collector for slots, which the watch updates after every poll.
+    """Prometheus collector for replication slots, updated after each poll of them.
 
     It covers the slots in ``names``, or all slots if that is empty.
     """
@@ -45,14 +45,20 @@ class SlotMetrics(Collector):
     def update(
         self, reading: Reading | None, history: History, alarms: tuple[Alarm, ...]
     ) -> None:
-        """Store a poll's reading (None if it failed) and the active alarms."""
+        """Store the polled slots and the active alarms for the next scrape.
+
+        ``reading`` is None if the poll failed.
+        """
         self._alarms, self._success = alarms, float(reading is not None)
         self._slots = []
         if reading is not None:
             self._slots = diagnoses(reading, history, self._limits, self._names)
 
     def show_alarms(self, alarms: tuple[Alarm, ...], *, succeeded: bool) -> None:
-        """Export the alarms of a consumer that has no slot."""
+        """Export only alarms, for a relay that has no replication slot.
+
+        ``succeeded`` says whether its latest attempt to measure the backlog worked.
+        """
         self._alarms, self._success = alarms, float(succeeded)
 
     def clear(self) -> None:

@@ -55,7 +55,7 @@ class AlarmSink(Protocol):
 
 
 def sentence(change: Change, server: str) -> str:
-    """Describe a change in one line."""
+    """Describe in one line an alarm that was raised, changed level or cleared."""
     alarm = change.alarm
     subject = f"slot {alarm.slot_name}" if alarm.slot_name else "replication slots"
     where = f"{subject} at {server}"
@@ -65,7 +65,7 @@ def sentence(change: Change, server: str) -> str:
 
 
 def document(change: Change, server: str) -> dict[str, Any]:
-    """Return the webhook body for a change; chat services display its ``text``."""
+    """Return the webhook body for an alarm change; chat services show its ``text``."""
     alarm = change.alarm
     return {
         "text": sentence(change, server),
@@ -134,7 +134,7 @@ class Webhook:
             await asyncio.gather(self._task, return_exceptions=True)
 
     def deliver(self, change: Change, server: str) -> None:
-        """Queue a change, or drop it if the queue is full."""
+        """Queue an alarm change for posting, or drop it if the queue is full."""
         try:
             self._queue.put_nowait(document(change, server))
         except asyncio.QueueFull:
@@ -164,7 +164,7 @@ class Webhook:
         )
 
     def _send(self, body: bytes) -> tuple[str, bool]:
-        """Post once; return the error, if any, and whether it may be transient."""
+        """Post once; return the error (empty on success) and whether to retry."""
         try:
             request = _request(self._url.get_secret_value(), body)
             with _OPENER.open(request, timeout=TIMEOUT_S):
@@ -216,7 +216,11 @@ class _NoRedirect(urllib.request.HTTPRedirectHandler):
 
 class _VerifiedHttps(urllib.request.HTTPSHandler):
     def https_open(self, req: urllib.request.Request) -> http.client.HTTPResponse:
-        """Build the TLS context on demand: loading CAs at import slows every start."""
+        """Send an HTTPS request, verifying the server's certificate.
+
+        The TLS context is built here, because loading the certificate authorities at
+        import would slow every start.
+        """
         return self.do_open(http.client.HTTPSConnection, req, context=client_context())
 
 

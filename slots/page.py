@@ -95,7 +95,7 @@ class Figure:
 
 @dataclass(frozen=True, kw_only=True)
 class Section:
-    """Figures that belong together."""
+    """A titled group of values on the status page, such as those of one slot."""
 
     title: str
     note: str = ""
@@ -214,7 +214,10 @@ def slot_sections(
 
 
 def advice_of(alarms: Iterable[Alarm]) -> list[Advice]:
-    """Return advice for the alarms in order, merged if slot and remedy are equal."""
+    """Return the status page's problems and remedies, in the order of ``alarms``.
+
+    Alarms with the same slot and the same remedy share one entry.
+    """
     alike: dict[tuple[str, str], list[Alarm]] = {}
     for alarm in alarms:
         alike.setdefault((alarm.slot_name, alarm.remedy), []).append(alarm)
@@ -250,7 +253,11 @@ def instruction(text: str) -> str:
 
 
 def _slot_section(found: Diagnosis, history: History) -> Section:
-    """Return a slot's retained WAL, its budget, and the time until that runs out."""
+    """Build the status page's section for one slot.
+
+    It shows the retained WAL, how much of the WAL limit is used, and when that limit
+    will be reached.
+    """
     at = found.reading.server.at
     figures = []
     if not found.slot.is_lost:
@@ -273,9 +280,10 @@ def curve(
     *,
     least: float = 1.0,
 ) -> Curve:
-    """Return a chart of the points within ``SPAN_S``.
+    """Return a chart of the ``(seconds ago, value)`` points of the last few minutes.
 
-    The vertical axis reaches at least ``least``, so that noise stays flat.
+    Points older than ``SPAN_S`` are dropped, and ``show`` formats the highest value.
+    The vertical axis goes up to ``least`` or higher, so that noise looks flat.
     """
     kept = [
         (round(age_s, 1), None if value is None else float(f"{value:.{_DIGITS}g}"))

@@ -102,7 +102,10 @@ def exit_on_sigterm() -> None:
 
 
 def usage_error(exc: Exception) -> str | None:
-    """Return the message of a Typer usage error, which has no public class."""
+    """Return the message of a Typer usage error; None for any other exception.
+
+    It is recognized by a method, because Typer has no public class for it.
+    """
     describe = getattr(exc, "format_message", None)
     return f"{describe()} See --help." if callable(describe) else None
 

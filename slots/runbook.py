@@ -25,14 +25,17 @@ _HEADINGS: Final = ("h1", "h2")
 
 @dataclass(frozen=True, slots=True)
 class Section:
-    """One section; the first of its names is its heading's anchor."""
+    """A section of the runbook; ``names`` has its heading's anchor, then older ones."""
 
     names: tuple[str, ...]
     title: str
     markdown: str
 
     def lines(self) -> list[str]:
-        """Return the text for a terminal, where a link is a command or a path."""
+        """Return the section's lines for a terminal.
+
+        Each Markdown link becomes a ``cdc runbook`` command or a file path.
+        """
 
         def spelled_out(link: re.Match[str]) -> str:
             if link[2]:
@@ -70,7 +73,7 @@ def find(name: str) -> Section | None:
 
 
 def similar(name: str) -> list[str]:
-    """Return the names of the sections that may have been meant."""
+    """Return up to three section names that resemble a mistyped ``name``."""
     names, wanted = [section.names[0] for section in sections()], _anchor(name)
     containing = [
         candidate for candidate in names if wanted.replace("_", "") in candidate
@@ -79,7 +82,7 @@ def similar(name: str) -> list[str]:
 
 
 def as_html() -> str:
-    """Return the whole runbook as HTML elements, with an anchor for each name."""
+    """Return the whole runbook as an HTML fragment, with anchors for its sections."""
     markdown = MarkdownIt("commonmark", {"html": False}).enable("table")
     parts = []
     for section in sections():

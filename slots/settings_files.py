@@ -86,7 +86,10 @@ def settings_paths(*, must_exist: bool = True) -> tuple[Path, Path]:
 
 
 def read_text(path: Path) -> str:
-    """Return the text of a file in UTF-8 or with a BOM, with any line endings."""
+    """Read a settings file, and normalize its line endings.
+
+    It must be UTF-8, or UTF-16 or UTF-32 with a BOM. Raises BadSettingsFile.
+    """
     try:
         with path.open("rb") as file:
             data = file.read(_MAX_BYTES + 1)
@@ -116,13 +119,13 @@ def read_text(path: Path) -> str:
 
 
 def key_name(key: str) -> str:
-    """Return a TOML key as it is spelled in the name of a variable."""
+    """Convert a TOML key to environment variable style: ``a-b`` becomes ``A_B``."""
     words = re.sub(r"(?<=[a-z])(?=[A-Z])|-", "_", key)
     return words.upper().removeprefix(PREFIX)
 
 
 def read_toml(path: Path, leaves: Collection[str] = ()) -> dict[str, Any]:
-    """Return the values of a TOML file by variable name; an absent file has none.
+    """Return a TOML file's values by ``CDC_`` variable name; empty if it is missing.
 
     A table whose variable name is in ``leaves`` is returned as one value, and its keys
     keep their case.
@@ -160,7 +163,7 @@ def _flattened(
 
 
 def read_dotenv(path: Path) -> Dotenv:
-    """Read a dotenv file; raise BadSettingsFile if one of our lines is malformed."""
+    """Read a dotenv file; raise BadSettingsFile if a ``CDC_`` line is malformed."""
     found = Dotenv()
     if _is_absent(path) or _is_foreign_directory(path):
         return found
@@ -202,7 +205,10 @@ def _is_foreign_directory(path: Path) -> bool:
 
 
 def _assignments(path: Path) -> Iterator[tuple[str, str, bool]]:
-    """Yield each name and value, and whether the value is literal."""
+    """Yield ``(name, value, is_literal)`` for each assignment in a dotenv file.
+
+    A literal value was in single quotes, so ``${NAME}`` in it must not be expanded.
+    """
     text, position = read_text(path), 0
     while position < len(text):
         if literal := _LITERAL.match(text, position):

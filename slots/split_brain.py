@@ -15,7 +15,7 @@ _DEFAULT_PORT: Final = "5432"
 
 
 class Host(NamedTuple):
-    """One entry in a DSN's lists; the fields are libpq's options."""
+    """One server of a multi-host DSN; the fields are named after libpq's options."""
 
     host: str
     hostaddr: str
@@ -27,7 +27,10 @@ class Host(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Primary:
-    """One run of a server that accepts writes, by whichever host it was reached."""
+    """The identity of a server that accepts writes, valid until it restarts.
+
+    Equality ignores ``host``, because several addresses may lead to one server.
+    """
 
     host: Host = field(compare=False)
     system_id: str
@@ -43,7 +46,7 @@ class SplitBrain(NamedTuple):
 
     @property
     def text(self) -> str:
-        """Say what was observed."""
+        """A message that names both primaries and says whose events go unpublished."""
         return (
             f"{self.old.host} (timeline {self.old.timeline}) and {self.new.host}"
             f" (timeline {self.new.timeline}) both accept writes; walferry follows the"
@@ -52,7 +55,7 @@ class SplitBrain(NamedTuple):
 
     @property
     def remedy(self) -> str:
-        """Say what an operator can do."""
+        """Advice for the operator: shut down the old primary and check for writes."""
         return (
             f"shut down {self.old.host}, and check whether the application has written"
             " to it before you make it a standby"
@@ -60,7 +63,10 @@ class SplitBrain(NamedTuple):
 
 
 def listed_hosts(options: Mapping[str, Any]) -> tuple[Host, ...]:
-    """Split libpq's lists; empty if their lengths differ, which libpq reports."""
+    """Split libpq's comma-separated host, hostaddr and port options into hosts.
+
+    The result is empty if the lists differ in length; libpq reports that error.
+    """
     names, addresses, ports = (
         str(options.get(option) or "").split(",") for option in Host._fields
     )
@@ -79,7 +85,10 @@ def listed_hosts(options: Mapping[str, Any]) -> tuple[Host, ...]:
 
 
 def superseded(primaries: Sequence[Primary]) -> dict[Primary, SplitBrain]:
-    """Return the primaries whose cluster has one with a newer timeline."""
+    """Find the primaries that are on an older timeline than another of their cluster.
+
+    Each maps to a SplitBrain that pairs it with the cluster's newest primary.
+    """
     by_age = sorted(primaries, key=lambda primary: primary.timeline)
     newest = {primary.system_id: primary for primary in by_age}
     return {

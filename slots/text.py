@@ -28,7 +28,7 @@ def printable(text: object) -> str:
 
 
 def printable_json(document: str) -> str:
-    """Return equivalent JSON, escaping the controls that JSON itself permits."""
+    """Escape the control characters that JSON allows raw, for output to a terminal."""
     return _CONTROL_IN_JSON.sub(_unicode_escape, document)
 
 
@@ -41,14 +41,14 @@ def shell_command(*words: object) -> str:
 
 
 def sql_literal(text: str) -> str:
-    """Return a printable SQL string literal."""
+    """Quote text as an SQL string literal, with control characters escaped."""
     quoted = text.replace("'", "''")
     escaped = _CONTROL.sub(_unicode_escape, quoted.replace("\\", "\\\\"))
     return f"'{quoted}'" if escaped == quoted else f"E'{escaped}'"
 
 
 def sql_identifier(name: str) -> str:
-    """Return a printable quoted SQL identifier."""
+    """Quote a name as an SQL identifier, with control characters escaped."""
     quoted = name.replace('"', '""')
     if not _CONTROL.search(name):
         return f'"{quoted}"'
@@ -60,7 +60,8 @@ def sql_identifier(name: str) -> str:
 def alter_system(setting: str, value_sql: str) -> str:
     """Return the instructions to change a server setting without a restart.
 
-    ``psql -c`` runs several statements in one transaction, where ALTER SYSTEM fails.
+    They say to reload the configuration separately, because ``psql -c`` runs several
+    statements in one transaction, where ALTER SYSTEM fails.
     """
     return (
         f"ALTER SYSTEM SET {setting} = {value_sql};"

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class View:
-    """The result of one poll.
+    """The result of one poll of a server's replication slots.
 
     Attributes:
         reading: None if the poll failed.

@@ -112,7 +112,7 @@ class Watch:
             await self.close()
 
     async def take_baseline(self, sample_s: float, *, is_continuous: bool) -> None:
-        """Read once and wait, so that the first poll can already measure rates."""
+        """Read the slots and wait ``sample_s``, so the first poll can compute rates."""
         self._history = History(is_continuous=is_continuous)
         with suppress(SlotError):  # the poll reports it
             self._history.observe(await self._read())

@@ -193,7 +193,7 @@ def _encoding_problems(value: object) -> Iterator[str]:
 
 
 def _as_text(body: bytes) -> tuple[str, str]:
-    """Return an encoding that jsonb can store, and the body in that encoding."""
+    """Return ``("text", body)``, or ``("base64", encoded)`` if the body is binary."""
     try:
         text = body.decode()
     except UnicodeDecodeError:

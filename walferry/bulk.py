@@ -135,7 +135,7 @@ def _insert_all(
 def _with_payloads(
     events: list[tuple[OutboxRow, bytes | None]], table: str
 ) -> Steps[tuple[list[OutboxRow], str]]:
-    """Return the rows with their payloads as text, and the SQL that converts those."""
+    """Return rows with text payloads, and SQL that casts one to the column's type."""
     if all(raw is None for _, raw in events):
         return [row for row, _ in events], (yield from json_payload_sql(table))
     is_bytea = yield from has_bytea_payload(table, is_cached=True)
@@ -149,7 +149,10 @@ def _with_payloads(
 
 
 def _statement(table: str, columns: Mapping[str, str]) -> str:
-    """Return an INSERT that takes an array for each parameter of a single one."""
+    """Return a multi-row INSERT whose parameters are text arrays, one per column.
+
+    ``columns`` maps each column to the SQL for its value in a single-row INSERT.
+    """
     numbers = range(1, len(columns) + 1)
     values = ", ".join(columns.values())
     for number in numbers:

@@ -12,7 +12,11 @@ _log = logging.getLogger("walferry")
 
 
 def warn_of_bypass(sender: str, **_details: object) -> None:
-    """Receive ``before_task_publish``. Celery would swallow an exception from here."""
+    """Warn if a task sent inside ``tasks_in()`` bypasses the outbox, once per name.
+
+    This handles Celery's ``before_task_publish`` signal. It only logs, because Celery
+    would swallow an exception.
+    """
     if in_scope() is not None and not is_called_by(("walferry.celery",)):
         _warn_once(sender)
 

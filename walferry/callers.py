@@ -57,7 +57,10 @@ def is_called_by(modules: tuple[str, ...], *, unless_inside: object = None) -> b
 
 
 def calling_object(module: str, methods: Container[str]) -> Any:
-    """Return ``self`` of the nearest call to one of a module's methods, or None."""
+    """Search the call stack for one of ``methods`` in ``module``; return its ``self``.
+
+    The innermost call wins. Returns None if there is no such call.
+    """
     for own, frame in _stack():
         if own == module and frame.f_code.co_name in methods:
             return frame.f_locals.get("self")
@@ -95,7 +98,7 @@ def is_in_test() -> bool:
 
 
 def warn(warning: Warning) -> None:
-    """Issue a warning at the service's own line, however deep the call is."""
+    """Issue a warning that points at the application's line, not at library code."""
     outside = (
         level
         for level, (module, _) in enumerate(_stack(), 1)
@@ -105,7 +108,7 @@ def warn(warning: Warning) -> None:
 
 
 def _stack() -> Iterator[tuple[str, FrameType]]:
-    """Return the frames from the caller's outwards, each with its module's name."""
+    """Return ``(module name, frame)`` for each stack frame, starting at the caller."""
     return _from(sys._getframe(1))  # noqa: SLF001 - documented
 
 

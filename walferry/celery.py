@@ -148,7 +148,7 @@ class OutboxAMQP(AMQP):  # type: ignore[misc]
 
     @property
     def producer_pool(self) -> Any:
-        """The producer pool for direct sends, with publisher confirms enabled."""
+        """The producer pool for tasks that skip the outbox, with publisher confirms."""
         if self._producer_pool is None:
             connection = self.app.connection_for_write(
                 transport_options={"confirm_publish": True}
@@ -205,7 +205,10 @@ class OutboxAMQP(AMQP):  # type: ignore[misc]
         declared: list[Any],
         options: dict[str, Any],
     ) -> dict[str, dict[str, object]]:
-        """Return where a broker without exchanges keeps the task, by its type."""
+        """Return the Redis or SQS routing details to store in a task's outbox row.
+
+        The result's only key is ``"redis"`` or ``"sqs"``. For RabbitMQ it is empty.
+        """
         queues = [*self.queues.values(), *declared]
         match broker.transport.driver_type:
             case "sqs":

@@ -22,7 +22,9 @@ if TYPE_CHECKING:
 def redis_route(
     broker: Any, task: str, message: Message, declared: Sequence[Any]
 ) -> dict[str, object]:
-    """Return the ``redis`` object of a row.
+    """Return the details that tell the relay where in Redis to put a Celery message.
+
+    They include the database number and key prefix, and are stored in the outbox row.
 
     Args:
         broker: the app's kombu connection.

@@ -39,7 +39,9 @@ _ENVELOPE_BYTES: Final = 1024
 def sqs_route(
     broker: Any, task: str, message: Message, queues: Sequence[Any]
 ) -> dict[str, object]:
-    """Return the ``sqs`` object of a row; raise UsageError if SQS would refuse it.
+    """Return a task's SQS queue and send options, to be stored in its outbox row.
+
+    Raises UsageError if SQS would refuse the task.
 
     Args:
         broker: the app's kombu connection.
@@ -138,7 +140,10 @@ def _attribute(name: str, attribute: Any) -> dict[str, str]:
 
 
 def _check_size(message: Message, *, is_base64: bool) -> None:
-    """Fail in the caller, as Celery would, instead of later in the relay."""
+    """Raise ValueError if the task's estimated size exceeds SQS's limit.
+
+    The sender then gets the error, as with plain Celery, instead of the relay later.
+    """
     headers = json.dumps(message.properties.get("headers"), default=str, skipkeys=True)
     size = len(message.body) * 4 // 3 + len(headers) + _ENVELOPE_BYTES
     size = size * 4 // 3 if is_base64 else size

@@ -69,7 +69,10 @@ class PendingRow:
 def run_after_pending_rows(
     connection: Any, steps: Steps[Any], *, autocommit: bool
 ) -> Any:
-    """Run queries after flushing any tasks that an ``AsyncSession`` still holds."""
+    """Run ``steps``, first flushing an ``AsyncSession`` with unwritten outbox rows.
+
+    Returns their result, or a coroutine for it if the connection is asynchronous.
+    """
     session = resolved(connection)
     if not hasattr(session, "sync_session"):
         return run(connection, steps, autocommit=autocommit)
@@ -83,7 +86,7 @@ def run_after_pending_rows(
 
 
 class _Guard:
-    """Tracks one connection's outbox writes, and stands in for its ``close``."""
+    """Replaces a connection's ``close``, to report uncommitted outbox rows it loses."""
 
     def __init__(self, connection: Any) -> None:
         # A reference cycle would keep a dropped session's connection out of the pool.
@@ -127,10 +130,11 @@ class _Guard:
                 await closing
 
     async def would_lose_rows(self, connection: Any) -> bool:
-        """Return whether closing would discard outbox rows by mistake.
+        """Return whether closing would discard uncommitted outbox rows by mistake.
 
-        Discarding them together with a business write is an ordinary rollback, unless
-        the session has committed: the rows may then belong to the committed write.
+        If the transaction also wrote to other tables, closing counts as an intended
+        rollback. The exception is a session that has committed before, because the
+        outbox rows may belong to that earlier commit.
         """
         # A failed transaction or a lost connection has already raised to the caller.
         with suppress(Exception):
@@ -148,7 +152,10 @@ class _Guard:
 
 
 def watch_row(connection: Any, table: str) -> None:
-    """Record that a task or event was written to ``table``, given as a quoted name."""
+    """Note an outbox write, so that a ``close()`` without a commit is reported.
+
+    ``table`` is the quoted name of the table that was written to.
+    """
     connection = _unwrapped(connection)
     if _owns_transaction(connection):
         guard = _guard(connection)
@@ -168,7 +175,10 @@ def unwatch(connection: Any) -> None:
 
 @contextmanager
 def watch_scope(connection: Any) -> Iterator[None]:
-    """Watch a connection for the duration of a ``tasks_in()`` block."""
+    """Wrap a ``tasks_in()`` block, so that a forgotten commit is reported on close.
+
+    If the block raises, its uncommitted outbox rows may be discarded silently.
+    """
     _scope_guard(connection)
     try:
         yield
@@ -189,7 +199,11 @@ def _scope_guard(connection: Any) -> _Guard | None:
 
 @contextmanager
 def watch_request() -> Iterator[None]:
-    """Raise after a request if psycopg2 has discarded its tasks or events."""
+    """Wrap a web request, to detect a forgotten commit on a psycopg2 connection.
+
+    Raises NoTransaction afterwards if a connection given to ``tasks_in()`` was closed
+    with uncommitted tasks or events.
+    """
     connections: list[Any] = []
     token = _check_after_request.set(connections)
     try:
@@ -205,9 +219,11 @@ def watch_request() -> Iterator[None]:
 
 
 def _leave_psycopg2_scope(connection: Any, guard: _Guard) -> None:
-    """Check again after the request, or else warn, if outbox rows are uncommitted.
+    """Check a psycopg2 connection for uncommitted outbox rows as ``tasks_in()`` ends.
 
-    A psycopg2 connection is a C type, so its ``close`` method cannot be replaced.
+    If it has some, it is checked again when the web request ends; outside a request, a
+    warning is logged. The check cannot wait for ``close``, which cannot be replaced on
+    psycopg2's C type.
     """
     is_at_risk = complete(connection, guard.would_lose_rows(connection))
     guard.tables.clear()
@@ -226,7 +242,10 @@ def _leave_psycopg2_scope(connection: Any, guard: _Guard) -> None:
 
 @cache
 def _watch_commits() -> None:
-    """Note the commits of all sessions, since one may precede the first outbox row."""
+    """Install a SQLAlchemy listener that records which sessions have committed.
+
+    It covers all sessions, because a session may commit before its first outbox write.
+    """
     from sqlalchemy import event
     from sqlalchemy.orm import Session
 
@@ -270,7 +289,7 @@ def _written_tables(outboxes: set[str]) -> Steps[set[str]]:
 
 
 def _unflushed(connection: Any) -> set[str]:
-    """Return the kinds of table that a session's next flush would write to."""
+    """Return the kinds of table that the next flush writes: "outbox" and "other"."""
     if not is_session(connection):
         return set()
     # `dirty` includes objects whose attributes were set to the values they had.

@@ -73,7 +73,10 @@ def run(connection: Any, steps: Steps[T], *, autocommit: bool | None = False) ->
 
 
 def by_class(connection: Any, choices: Mapping[str, T]) -> T:
-    """Return the entry for a connection's ``library.Class``, or raise UsageError."""
+    """Look up the connection's class, or a base class, in ``choices``.
+
+    The keys look like ``psycopg.Connection``. Raises UsageError if none matches.
+    """
     for kind in type(connection).__mro__:
         found = choices.get(f"{kind.__module__.partition('.')[0]}.{kind.__name__}")
         if found is not None:
@@ -108,16 +111,19 @@ def require_dialect(dialect: str) -> None:
 
 
 def in_test_transaction(connection: Any) -> bool:
-    """Return whether only a Django ``TestCase`` has a transaction open.
+    """Return whether the only open transaction is that of a Django ``TestCase``.
 
-    As for ``atomic(durable=True)``, that transaction is not the service's own.
+    It would not exist in production. Django's ``atomic(durable=True)`` ignores it too.
     """
     blocks = getattr(connection, "atomic_blocks", None)
     return bool(blocks and getattr(blocks[-1], "_from_testcase", False))
 
 
 def warn_of_test_transaction(connection: Any) -> None:
-    """Warn if a call that needs a transaction would have none outside this test."""
+    """Warn if the only open transaction is that of a Django ``TestCase``.
+
+    In production, the same call would raise NoTransaction.
+    """
     if in_test_transaction(connection) and connection.settings_dict["AUTOCOMMIT"]:
         warn(
             NoTransactionWarning(
@@ -139,7 +145,11 @@ def driver_in_transaction(connection: Any) -> bool:
 
 
 def _cached(steps: Steps[T], owner: Any, dialect: str = POSTGRES) -> Steps[T]:
-    """Answer what is known about a connection or engine, and pass on other queries."""
+    """Wrap a query generator, and answer what needs no round trip to the database.
+
+    That is the check for SQLite, and any ``is_cached`` query that has already returned
+    rows on ``owner``, a connection or engine. Other queries are yielded unchanged.
+    """
     try:
         query = next(steps)
         while True:

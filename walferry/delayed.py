@@ -59,7 +59,7 @@ def exists(table: str, *, is_cached: bool = False) -> Steps[bool]:
 
 
 def require(table: str) -> Steps[None]:
-    """Raise UsageError if the table is missing; on SQLite, create it."""
+    """Raise UsageError if the delayed-event table is missing; on SQLite, create it."""
     if (yield from is_sqlite()):
         yield from sqlite.create(sqlite.delayed_statement(table))
     elif not (yield from exists(table, is_cached=True)):
@@ -74,7 +74,7 @@ def require(table: str) -> Steps[None]:
 def upsert(
     table: str, columns: Mapping[str, str], values: Sequence[object], schedule: Schedule
 ) -> Steps[None]:
-    """Store an event, or replace the one of its name.
+    """Store a delayed event, replacing any waiting event with the same name.
 
     ``columns`` maps each column to an SQL expression over the parameters ``values``.
     """

@@ -14,7 +14,7 @@ _UUID_VERSION: Final = 7
 
 
 class _History:
-    """The order in which this process has used ids, once a test has asked for it."""
+    """Records the order in which this process writes event ids, in tests only."""
 
     def __init__(self) -> None:
         self.is_kept = False

@@ -23,7 +23,10 @@ _due_at: dict[str, float] = {}
 
 
 def warn_without_relay(connection: Any) -> None:
-    """With DEBUG, look for a relay once the task in this transaction has committed."""
+    """Log a warning after the commit if no relay is connected to deliver the task.
+
+    This applies only inside Django's ``atomic()``, with ``DEBUG`` on.
+    """
     if not getattr(connection, "in_atomic_block", False):  # only Django's have it
         return
     from django.conf import settings

@@ -208,9 +208,10 @@ def checked_row(
     headers: Mapping[str, object] | None,
     event_id: UUID | str | None,
 ) -> tuple[OutboxRow, bytes | None]:
-    """Return an event's row, and separately its payload if that is bytes.
+    """Validate the arguments of ``emit()``; return ``(row, bytes payload or None)``.
 
-    How bytes are stored depends on the type of the payload column.
+    A bytes payload is left out of the row, because how it is stored depends on the type
+    of the payload column.
     """
     if is_serialized(payload):
         warn(
@@ -227,7 +228,7 @@ def checked_row(
 
 
 def table_for(outbox: str, schedule: Schedule | None) -> str:
-    """Return the table that an event is written to."""
+    """Return ``outbox``, or its table of delayed events if there is a schedule."""
     return outbox if schedule is None else delayed.table_of(quoted(outbox))
 
 
@@ -239,7 +240,10 @@ def insert_event(
     *,
     needs_headers: bool,
 ) -> Steps[UUID]:
-    """Insert an event, with its payload in the form that the column takes."""
+    """Insert an event, converting its payload to the column's type; return its id.
+
+    ``raw`` is the payload if the caller passed bytes.
+    """
     name = quoted(table)
     if (yield from is_sqlite()):
         if raw is not None:

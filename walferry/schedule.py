@@ -25,7 +25,7 @@ class Schedule(NamedTuple):
 def schedule_of(
     default_name: str, *, at: object = None, delay: object = None, name: object = None
 ) -> Schedule | None:
-    """Return the schedule that these arguments describe; None to publish at once."""
+    """Validate a delayed event's name and due time; None if it is not delayed."""
     if at is None and delay is None:
         if name is not None:
             raise UsageError("only a delayed event has a name: also pass at= or delay=")

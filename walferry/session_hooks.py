@@ -34,9 +34,10 @@ def sync_session(connection: Any) -> Any:
 
 
 def resolved(connection: Any) -> Any:
-    """Return a scoped session's current session or None, and anything else unchanged.
+    """Unwrap a SQLAlchemy ``scoped_session``; return any other object unchanged.
 
-    Calling a scoped session too early could create a session in the wrong thread.
+    Returns None if the scope has no session yet. Creating one here could create it in
+    the wrong thread.
     """
     if not hasattr(connection, "registry"):
         return connection
@@ -53,7 +54,11 @@ def can_commit(session: Any) -> bool:
 
 
 def keep_for_hooks(connection: Any) -> None:
-    """Let a session's hooks go on sending tasks in its current transaction."""
+    """Remember a SQLAlchemy session's open transaction as ``tasks_in()`` ends.
+
+    Tasks that its event hooks send during a later flush or commit can then still join
+    that transaction.
+    """
     connection = resolved(connection)
     if is_session(connection) and can_commit(connection):
         session = sync_session(connection)
@@ -62,7 +67,7 @@ def keep_for_hooks(connection: Any) -> None:
 
 
 def session_in_hook() -> Any:
-    """Return the synchronous session whose hook is running, or None."""
+    """Return the SQLAlchemy ``Session`` whose event hook is running, or None."""
     if "sqlalchemy.orm.session" not in sys.modules:
         return None
     caller = calling_object("sqlalchemy.orm.session", _RUN_HOOKS)
@@ -70,7 +75,11 @@ def session_in_hook() -> Any:
 
 
 def kept_session(session: Any) -> Any:
-    """Return what :func:`keep_for_hooks` was given, while its transaction lasts."""
+    """Return ``session`` as it was passed to a ``tasks_in()`` block that has ended.
+
+    That may be its ``AsyncSession``. Returns None unless the transaction of that block,
+    which :func:`keep_for_hooks` recorded, is still open.
+    """
     if session not in _outlived or not can_commit(session):
         return None
     transaction, given = _outlived[session]

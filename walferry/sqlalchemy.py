@@ -49,7 +49,7 @@ _PREFIX: Final = "walferry_"
 
 
 class XID8(UserDefinedType[Any]):
-    """The type of ``txid``. Reflection warns about types that it does not know."""
+    """Postgres's ``xid8`` type, defined so that reflecting the outbox does not warn."""
 
     cache_ok = True
 
@@ -68,7 +68,9 @@ def outbox_table(
     *,
     delayed: bool = False,
 ) -> Table:
-    """Add the table that ``cdc init`` creates. Write to it with ``walferry.emit``.
+    """Add the outbox table to ``metadata``, as ``cdc init`` would create it.
+
+    Write to it with ``walferry.emit``.
 
     ``txid`` and ``seq`` are created with the table but not mapped, so that queries and
     ORM inserts work whether or not an older table has been upgraded. With

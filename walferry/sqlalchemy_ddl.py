@@ -16,7 +16,10 @@ DELAYED_MARK: Final = "walferry.delayed"
 
 
 def completing_statements(table: Table, schema: str | None) -> list[str]:
-    """Return the escaped SQL that adds the unmapped columns and indexes to a table."""
+    """Return SQL that adds the columns and indexes that the outbox's model omits.
+
+    It is meant for a new table, and is escaped for SQLAlchemy's ``text()``.
+    """
     has_own_index = any(
         index.expressions[0] is table.c.get(AGE_COLUMN)
         and {"postgresql_where", "postgresql_using"}.isdisjoint(index.dialect_kwargs)
@@ -33,5 +36,5 @@ def quoted_table(schema: str | None, name: str) -> str:
 
 
 def escaped(statement: str) -> str:
-    """Return SQL in which ``text()`` finds no bind parameter."""
+    """Escape colons, so that SQLAlchemy's ``text()`` sees no bind parameters."""
     return statement.replace(":", r"\:")

@@ -91,7 +91,7 @@ def read(table: str) -> Steps[Rows]:
 
 
 def upsert_delayed(row: OutboxRow, table: str, schedule: Schedule) -> Steps[UUID]:
-    """Store a delayed event, replacing the one of its name, and return its id."""
+    """Store a delayed event, replacing any with the same name; return its id."""
     event_id, (name, due) = UUID(row.id), schedule
     due_at = due if isinstance(due, datetime) else datetime.now(UTC) + due
     yield Query(

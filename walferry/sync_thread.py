@@ -22,7 +22,11 @@ _BUSY_S: Final = 30.0
 
 
 def in_sync_thread(function: Callable[[], T]) -> T:
-    """Call a function in the thread that waits in ``async_to_sync()``, or else here."""
+    """Call ``function`` in the thread that owns Django's database connection.
+
+    In a coroutine run by ``async_to_sync()``, that is the thread which waits for the
+    coroutine. Otherwise it is the current thread.
+    """
     if (future := _submit(function)) is None:
         return function()
     try:

@@ -32,7 +32,7 @@ WHERE attrelid = CAST(CAST($1 AS text) AS regclass) AND attnum > 0 AND NOT attis
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Emitted:
-    """A row of the outbox table. A task's type is its name, and its key is its id."""
+    """An outbox row. For a task, ``type`` is the task's name and ``key`` its id."""
 
     id: str
     aggregate_type: str
@@ -67,7 +67,7 @@ class Emitted:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Scheduled(Emitted):
-    """A delayed event or task that is still waiting. A task's name is its id."""
+    """A delayed event or task that is still waiting. For a task, ``name`` is its id."""
 
     name: str
     due_at: datetime
@@ -133,8 +133,9 @@ def assert_scheduled(  # noqa: PLR0913 - one argument per field to match
 def assert_cancelled(connection: Any, event: Scheduled, *, table: str = TABLE) -> Any:
     """Assert that an event from :func:`assert_scheduled` will not be published.
 
-    Fails if it has reached the outbox, or if any event waits under its name. It takes
-    the event because a cancellation leaves no trace: a mistyped name would always pass.
+    Fails if it has reached the outbox, or if any event waits under its name. The
+    argument is the event rather than its name, because a cancellation leaves no trace,
+    so a mistyped name would always pass.
     """
     if not isinstance(event, Scheduled):
         raise TypeError("pass the event that assert_scheduled() has returned")
@@ -148,7 +149,9 @@ def make_due(
     table: str = TABLE,
     since: Moment | None = None,
 ) -> Any:
-    """Move the named event, or all that wait, into the outbox now; return those moved.
+    """Move delayed events into the outbox now, as if they were due, and return them.
+
+    ``name`` selects one event; by default all are moved.
 
     It does the relay's work in the connection's own transaction, and does not commit.
     """

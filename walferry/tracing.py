@@ -17,7 +17,10 @@ if TYPE_CHECKING:
 
 
 class _Carrier(dict[str, str]):
-    """Headers by lower-case name. A propagator may ask for ``X-Amzn-Trace-Id``."""
+    """Headers with lower-case keys, whose ``get()`` ignores case.
+
+    An OpenTelemetry propagator may ask for a name such as ``X-Amzn-Trace-Id``.
+    """
 
     def get(self, name: str, default: Any = None) -> Any:
         return super().get(name.lower(), default)
@@ -37,7 +40,7 @@ def consumer_span(
     headers: Iterable[tuple[str, bytes | None]],
     attributes: Mapping[str, str],
 ) -> Iterator[None]:
-    """Run a block in a span of the trace that a message's headers name."""
+    """Run a block in an OpenTelemetry span that continues the trace in ``headers``."""
     if not _is_tracing():
         yield
         return

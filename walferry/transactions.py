@@ -68,7 +68,11 @@ async def ask(connection: Any, steps: Steps[T], *, autocommit: bool | None = Non
 
 
 def complete(database: Any, work: Coroutine[Any, Any, T]) -> Any:
-    """Return the coroutine for an asynchronous library, and otherwise its result."""
+    """Run ``work`` without an event loop, if ``database`` is synchronous.
+
+    Returns its result. If ``database`` is asynchronous, returns the coroutine itself
+    for the caller to await.
+    """
     try:
         if is_async(database):
             return work
@@ -95,7 +99,10 @@ async def committed(database: Any, steps: Steps[T]) -> T:
 
 
 def run_committed(database: Any, steps: Steps[T]) -> Any:
-    """Return the result of :func:`committed`, or a coroutine that does."""
+    """Run queries in the caller's open transaction, or else in one that commits.
+
+    Returns their result, or a coroutine for it if ``database`` is asynchronous.
+    """
     return complete(database, committed(database, steps))
 
 

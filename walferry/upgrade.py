@@ -195,7 +195,11 @@ def age_index_statements(connection: Any, tables: Sequence[str], column: str) ->
 def age_index_migration(
     connection: Any, tables: Sequence[str], column: str = AGE_COLUMN
 ) -> list[str]:
-    """Return those statements for a session with an application's time limits."""
+    """Return the statements that index the tables' time column, for use in a migration.
+
+    The application's timeouts could abort the build, so the list raises shorter ones to
+    an hour first, and restores them at the end.
+    """
 
     def plan() -> Steps[list[str]]:
         by_table = yield from _plan_age_index(tables, column)
@@ -211,7 +215,10 @@ def age_index_migration(
 
 
 def waits_for_build(statement: str) -> bool:
-    """Whether a statement waits for a build that may make later ones unnecessary."""
+    """Whether an upgrade statement waits for another session's index build to end.
+
+    That build may make the statements after this one unnecessary.
+    """
     return statement.partition("\n")[2].lstrip().startswith(_WAIT_LABEL)
 
 
@@ -221,7 +228,10 @@ def offline_age_index(table: str, column: str) -> str:
 
 
 def offline_statements(table: str) -> list[str]:
-    """Return the statements for one unpartitioned table that has neither column."""
+    """Return SQL that adds ``txid``, ``seq`` and their index, without a connection.
+
+    It assumes an unpartitioned table that has neither column.
+    """
     name = quoted(table)
     columns = _atomically(list(_columns(_Layout(name), shared=None)))
     return [columns, _index(name, "txid, seq")]
@@ -230,7 +240,10 @@ def offline_statements(table: str) -> list[str]:
 def new_table_statements(
     schema: str | None, name: str, *, needs_age_index: bool
 ) -> Iterator[str]:
-    """Yield the statements that give a new ORM table what its model does not map."""
+    """Yield SQL that adds ``txid`` and ``seq`` to an outbox just created by an ORM.
+
+    With ``needs_age_index``, it also indexes ``created_at``.
+    """
     table = ".".join(_identifier(part) for part in (schema, name) if part)
     yield (
         f"ALTER TABLE {table} ADD txid xid8 NOT NULL DEFAULT {_TXID},"
@@ -251,7 +264,10 @@ def _plan_age_index(tables: Sequence[str], column: str) -> Steps[dict[str, list[
 def _plan_index(
     tables: list[str], columns: list[str], key: str
 ) -> Steps[dict[str, list[str]]]:
-    """Return each table's statements for an index; ``key`` is ``columns`` as SQL."""
+    """Return, by table, the statements still needed to index ``columns``.
+
+    ``key`` is the same column list as SQL text.
+    """
     needed: dict[str, list[str]] = {table: [] for table in tables}
     rows = yield Query(_FOR_EACH.format(_UNINDEXED), (tables, columns))
     for table, name, is_partitioned, invalid in rows:
@@ -303,7 +319,11 @@ def _changes(layouts: Sequence[_Layout]) -> Iterator[str]:
 
 
 def _shared_sequence(layouts: Sequence[_Layout]) -> str | None:
-    """Return the sequence for all tables, or None where an identity is enough."""
+    """Return the name of the sequence that should fill ``seq`` in all these tables.
+
+    Returns None for a single table without partitions or child tables, where an
+    identity column is enough.
+    """
     # Before Postgres 17 an identity does not apply to direct inserts into a partition.
     if len(layouts) <= 1 and not any(layout.has_children for layout in layouts):
         return None
@@ -360,7 +380,7 @@ def _index(table: str, key: str) -> str:
 
 
 def _atomically(statements: Sequence[str], lock_timeout: str = LOCK_TIMEOUT) -> str:
-    """Return one statement that runs all of them under the lock timeout."""
+    """Wrap ``statements`` in one ``DO`` block that first sets ``lock_timeout``."""
     return _block([f"SET LOCAL lock_timeout = '{lock_timeout}'", *statements])
 
 

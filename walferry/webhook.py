@@ -34,7 +34,7 @@ class InvalidRequest(ValueError):
 
 
 class _MixedCaseMessage(Message):
-    """Also finds a header by its lower-case name, as any HTTP header is found."""
+    """A Message whose mixed-case headers can also be looked up in lower case."""
 
     def header(self, name: str) -> str | None:
         if (found := super().header(name)) is not None or _is_reserved(name):

@@ -186,10 +186,11 @@ async def connect(
 async def find_split_brains(
     target: Target, *, timeout_s: float = ANSWER_LIMIT_S
 ) -> list[SplitBrain]:
-    """Return an entry for each listed host that accepts writes on an old timeline.
+    """Find former primaries among the DSN's hosts that still accept writes.
 
-    This process's connections to such a host are cut. A host that does not answer is
-    ignored. Raises BadConnectionSettings.
+    Each result pairs one of them with its cluster's primary on the newest timeline.
+    This process's connections to a former primary are shut down. A host that does not
+    answer is ignored. Raises BadConnectionSettings.
     """
     hosts = _hosts_of(target)
     if hosts is None:
@@ -206,7 +207,7 @@ def _hosts_of(target: Target) -> HostList | None:
 async def _libpq_options(
     target: Target, *, replication: bool, timeout_s: float
 ) -> dict[str, Any]:
-    """Return the DSN's options with ours, and the current password."""
+    """Return libpq's parameters: the DSN's, walferry's, and the current password."""
     parts = parse(target.dsn)
     elsewhere = defaults(parts)
     parts |= system_roots(parts, elsewhere)
@@ -264,7 +265,7 @@ async def _open(
 
 
 def _options(given: str, *, replication: bool) -> str:
-    """Return the start-up options: the user's, followed by ours."""
+    """Return libpq's ``options``: ``given``, then walferry's session settings."""
     limits = REPLICATION if replication else DEFAULT_TIMEOUTS
     # Options end at a space, unless it is escaped.
     pinned = {
@@ -306,5 +307,5 @@ async def _set_after_startup(
 
 
 async def connect_pooled(target: Target) -> PooledConnection:
-    """Open a connection that keeps no session state."""
+    """Open a connection without session state, as a transaction pooler requires."""
     return cast("PooledConnection", await connect(replace(target, may_be_pooled=True)))

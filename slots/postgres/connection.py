@@ -64,7 +64,7 @@ _NO_QUERY_RUNNING: Final = (
 
 
 class Connection(psycopg.AsyncConnection[TupleRow]):
-    """A connection that is cut when the server does not respond in time.
+    """A connection that shuts down its socket if the server does not answer in time.
 
     :meth:`row`, :meth:`rows`, :meth:`records` and :meth:`run` each execute one
     statement, with an optional ``limit_s`` for the whole result. :meth:`within` sets
@@ -157,7 +157,7 @@ class Connection(psycopg.AsyncConnection[TupleRow]):
             ) from None
 
     async def wait(self, gen: PQGen[T], *_args: Any, **_kwargs: Any) -> T:
-        """Wait as psycopg does, but with a timeout and prompt cancellation."""
+        """Await a psycopg operation, with a timeout and prompt cancellation."""
         with keeping_cancellation():
             return await self._wait(gen)
 
@@ -255,7 +255,7 @@ async def statement_limit(
 async def configured(
     connection: Connection, settings: Mapping[str, str]
 ) -> AsyncIterator[None]:
-    """Change settings inside the block.
+    """Change Postgres settings for the block, and restore the old values afterwards.
 
     A transaction that is open on entry must still be open on exit.
     """

@@ -62,7 +62,7 @@ _LIBPQ_GUESS: Final = " This probably means"
 
 @contextmanager
 def translated() -> Iterator[None]:
-    """Turn psycopg's errors into ours, by SQLSTATE."""
+    """Re-raise a psycopg error from the block as the SlotError for its SQLSTATE."""
     try:
         yield
     except psycopg.Error as exc:

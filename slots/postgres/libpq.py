@@ -8,7 +8,10 @@ from psycopg import pq
 
 
 def copy_functions() -> tuple[int, ...]:
-    """Return the addresses of PQgetCopyData and PQfreemem; none if they are hidden."""
+    """Return the addresses of libpq's PQgetCopyData and PQfreemem, for C extensions.
+
+    The tuple is empty if ctypes cannot find them.
+    """
     try:
         import ctypes  # noqa: PLC0415 - some builds of Python lack it
 

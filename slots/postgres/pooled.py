@@ -49,7 +49,11 @@ _POOLER_REMEDY: Final = (
 
 
 class PooledConnection(Connection):
-    """Applies its settings to each transaction instead of the session."""
+    """A connection that works through a transaction pooler, such as PgBouncer.
+
+    The Postgres settings given to :meth:`configure` are applied to each transaction,
+    because other clients share the server session.
+    """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -81,7 +85,10 @@ class PooledConnection(Connection):
 
     @asynccontextmanager
     async def within(self, limit_s: float | None) -> AsyncIterator[None]:
-        """Apply a timeout; if the server does not respond, also hint at the pooler."""
+        """Apply one timeout to the block, and translate psycopg's errors.
+
+        If the server is unavailable, the error's hint also says to check the pooler.
+        """
         try:
             async with super().within(limit_s):
                 yield
@@ -91,11 +98,17 @@ class PooledConnection(Connection):
             raise
 
     def beginning(self, begin: bytes) -> bytes:
-        """Return a ``BEGIN`` statement, followed by the settings."""
+        """Return ``begin`` plus a ``SET LOCAL`` for each configured setting.
+
+        ``begin`` is the caller's ``BEGIN`` statement.
+        """
         return begin + b"\n;" + self._set_local
 
     def with_settings(self, query: bytes) -> bytes:
-        """Return a simple query that runs as one transaction with the settings."""
+        """Prefix ``query`` with SQL that applies the settings from :meth:`configure`.
+
+        Sent as one simple query, the result runs as one READ COMMITTED transaction.
+        """
         isolation = b"SET TRANSACTION ISOLATION LEVEL READ COMMITTED;"
         return isolation + self._set_config + query
 
@@ -110,10 +123,11 @@ class PooledConnection(Connection):
     async def transaction(  # type: ignore[override]
         self, savepoint_name: str | None = None
     ) -> AsyncIterator[None]:
-        """Open a transaction block with the settings applied.
+        """Open a transaction block that uses the settings from :meth:`configure`.
 
-        An error undoes the settings, including the timeout for an idle transaction,
-        unless it happens after a savepoint. Name one if errors are to be expected.
+        Pass ``savepoint_name`` if a statement in the block is likely to fail. Without a
+        savepoint, Postgres reverts those settings on an error, including the timeout
+        for an idle transaction.
         """
         async with AsyncExitStack() as stack:
             is_outermost = self.pgconn.transaction_status == TransactionStatus.IDLE
@@ -124,7 +138,10 @@ class PooledConnection(Connection):
             yield
 
     def single_statement(self) -> AbstractAsyncContextManager[None]:
-        """Emulate autocommit for the statement that runs in the block."""
+        """Emulate autocommit: give the block's statement a transaction of its own.
+
+        That transaction carries the settings from :meth:`configure`.
+        """
         # The savepoint keeps the idle timeout in force if the statement fails.
         idle_limit = _set_local(IDLE_LIMIT, self)
         return self._block(self._set_local + idle_limit + b"SAVEPOINT settings")
@@ -145,7 +162,7 @@ class PooledConnection(Connection):
 
 
 class _Cursor(psycopg.AsyncCursor[Any]):
-    """Makes sure that every statement runs with its connection's settings."""
+    """A cursor that applies a pooled connection's settings to each transaction."""
 
     _conn: PooledConnection
 

@@ -46,9 +46,9 @@ SELECT system_identifier::text,
 
 
 class HostList:
-    """The hosts of one DSN, and what this process has learned about them.
+    """Tracks which hosts of a multi-host DSN are former primaries or do not answer.
 
-    The methods' ``options`` are the libpq options with which to ask a host.
+    In each method, ``options`` are the libpq parameters for connecting to a host.
     """
 
     def __init__(self, hosts: Sequence[Host]) -> None:
@@ -60,9 +60,10 @@ class HostList:
     async def newer_than(
         self, connection: Connection, options: Mapping[str, Any], limit_s: float
     ) -> Host | None:
-        """Return the host to use instead of a new connection's; None to keep that.
+        """Return the host of a primary on a newer timeline than ``connection``'s.
 
-        Raises ServerUnavailable if its server was superseded by one that is down now.
+        None means that no such primary is known, so the caller can keep the connection.
+        Raises ServerUnavailable if one was seen earlier but is not available now.
         """
         here = self._host_of(connection)
         own = await _identify(connection, here, limit_s)
@@ -92,7 +93,10 @@ class HostList:
     async def survey(
         self, options: Mapping[str, Any], limit_s: float
     ) -> list[SplitBrain]:
-        """Ask every host, and return an entry for each superseded primary."""
+        """Query every host; return the former primaries that still accept writes.
+
+        Each is paired with its cluster's primary on the newest timeline.
+        """
         return self._compare(await self._ask_all(self._hosts, options, limit_s))
 
     def _host_of(self, connection: Connection) -> Host:
@@ -104,7 +108,10 @@ class HostList:
         return reached
 
     def _compare(self, primaries: Sequence[Primary]) -> list[SplitBrain]:
-        """Note which primaries are superseded, and cut the connections to them."""
+        """Record and return the primaries whose cluster has a newer timeline.
+
+        This process's connections to them are shut down.
+        """
         splits = superseded(primaries)
         self._superseded |= splits
         for connection, primary in list(self._connections.items()):
@@ -149,7 +156,11 @@ class HostList:
 async def _identify(
     connection: Connection, host: Host, limit_s: float | None
 ) -> Primary | None:
-    """Identify a primary; None for a standby, or if a managed service hides that."""
+    """Query a primary's system identifier, timeline and start time.
+
+    Returns None for a standby, or if the server refuses the query, as a managed service
+    may.
+    """
     try:
         row = await connection.row(_PRIMARY, limit_s=limit_s)
     except ServerRefused:
@@ -167,7 +178,10 @@ _KNOWN: Final[
 
 
 def host_list(options: Mapping[str, Any]) -> HostList | None:
-    """Return the shared list for these libpq options; None if they have one host."""
+    """Return the HostList for the hosts in these libpq options; None for one host.
+
+    All callers on one event loop get the same object for the same hosts.
+    """
     hosts = listed_hosts(options)
     if len(hosts) <= 1:
         return None

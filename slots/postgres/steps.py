@@ -34,12 +34,12 @@ _SHRINK_FACTOR: Final = 8
 
 
 def is_timeout(exc: SlotError) -> bool:
-    """Return whether the server cancelled a statement, as it does at the limit."""
+    """Return whether the server cancelled a statement, as statement_timeout does."""
     return exc.sqlstate == pg_errors.QueryCanceled.sqlstate
 
 
 class Steps:
-    """Adapts the size of a job's steps, in rows or blocks, to the statement timeout."""
+    """Adapts a job's batch size, in rows or blocks, to fit the statement timeout."""
 
     def __init__(self, largest: int) -> None:
         self.size = self._largest = largest
@@ -49,16 +49,17 @@ class Steps:
         self.size = max(1, failed_size // _SHRINK_FACTOR)
 
     def grow(self) -> None:
-        """Move back towards the largest size, after a step has succeeded."""
+        """Double the step size, up to its maximum, after a step has succeeded."""
         self.size = min(self._largest, 2 * self.size)
 
     async def run(
         self, connection: Connection, step: Callable[[int], Awaitable[T]]
     ) -> tuple[T, int]:
-        """Call ``step`` with smaller sizes until it finishes; return result and size.
+        """Call ``step(size)``, retrying with a smaller size after each timeout.
 
-        A step of size 1 cannot be divided. If even that times out, it is repeated with
-        a long timeout, because the job could otherwise never finish.
+        Returns the step's result and the size that succeeded. If even size 1 times out,
+        it is repeated with a long timeout, because the job could otherwise never
+        finish.
         """
         while True:
             size = self.size

@@ -31,9 +31,11 @@ _VERIFY_FULL: Final = "verify-full"
 def system_roots(
     parts: Mapping[str, Any], defaults: Mapping[str, str]
 ) -> dict[str, str]:
-    """Return the options that replace ``sslrootcert=system``; none if it is not used.
+    """Return libpq options that replace ``sslrootcert=system`` with a CA file's path.
 
-    Setting SSL_CERT_FILE instead would also affect an application that embeds us.
+    The OpenSSL in psycopg's binary wheel cannot find the system's file by itself. The
+    result is empty if no replacement is needed or possible. Setting SSL_CERT_FILE
+    instead would also affect an application that embeds walferry.
     """
     if (
         {**defaults, **parts}.get("sslrootcert") != "system"

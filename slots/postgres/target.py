@@ -177,13 +177,16 @@ def is_loopback(host: str) -> bool:
 
 
 def secrets(parts: Mapping[str, Any]) -> list[str]:
-    """List the secrets in every form that could be quoted back, longest first."""
+    """List the passwords and keys among a DSN's options and defaults, for masking.
+
+    Each appears in every form that an error message could quote, longest first.
+    """
     known = [*parts.items(), *defaults(parts).items()]
     return forms_of(str(value) for name, value in known if name in SECRET_OPTIONS)
 
 
 def scrub(text: str, hidden: Iterable[str]) -> str:
-    """Mask secrets in all their forms and collapse the text to one line."""
+    """Mask the ``hidden`` strings and any DSN password; return the text as one line."""
     return " ".join(redacted(text, hidden).split())
 
 
@@ -255,7 +258,11 @@ def is_whole_dsn(text: str) -> bool:
 
 
 def _refuse_whole_dsns(parts: Mapping[str, Any]) -> None:
-    """Reject a DSN nested in an option or PG* variable, which messages would show."""
+    """Raise if the host, port, database or user is set to a whole DSN by mistake.
+
+    Messages show those values, and so would reveal the password. Values from ``PG*``
+    variables and service files are checked too.
+    """
     for option in _options(parts):
         name = option.keyword.decode()
         if name not in _PLACE:

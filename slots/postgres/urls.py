@@ -38,7 +38,10 @@ _ASYNCPG_SSL: Final = {"true": "require", "false": "disable"}
 
 
 def libpq_form(dsn: str) -> str:
-    """Convert a DSN to libpq's format, keeping unknown parameters to be reported."""
+    """Convert a SQLAlchemy, Django or JDBC connection URL to one that libpq accepts.
+
+    Unknown parameters are kept, so that validation can report them later.
+    """
     found = _URL.fullmatch(dsn.strip())
     if found is None:
         return dsn.strip()

@@ -127,7 +127,7 @@ _LOSS_REASONS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Diagnosis:
-    """A slot and its findings in one reading; a healthy slot has none."""
+    """A slot and the problems found with it in one poll; a healthy slot has none."""
 
     reading: Reading
     slot: Slot
@@ -137,7 +137,7 @@ class Diagnosis:
 
     @property
     def level(self) -> Level:
-        """The highest level that was found."""
+        """The severity of the slot's worst problem; OK if it has none."""
         return max((finding.level for finding in self.findings), default=Level.OK)
 
     @property
@@ -179,7 +179,10 @@ RESNAPSHOT: Final = (
 
 
 def raise_wal_limit_sql(retained_bytes: int) -> str:
-    """Return the SQL that raises the limit to twice the currently retained WAL."""
+    """Return SQL that sets max_slot_wal_keep_size to twice ``retained_bytes``.
+
+    The size is rounded up to whole gigabytes.
+    """
     size_gb = max(1, -(-2 * retained_bytes // GB))
     return wal_limit(f"{size_gb}GB")
 
@@ -237,7 +240,7 @@ def _urgency(found: Diagnosis) -> tuple[Level, bool, float, int]:
 def server_health(
     reading: Reading, limits: Limits, was: Mapping[Kind, Level] = _NO_PREVIOUS_LEVELS
 ) -> tuple[Finding, ...]:
-    """Return the server-wide findings."""
+    """Return the server-wide problems: few free slots, or no limit on retained WAL."""
     server, used = reading.server, len(reading.slots)
     limit = server.max_replication_slots
     text = f"{used} of {limit} replication slots are in use"
@@ -282,7 +285,11 @@ def loss(reading: Reading, slot: Slot) -> tuple[str, str]:
 
 
 def _unless_demoted(reading: Reading, slot: Slot, remedy: str) -> str:
-    """Prefix the remedy for a relay's slot that a switchover may have left behind."""
+    """Return ``remedy``, preceded by advice to drop the slot if it may be a leftover.
+
+    That applies to a relay's slot on a standby, unless it is synchronized from the
+    primary: it may date from before a switchover, when this server was the primary.
+    """
     if not (slot.is_walferry and reading.server.is_in_recovery) or slot.synced:
         return remedy
     return (
@@ -293,7 +300,7 @@ def _unless_demoted(reading: Reading, slot: Slot, remedy: str) -> str:
 
 
 def inactivity(reading: Reading, slot: Slot, trend: Trend) -> tuple[str, str]:
-    """Return how long a slot has been inactive, if known, and the remedy.
+    """Return a message saying how long a slot has had no consumer, and a remedy.
 
     Postgres 17 and later report the time. On older servers it is known only if the slot
     is being monitored.
@@ -333,7 +340,10 @@ def _threshold_findings(
 
 
 def _states(found: Diagnosis, limits: Limits) -> Iterator[Finding]:
-    """Yield the findings that follow from the slot's state, not from a measurement."""
+    """Yield the slot's problems that are not a simple threshold comparison.
+
+    Examples are WAL that is about to be removed, or a slot ahead of the server's WAL.
+    """
     slot, trend = found.slot, found.trend
     if slot.wal_status is WalStatus.UNRESERVED:
         yield Finding(

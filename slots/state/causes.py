@@ -105,7 +105,7 @@ def all_causes(found: Diagnosis) -> tuple[Cause, ...]:
 
 
 def describe_risk(found: Diagnosis) -> str:
-    """Describe the retained WAL, the remaining budget and how long that will last."""
+    """Say how much WAL a slot retains, how much more it may, and when that runs out."""
     if found.slot.is_lost:
         return "the slot is invalidated, retains no WAL and cannot be resumed"
     if found.slot.restart_lsn is None:
@@ -225,14 +225,20 @@ def _absent_consumer(reading: Reading, slot: Slot, trend: Trend, lag: int) -> Ca
 
 
 def absent_standbys(reading: Reading, slot: Slot) -> dict[str, str]:
-    """Map each unavailable standby that a slot waits for to the reason."""
+    """Return the unavailable standbys that a failover slot must wait for.
+
+    Each standby's slot name maps to its problem, such as "is inactive".
+    """
     awaited = reading.server.synchronized_standby_slots if slot.failover else None
     problems = {name: standby_problem(reading, name) for name in awaited or ()}
     return {name: problem for name, problem in problems.items() if problem}
 
 
 def waits_for_standbys(reading: Reading, late: Mapping[str, str]) -> tuple[str, str]:
-    """Return the text and remedy for a slot that is blocked by standbys."""
+    """Return a message and a remedy for a failover slot that waits for standbys.
+
+    ``late`` maps each standby's slot name to its problem.
+    """
     problems = "; ".join(f"slot {name} {problem}" for name, problem in late.items())
     text = (
         "its consumer receives changes only after the standbys in"
@@ -277,7 +283,10 @@ def _slow_consumer(reading: Reading, slot: Slot, trend: Trend, lag: int) -> Caus
 
 
 def _late_standbys(reading: Reading, slot: Slot, *, is_moving: bool) -> dict[str, str]:
-    """Map each standby that delays a failover slot to the reason."""
+    """Return the unavailable or lagging standbys that hold up a failover slot.
+
+    Each standby's slot name maps to its problem, such as "is 2 GB behind".
+    """
     late = {}
     # Even a healthy standby is often briefly behind.
     is_held = slot.active_wait == _FOR_STANDBYS and not is_moving
@@ -324,7 +333,7 @@ def _of_gap(reading: Reading, slot: Slot, trend: Trend) -> Iterator[Cause]:
 
 
 def _is_old(blocker: Blocker) -> bool:
-    """Whether a transaction is more than normal traffic, or its age is hidden."""
+    """Whether a transaction is at least a second old, or its age is hidden."""
     return blocker.open_s is None or blocker.open_s >= _SHORT_S
 
 
@@ -365,7 +374,10 @@ def _transaction(blocker: Blocker, held_bytes: int | None) -> Cause:
 
 
 def _possible_transaction(held: Holder) -> Cause:
-    """Name a transaction that may be harmless, without advice to terminate it."""
+    """Describe an open transaction that may or may not be why a slot retains WAL.
+
+    As it may be harmless, the remedy does not suggest terminating its session.
+    """
     cause = _transaction(held.blocker, None)
     size = show_bytes(held.most_bytes)
     share = f"retains up to {size}"

@@ -47,7 +47,7 @@ SYNC_SETTINGS: Final = (
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Standbys:
-    """What a primary shows of its standbys.
+    """What can be learned about a primary's standbys by querying only the primary.
 
     Attributes:
         wants_flag: see :data:`WANTS_FAILOVER_FLAG`.
@@ -77,7 +77,7 @@ class Risk(NamedTuple):
 
 
 def failover_risk(slot: Slot, standbys: Standbys) -> Risk | None:
-    """Return why a failover would lose a primary's logical slot; None if unknown."""
+    """Return why a failover would lose a logical slot; None if no risk is seen."""
     listing = list_in_patroni(slot.name, slot.database or "", slot.plugin or "")
     if standbys.rely_on_patroni and slot.failover:
         return Risk(
@@ -98,7 +98,7 @@ def failover_risk(slot: Slot, standbys: Standbys) -> Risk | None:
 
 
 def set_flag(slot: str, *, wanted: bool) -> str:
-    """Return the remedy that sets or clears a slot's failover flag."""
+    """Return instructions for an operator to set or clear a slot's failover flag."""
     return (
         "stop its consumer, and run on a replication connection:"
         f' ALTER_REPLICATION_SLOT "{slot}" (FAILOVER {str(wanted).lower()})'
@@ -106,7 +106,7 @@ def set_flag(slot: str, *, wanted: bool) -> str:
 
 
 def list_in_patroni(slot: str, database: str, plugin: str) -> str:
-    """Return the remedy that makes a slot one of Patroni's permanent slots."""
+    """Return instructions for an operator to add a permanent slot to Patroni."""
     entry = json.dumps({"type": "logical", "database": database, "plugin": plugin})
     command = shell_command("patronictl", "edit-config", "-s", f"slots.{slot}={entry}")
     return f"list it in Patroni's permanent slots: {command}"

@@ -22,9 +22,10 @@ _XIDS: Final = 1 << 32
 
 
 class Holder(NamedTuple):
-    """An open transaction, and the bounds of the confirmed WAL written since it began.
+    """An open transaction that may keep a slot from releasing confirmed WAL.
 
-    With a lower bound of 0, it may have nothing to do with the slot's retained WAL.
+    ``least_bytes`` and ``most_bytes`` bound how much of that WAL was written since the
+    transaction began. If ``least_bytes`` is 0, it may retain nothing.
     """
 
     blocker: Blocker
@@ -33,7 +34,10 @@ class Holder(NamedTuple):
 
 
 def holders(reading: Reading, slot: Slot, trend: Trend) -> list[Holder]:
-    """Return the transactions that may retain confirmed WAL, oldest first."""
+    """Return the open transactions that may keep a slot from releasing confirmed WAL.
+
+    The oldest comes first.
+    """
     gap, confirmed = reading.gap_bytes(slot) or 0, slot.confirmed_flush_lsn or 0
     unmoved_s = max(trend.still_s or 0.0, trend.inactive_s or 0.0)
     # A few bytes explain nothing beside a consumer that is far behind.
@@ -52,7 +56,10 @@ def holders(reading: Reading, slot: Slot, trend: Trend) -> list[Holder]:
 def _positions_around(
     reading: Reading, blocker: Blocker
 ) -> tuple[list[int], list[int]]:
-    """Return WAL positions from before a transaction began, and from afterwards."""
+    """Return two lists of LSNs: from before a transaction began, and from after.
+
+    Postgres does not show the LSN at which it began, so these serve as bounds.
+    """
     earlier: list[int] = []
     later: list[int] = []
     if checkpoint := reading.checkpoint:

@@ -180,9 +180,10 @@ class Threshold:
         return self.warning is None and self.critical is None
 
     def level(self, value: float | None, was: Level = Level.OK) -> Level:
-        """Return the level for a value; an unknown value is OK.
+        """Return the severity of a measured value; None counts as OK.
 
-        The previous level, ``was``, clears only beyond ``CLEAR_MARGIN``.
+        ``was`` is the previous severity. To prevent flapping, it stays in force until
+        the value has recovered past its threshold by the fraction ``CLEAR_MARGIN``.
         """
         if value is None:
             return Level.OK
@@ -251,7 +252,7 @@ class Limits:
         return limits
 
     def of_kind(self, kind: str) -> Threshold:
-        """Return the threshold for a kind of finding, which has the same name."""
+        """Return the threshold in the field named ``kind``, such as ``lag``."""
         threshold: Threshold = getattr(self, kind)
         return threshold
 

@@ -33,7 +33,7 @@ An idle server writes a little WAL, and some consumers confirm only their own ch
 
 
 class Progress:
-    """What successive readings have shown of one slot's consumer.
+    """Tracks across polls whether a slot's consumer is advancing, stuck or absent.
 
     Attributes:
         moved_at: when the slot's position last changed, or was first read.
@@ -68,12 +68,15 @@ class Progress:
 
     @property
     def stuck_from(self) -> datetime | None:
-        """Since when the consumer has confirmed nothing; None if it is just absent."""
+        """When the lagging consumer stopped confirming WAL.
+
+        None if it is not stuck, or has disconnected and is not trying to reconnect.
+        """
         is_around = self.is_retrying or self._now - self._seen_at < RECENT
         return self._stuck_from if is_around else None
 
     def observe(self, reading: Reading, slot: Slot) -> None:
-        """Compare a slot with its previous reading."""
+        """Update the consumer's state from how its slot changed since the last poll."""
         before, now = self._slot, reading.server.at
         self._slot, self._now = slot, now
         has_moved = slot.position != before.position
@@ -129,10 +132,11 @@ def _has_decoded(before: Slot, slot: Slot) -> bool:
 
 
 def _stuck_since(reading: Reading, slot: Slot) -> datetime | None:
-    """Estimate from a single reading when a lagging consumer got stuck.
+    """Estimate, without earlier polls, when a lagging consumer stopped confirming.
 
     This is when its oldest unconfirmed WAL segment was completed, or when it connected
-    if that is later. An absent consumer counts only if it has used the slot since then.
+    if that is later. Returns None if it is less than a segment behind, or is
+    disconnected and has not used the slot since that segment was completed.
     """
     if (reading.lag_bytes(slot) or 0) < _BEHIND_BYTES or reading.is_copy(slot):
         return None

@@ -286,7 +286,10 @@ class Reading:
         )
 
     def gap_bytes(self, slot: Slot) -> int | None:
-        """Return the WAL that is confirmed, but still retained."""
+        """Return the WAL from a slot's restart_lsn to its confirmed_flush_lsn.
+
+        That WAL is confirmed, but still retained. None for a lost or physical slot.
+        """
         if slot.is_lost or not slot.is_logical:
             return None
         return _distance(slot.confirmed_flush_lsn, slot.restart_lsn)

@@ -20,7 +20,11 @@ PHYSICAL_STANDBYS: Final = (
 
 
 def synchronous_risk(setting: str, application: str) -> tuple[str, str] | None:
-    """Return a text and a remedy if synchronous_standby_names matches a relay."""
+    """Return a warning and a remedy if the relay could become a synchronous standby.
+
+    It could if ``setting``, the value of synchronous_standby_names, matches the relay's
+    ``application`` name. Otherwise the result is None.
+    """
     method = _METHOD.match(setting)
     names = {
         (quoted.replace('""', '"') or plain).lower()

@@ -115,7 +115,7 @@ class _SlotHistory:
 
 
 class History:
-    """The last hour of readings, in bounded memory at any polling interval.
+    """The last hour of a server's slot states, in bounded memory at any poll rate.
 
     Before Postgres 17 the server does not report when a slot became inactive. With
     ``is_continuous``, the time is then counted from the first reading that showed the
@@ -131,7 +131,7 @@ class History:
         self._has_past = False
 
     def observe(self, reading: Reading) -> None:
-        """Record a reading, and forget the slots that no longer exist."""
+        """Record the result of a poll, and forget the slots that no longer exist."""
         server = reading.server
         wal = server.wal_position or ZERO
         if (self._at and server.at < self._at) or ZERO < wal < self._wal:
@@ -153,7 +153,7 @@ class History:
         self._past.pop(name, None)
 
     def trend(self, slot: Slot) -> Trend:
-        """Return the trend of a slot in the latest reading."""
+        """Return a slot's WAL growth and consumer progress, as of the latest poll."""
         past = self._past.get(slot.name)
         if past is None or self._at is None:
             return Trend()
@@ -186,7 +186,11 @@ class History:
         )
 
     def samples(self, name: str) -> tuple[Sample, ...]:
-        """Return a slot's samples, oldest first; they are thinned out only if many."""
+        """Return a slot's retained WAL over time, oldest first.
+
+        A short history gives the latest polls; a long one is thinned out to at most
+        about one sample per 10 seconds.
+        """
         past = self._past.get(name)
         if past is None:
             return ()
@@ -214,7 +218,7 @@ class History:
 
 
 def budget(reading: Reading, slot: Slot, limits: Limits) -> Budget | None:
-    """Return a slot's WAL budget, or None if it is unlimited or the slot is lost."""
+    """Return how much more WAL a slot may retain; None if it is unlimited or lost."""
     retained = reading.retained_bytes(slot)
     if retained is None:
         return None
@@ -231,7 +235,9 @@ def budget(reading: Reading, slot: Slot, limits: Limits) -> Budget | None:
 
 
 def time_to_loss_s(left: Budget | None, trend: Trend) -> float | None:
-    """Forecast the seconds until a budget is exhausted, or return None.
+    """Forecast the seconds until a slot reaches its limit on retained WAL.
+
+    Returns None if there is no limit, no growth, or too little history.
 
     The server removes WAL only at a checkpoint, so the slot is actually lost up to one
     checkpoint_timeout later.
@@ -276,11 +282,13 @@ def _keep(samples: deque[Sample], fresh: Sample) -> None:
 
 
 def _growth(samples: deque[Sample], step_s: float = 0.0) -> float | None:
-    """Return the fastest growth rate among the windows.
+    """Return the growth in bytes/s over 5 minutes or an hour, whichever is faster.
 
-    For a slot that is not advancing, pass samples of the WAL position: its own samples
-    from before the consumer stopped would understate the growth. An advancing slot
-    releases WAL in steps, so with ``step_s`` only the minima are compared.
+    Returns None if the samples span too little time. For a slot that is not advancing,
+    pass samples of the server's WAL position: the slot's own samples from before its
+    consumer stopped would understate the growth. An advancing slot releases WAL in
+    steps, so pass ``step_s`` to compare the minima of the first and last ``step_s``
+    seconds.
     """
     rates = [_rate(samples, window_s, step_s) for window_s in WINDOWS_S]
     known = [rate for rate in rates if rate is not None]

@@ -16,6 +16,9 @@ class WalferryConfig(AppConfig):
     verbose_name = "walferry"
 
     def ready(self) -> None:
-        """Register the system checks, and create tables that no migration will."""
+        """Register the system check, and a ``pre_migrate`` hook that creates tables.
+
+        The hook acts only where migrations do not: on SQLite, or if they are disabled.
+        """
         register(check_task_brokers)
         pre_migrate.connect(create_unmigrated_tables, sender=self)

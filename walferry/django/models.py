@@ -22,7 +22,7 @@ _SERIALIZERS: Final = (
 
 
 class _Manager(models.Manager):
-    """Hides the outbox, and any table that a database lacks, from dumps."""
+    """A manager that gives ``dumpdata`` no rows for the outbox or a missing table."""
 
     def using(self, alias: str | None) -> Any:
         rows = super().using(alias)
@@ -56,12 +56,12 @@ class OutboxEvent(models.Model):
 
     # loaddata calls Model.save_base() directly, so no public method can intervene.
     def _save_table(self, raw: bool = False, *args: Any, **kwargs: Any) -> Any:  # noqa: FBT001, FBT002
-        """Skip the rows in a fixture."""
+        """Save the row, unless it is from a fixture: the relay would send it again."""
         return raw or super()._save_table(raw, *args, **kwargs)
 
 
 class _InboxRow(models.Model):
-    """A row of an inbox table, for dumps only.
+    """The base of the inbox models, which exist for commands such as ``dumpdata``.
 
     Django 4.2 has no composite primary keys, so each model names a column that need not
     be unique. Updating or deleting an instance could therefore affect other rows.
@@ -82,7 +82,10 @@ class _InboxRow(models.Model):
     def _save_table(
         self, _raw: Any, _cls: Any, _insert: Any, _update: Any, using: str, *_rest: Any
     ) -> bool:
-        """Insert the row unless its real key exists, and never update."""
+        """Insert the row with ``ON CONFLICT DO NOTHING``, and never update.
+
+        The model's primary key need not be unique, so an update could hit other rows.
+        """
         rows = type(self).objects.using(using)
         if isinstance(self._meta.pk, models.AutoField):
             self.pk = None  # generated again, in the order of the dump
@@ -104,12 +107,12 @@ class JsonText(models.TextField):
     """A ``json`` column, read as text because ``jsonb`` could not hold all values."""
 
     def select_format(self, _compiler: Any, sql: str, params: Any) -> tuple[str, Any]:
-        """Keep the driver from parsing the value."""
+        """Select the column as text, so that the driver does not parse the JSON."""
         return f"CAST({sql} AS text)", params
 
 
 class InboxFailure(_InboxRow):
-    """A failed or parked message."""
+    """A message whose handler failed, or that is parked (set aside for a retry)."""
 
     number = models.BigAutoField(primary_key=True)
     event_id = models.TextField()

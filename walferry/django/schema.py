@@ -36,7 +36,7 @@ def _place(connection: Any, table: str) -> tuple[str, bool, bool]:
 
 
 class _OnPostgres(Operation):
-    """Runs on each Postgres database that the routers allow."""
+    """A migration operation that runs SQL only on Postgres, where the routers allow."""
 
     def statements(self, connection: Any) -> list[str]:
         raise NotImplementedError
@@ -70,22 +70,25 @@ class CreateDelayedTable(_OnPostgres):
     """Creates the table for delayed events, next to the outbox."""
 
     def statements(self, connection: Any) -> list[str]:
-        """Return the statement, which leaves an existing table unchanged."""
+        """Return the SQL that creates the table for delayed events if it is missing."""
         schema, _, _ = _place(connection, "outbox")
         return [create_delayed_table(f"{schema}.outbox")]
 
 
 class UpgradeOutbox(_OnPostgres):
-    """Adds ``txid`` and ``seq``, or only warns if it cannot: they are optional."""
+    """Adds the outbox columns ``txid`` and ``seq``, which record the order of events.
+
+    They are optional, so it only logs a warning if it cannot add them.
+    """
 
     omission = "txid and seq were not added to the outbox table"
 
     def needed(self, connection: Any, table: str) -> list[str]:
-        """Return the statements for the table's owner."""
+        """Return the SQL still needed to add the columns; only the owner may run it."""
         return list(upgrade_statements(connection, [table]))
 
     def statements(self, connection: Any) -> list[str]:
-        """Return the statements that the outbox table still needs."""
+        """Return the SQL that the outbox still needs; empty if it cannot be run."""
         schema, _, is_owner = _place(connection, "outbox")
         try:
             needed = self.needed(connection, f"{schema}.outbox")
@@ -100,12 +103,12 @@ class UpgradeOutbox(_OnPostgres):
 
 
 class IndexOutbox(UpgradeOutbox):
-    """Adds the index on ``created_at``, which is optional too."""
+    """Adds the outbox's optional index on ``created_at``, or warns if it cannot."""
 
     omission = "the index on created_at was not added to the outbox table"
 
     def needed(self, connection: Any, table: str) -> list[str]:
-        """Return the statements for the table's owner."""
+        """Return the SQL still needed to add the index; only the owner may run it."""
         return age_index_migration(connection, [table])
 
 

@@ -37,7 +37,7 @@ class AwsMessage(NamedTuple):
         return headers
 
     def payload(self) -> bytes | None:
-        """Return the payload as it was emitted."""
+        """Decode the body to the event's original payload; None for a null payload."""
         match _value(self.attributes.get("cdc.encoding", {})):
             case b"null":
                 return None

@@ -141,7 +141,10 @@ class ParkedMessage(Message):
 
 
 def keys_of(arrivals: Sequence[Arrival], *, by_key: bool) -> list[str]:
-    """Return the messages' ordering keys, or none if parking ignores keys."""
+    """Return the keys within which these messages must stay in order.
+
+    The list is empty without ``by_key``, when a failed message blocks no other.
+    """
     if not by_key:
         return []
     return sorted(
@@ -152,10 +155,12 @@ def keys_of(arrivals: Sequence[Arrival], *, by_key: bool) -> list[str]:
 def count_failure(
     tables: Tables, consumer: str, arrival: Arrival, error: object, attempts: int
 ) -> Steps[bool]:
-    """Count a failure, and return whether the message is now parked or applied.
+    """Record a handler's failure, and return whether the message may be acknowledged.
 
-    Raises UsageError in the transaction that stored the event's id, where the event
-    would wrongly appear to be applied.
+    True means that it is now parked (set aside for a later retry) or was already
+    applied. Transient errors are not counted. Raises UsageError if called in the
+    transaction that stored the event's id, where the event would wrongly appear to be
+    applied.
     """
     if is_transient(error):
         return False
@@ -181,7 +186,10 @@ def count_failure(
 def park_behind(
     tables: Tables, consumer: str, arrivals: Sequence[Arrival], *, by_key: bool
 ) -> Steps[list[Arrival]]:
-    """Park the messages whose key is blocked, and return the others."""
+    """Set aside (park) each message that has an earlier parked message with its key.
+
+    Returns the messages that are not parked, which the caller may apply.
+    """
     ids = [arrival.event_id for arrival in arrivals]
     rows = yield Query(
         _BLOCKING_EVENTS.format(**tables._asdict()),
@@ -205,7 +213,11 @@ def park_behind(
 def release(
     tables: Tables, consumer: str, arrival: Arrival, *, by_key: bool
 ) -> Steps[bool]:
-    """Unpark a message and store its id, unless an earlier one blocks its key."""
+    """Remove a message from the table of failures, and record its id as applied.
+
+    Returns whether the caller should now apply it: False if it was already applied, or
+    an earlier message with its key is still waiting there.
+    """
     values = (consumer, arrival.event_id, keys_of([arrival], by_key=by_key))
     return bool((yield Query(_RELEASE.format(**tables._asdict()), values)))
 
@@ -213,7 +225,7 @@ def release(
 def list_parked(
     tables: Tables, consumer: str, limit: int, *, by_key: bool
 ) -> Steps[list[ParkedMessage]]:
-    """Return the parked messages in order."""
+    """Return up to ``limit`` messages that were set aside for a retry, oldest first."""
     rows = yield Query(_LIST.format(**tables._asdict()), (consumer, limit, by_key))
     return [_parked(*row) for row in rows]
 
@@ -224,7 +236,7 @@ def parked_ids(tables: Tables, consumer: str) -> Steps[Rows]:
 
 
 def find(tables: Tables, consumer: str, event_id: str) -> Steps[Arrival | None]:
-    """Return a parked message, unless it has been applied in the meantime."""
+    """Load a parked (set aside) message by id; None if it has since been applied."""
     rows = yield Query(_FIND.format(**tables._asdict()), (consumer, event_id))
     return Arrival(event_id, _parked(*rows[0])) if rows else None
 

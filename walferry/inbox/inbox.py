@@ -105,7 +105,10 @@ class Inbox:
         retry_delay_s: float = 1.0,
         transient_timeout_s: float = 240.0,
     ) -> Any:
-        """Apply a message once, or park it. Acknowledge it when this returns.
+        """Run ``handler`` on a message, unless the message is a duplicate.
+
+        After repeated failures the message is parked: stored in a table for a later
+        retry. Acknowledge the message when this returns.
 
         Args:
             database: a connection or session with no open transaction, a SQLAlchemy
@@ -217,7 +220,7 @@ class Inbox:
         *,
         skip_gap: bool = False,
     ) -> Any:
-        """Return True for an aggregate's next version, and False for an old one.
+        """Record an aggregate's next version and return True; False for an old one.
 
         The producer must number an aggregate's events from 1 under its row lock. Call
         this after :meth:`take`, in the same transaction.
@@ -264,7 +267,7 @@ class Inbox:
     def parked(self, connection: Any, limit: int = ...) -> list[ParkedMessage]: ...
 
     def parked(self, connection: Any, limit: int = 1000) -> Any:
-        """Return the parked messages in order.
+        """Return the messages that were set aside for a later retry, oldest first.
 
         Pass each to :meth:`take` in its own transaction. If there are more than
         ``limit``, the result holds the first messages of each key.

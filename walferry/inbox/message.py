@@ -106,7 +106,10 @@ def read(message: Any) -> Message:  # noqa: PLR0911 - one for each client
 
 
 def _mapping(message: Mapping[Any, Any]) -> Message:
-    """Read FastStream's form of a stream entry, an entry's fields, or headers."""
+    """Build a Message from a mapping: a Redis stream entry, or else plain headers.
+
+    An entry may be in FastStream's wrapper, or be only its fields.
+    """
     match message:
         case {"type": "stream", "data": fields, "message_ids": [entry_id]}:
             return _redis(fields or {}, entry_id, message["channel"])
@@ -124,7 +127,7 @@ def _mapping(message: Mapping[Any, Any]) -> Message:
 def _redis(
     fields: Mapping[Any, Any], entry_id: Any = None, stream: Any = ""
 ) -> Message:
-    """Read a stream entry, whose names and values are bytes or text."""
+    """Build a Message from a Redis stream entry, whose fields are bytes or text."""
     named = {_storable(_bytes(name) or b""): _bytes(v) for name, v in fields.items()}
     key, value = named.pop("cdc.key", None), named.pop("cdc.payload", None)
     named.pop("cdc.null", None)  # a mapping keeps only one of the null headers' names
@@ -196,7 +199,7 @@ def _content(value: Any) -> bytes | None:
 
 
 def require_content(message: Message) -> None:
-    """Raise UsageError if the message cannot be parked intact.
+    """Raise UsageError if the message could not be stored intact for a later retry.
 
     That is the case if the consumer's deserializer has replaced the key or payload with
     an object whose bytes cannot be reconstructed.
@@ -246,11 +249,12 @@ def _amqp(
 
 
 def _aggregate_scope(routing_key: str, event_type: Any) -> str:
-    """Return the prefix that gives customer 1 and invoice 1 different ordering keys.
+    """Return the routing key without the event type, as a prefix for the message key.
 
-    The prefix is the routing key without the event type, which varies between the
-    events of one aggregate. It is empty if the varying part cannot be identified: that
-    may park too many events, but never reorders them.
+    A failed message holds back later ones with the same prefixed key, so the prefix
+    keeps customer 1 from blocking invoice 1. The event type is removed because it
+    varies between the events of one entity. If that part cannot be identified, the
+    prefix is empty: this may hold back too many events, but never reorders them.
     """
     if not event_type:
         return ""
@@ -264,7 +268,10 @@ def _aggregate_scope(routing_key: str, event_type: Any) -> str:
 
 
 def ordering_keys(message: Message) -> set[str]:
-    """Return the ordering keys under which a parked message would block ``message``."""
+    """Return the keys under which to look for earlier failures that block ``message``.
+
+    A message must wait while an earlier one with one of these keys is set aside.
+    """
     if message.ordered_by is None:
         return set()
     if message.header("cdc.key") is None:
@@ -274,7 +281,10 @@ def ordering_keys(message: Message) -> set[str]:
 
 
 def with_ordering_key(message: Message, key: object) -> Message:
-    """Return the message with the key that ``key_of`` has chosen."""
+    """Return a copy of the message with ``key`` as its ordering key.
+
+    Messages with the same ordering key are applied in order.
+    """
     return replace(message, ordered_by=None if key is None else _text(key))
 
 

@@ -59,7 +59,10 @@ _FORGET: Final = "DELETE FROM {offsets} WHERE consumer = $1 AND topic = $2"
 
 
 class _Last(NamedTuple):
-    """A partition's last applied event, and the epoch of its current owner."""
+    """The last event applied from a Kafka partition.
+
+    ``epoch`` increases each time the partition is assigned, to fence off former owners.
+    """
 
     epoch: int
     offset: int
@@ -77,9 +80,9 @@ class _Offered:
         self._transaction = ""
 
     def add(self, offset: int) -> int:
-        """Record an offset; return the previous one, which must be stored first.
+        """Record an offset; return the next lower one recorded, or -1 if there is none.
 
-        Returns -1 if there is no previous offset.
+        The database must have that lower offset first, or its record would be skipped.
         """
         index = bisect_left(self._offsets, offset)
         if self._offsets[index : index + 1] != [offset]:
@@ -87,9 +90,10 @@ class _Offered:
         return self._offsets[index - 1] if index else -1
 
     def stored(self, offset: int, transaction: str) -> None:
-        """Forget the offsets before ``offset``, once they are known to be committed.
+        """Note that ``transaction`` has written ``offset`` to the database.
 
-        That is the case when ``offset`` is stored by a new transaction.
+        If this is that transaction's first write, the lower offsets must have been
+        committed, and are no longer tracked.
         """
         if transaction != self._transaction:
             del self._offsets[: bisect_left(self._offsets, offset)]
@@ -226,7 +230,11 @@ class OffsetInbox:
         return _is_duplicate(message, rows, epoch, own_id, previous)
 
     def _place(self, message: Message) -> tuple[tuple[str, int], int]:
-        """Return a record's partition and offset; raise if they cannot identify it."""
+        """Return a Kafka record's ``((topic, partition), offset)``.
+
+        Raises UsageError if its offset cannot reveal a duplicate, or if :meth:`assign`
+        was not called for its partition.
+        """
         if message.partition is None or message.offset is None:
             raise UsageError(
                 "OffsetInbox accepts only Kafka records: a RabbitMQ message"
@@ -253,7 +261,13 @@ class OffsetInbox:
 def _is_duplicate(
     message: Message, rows: Any, epoch: int, own_id: str, previous: int
 ) -> bool:
-    """Return False for a redelivery of the last record, and raise for any other."""
+    """Check that a record whose offset could not be stored is only a redelivery.
+
+    ``rows`` holds the partition's stored state. If the record is the last one applied,
+    return False, which ``take()`` passes on to mean "not new". It never returns True:
+    it raises PartitionLost if another consumer owns the partition, and UsageError if
+    the record is out of order.
+    """
     last = _Last(*rows[0]) if rows else None
     if last is None or last.epoch != epoch:
         raise PartitionLost(

@@ -53,7 +53,11 @@ _log: Final = logging.getLogger("walferry.inbox")
 
 
 class _Misuse(UsageError):
-    """A mistake in the call, which must not be counted against the message."""
+    """A mistake in the call, which must not be counted against the message.
+
+    An example is a handler that is a generator. It uses up none of the message's
+    attempts.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,7 +74,10 @@ class Processor:
     async def process(
         self, arrival: Arrival, retry_delay_s: float, transient_timeout_s: float
     ) -> Outcome:
-        """Return once the message is applied or parked."""
+        """Try a message until it is applied, found to be a duplicate, or set aside.
+
+        Transient errors are retried for ``transient_timeout_s``, and then raised.
+        """
         self._require_no_transaction()
         deadline = time.monotonic() + transient_timeout_s
         backoff_s = max(retry_delay_s, _MIN_BACKOFF_S)

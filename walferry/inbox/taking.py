@@ -48,7 +48,7 @@ _IS_TAKEN: Final = "SELECT true FROM {taken} WHERE consumer = $1 AND event_id = 
 
 
 def is_taken(tables: Tables, consumer: str, arrival: Arrival) -> Steps[bool]:
-    """Return whether an event's id is stored."""
+    """Return whether the inbox has recorded this event as applied by ``consumer``."""
     table, dialect = tables.taken, POSTGRES
     if (yield from is_sqlite()):
         table, dialect = sqlite.without_schema(table), SQLITE
@@ -59,7 +59,10 @@ def is_taken(tables: Tables, consumer: str, arrival: Arrival) -> Steps[bool]:
 def take_one(
     tables: Tables, consumer: str, arrival: Arrival, *, by_key: bool
 ) -> Steps[bool]:
-    """Store the id of a delivered or parked message; return whether to apply it."""
+    """Record a message's id in the inbox; return whether the caller should apply it.
+
+    False means that it is a duplicate, or is parked (set aside for a later retry).
+    """
     if isinstance(arrival.message, ParkedMessage):
         return (yield from release(tables, consumer, arrival, by_key=by_key))
     return bool((yield from take(tables, consumer, [arrival], by_key=by_key)))
@@ -68,9 +71,10 @@ def take_one(
 def take(
     tables: Tables, consumer: str, arrivals: Sequence[Arrival], *, by_key: bool
 ) -> Steps[set[str]]:
-    """Store event ids and return the new ones.
+    """Record the messages' ids in the inbox, and return those that are new.
 
-    A message whose key has an earlier parked message is parked instead.
+    If an earlier message with the same key is parked (set aside after failures), a
+    message is parked too, and its id is not recorded.
     """
     ids = [arrival.event_id for arrival in arrivals]
     if (yield from is_sqlite()):

@@ -49,7 +49,7 @@ def causes(error: object) -> Iterator[BaseException]:
 
 
 def is_permanent(error: object) -> bool:
-    """Return whether the handler has said that retrying is pointless."""
+    """Return whether the handler raised PermanentError, which rules out a retry."""
     return isinstance(_decisive(error), PermanentError)
 
 

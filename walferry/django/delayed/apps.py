@@ -5,14 +5,14 @@ from django.core.exceptions import ImproperlyConfigured
 
 
 class DelayedConfig(AppConfig):
-    """Registers the model and its migration."""
+    """The Django app that adds the table for delayed events."""
 
     name = "walferry.django.delayed"
     label = "walferry_delayed"
     verbose_name = "walferry delayed events"
 
     def ready(self) -> None:
-        """Require the app that creates the outbox."""
+        """Raise ImproperlyConfigured unless ``walferry.django`` is installed too."""
         if not self.apps.is_installed("walferry.django"):
             raise ImproperlyConfigured(
                 f'"{self.name}" also needs "walferry.django" in INSTALLED_APPS'

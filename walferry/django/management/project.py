@@ -50,7 +50,10 @@ _BROKERS: Final = {
 
 
 def database_settings(alias: str | None = None) -> dict[str, Any]:
-    """Return the settings for a database, by default the one that holds the tasks."""
+    """Return the relay's ``CDC_`` settings for one of Django's databases.
+
+    Without ``alias``, it uses the database that Celery tasks are written to.
+    """
     amqp = _outbox_amqp()
     alias = alias or (amqp and amqp.using) or DEFAULT_DB_ALIAS
     if alias not in connections:
@@ -77,7 +80,11 @@ def database_settings(alias: str | None = None) -> dict[str, Any]:
 
 
 def broker_settings() -> dict[str, str]:
-    """Return the settings for the Celery app's broker; none without such an app."""
+    """Return the relay's ``CDC_`` settings for publishing to the Celery app's broker.
+
+    The result is empty if the app does not use the outbox, or its broker is
+    unsupported.
+    """
     if (amqp := _outbox_amqp()) is None:
         return {}
     broker = amqp.app.connection_for_write()
@@ -124,7 +131,7 @@ def _redis_tls_query(tls: dict[str, Any]) -> str:
 
 
 def _amqp_verification(tls: dict[str, Any]) -> dict[str, str]:
-    """Return the settings that verify as much as py-amqp does with these options."""
+    """Translate py-amqp's TLS options into equally strict settings for the relay."""
     if tls.get("cert_reqs") == ssl.CERT_NONE:
         level = "none"
     else:
@@ -134,7 +141,7 @@ def _amqp_verification(tls: dict[str, Any]) -> dict[str, str]:
 
 
 def _sqs_settings(broker: Any) -> dict[str, str]:
-    """Return the region, endpoint and key that kombu's SQS transport would use."""
+    """Return relay settings with the SQS region, endpoint and credentials of kombu."""
     from botocore.session import Session
 
     options = broker.transport_options

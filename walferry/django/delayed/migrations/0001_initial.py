@@ -6,7 +6,10 @@ from walferry.django.schema import CreateDelayedTable
 
 
 class Migration(migrations.Migration):
-    """Migrating backwards keeps the table, because events may still wait in it."""
+    """Creates the table for delayed events.
+
+    Migrating backwards keeps the table, because events may still wait in it.
+    """
 
     initial = True
     dependencies = (("walferry", "0001_initial"),)

@@ -54,10 +54,11 @@ class Command(BaseCommand):
         sys.exit(code)
 
     def export_settings(self, options: dict[str, Any], *, waits: bool = False) -> bool:
-        """Put the settings that the user has not made into the environment.
+        """Derive ``CDC_`` environment variables from the Django and Celery settings.
 
-        Returns whether the relay has been set up before. With ``waits``, servers that
-        are down get ``CDC_STARTUP_TIMEOUT_S`` to come up.
+        Values that the user has configured are kept. Returns whether the relay has been
+        set up before. With ``waits``, it waits up to ``CDC_STARTUP_TIMEOUT_S`` for
+        servers that are down.
         """
         from cdc.cli import main  # noqa: F401 - exits if the relay is not installed
         from cdc.embedded.first_start import existing_source, wait_for_servers
