@@ -52,7 +52,7 @@ class Queued(NamedTuple, Generic[BatchT]):
 
 @dataclass(slots=True, eq=False)
 class Topic(Generic[BatchT]):
-    """The keys of a topic that are ready to be sent, and how its requests have fared.
+    """One topic's scheduling state: its ready event keys, limits and recent failures.
 
     Attributes:
         fresh: a heap of the keys whose first event has not been tried.
@@ -83,11 +83,11 @@ class Topic(Generic[BatchT]):
 
     @property
     def is_down(self) -> bool:
-        """Whether its failures look like an outage."""
+        """Whether enough different events have failed in a row to suggest an outage."""
         return len(self.failing) >= OUTAGE_KEYS
 
     def opens_at(self) -> float:
-        """Return the earliest time at which one of its ready keys may be sent."""
+        """Return the earliest time at which this topic's next request may start."""
         if self.has_failed and self.is_down:
             asked = self.asked_until
             return max(
@@ -143,7 +143,9 @@ class KeyQueue(Generic[BatchT]):
 
 
 class KeyQueues(Generic[BatchT]):
-    """Hands out keys oldest event first, so that the position advances steadily.
+    """Queues events by key, and chooses the key whose first event is sent next.
+
+    The oldest event goes first, so that the relay's checkpoint advances steadily.
 
     A key from :meth:`take` is in flight until :meth:`succeed`, :meth:`fail` or
     :meth:`release`. It is handed out again after :meth:`advance` or :meth:`retry`.
@@ -191,7 +193,11 @@ class KeyQueues(Generic[BatchT]):
             self.offer(topic)
 
     def take(self, now: float) -> KeyQueue[BatchT] | None:
-        """Return the next key to send, if one is ready and the limits allow it."""
+        """Return the queue whose first event to send next, and count it as in flight.
+
+        Returns None if no key is ready, or if the concurrency and rate limits allow no
+        request now.
+        """
         limit = self.limit
         if self.in_flight < limit.value:
             topic = self._next_topic(now)
@@ -215,7 +221,7 @@ class KeyQueues(Generic[BatchT]):
         return queue
 
     def succeed(self, queue: KeyQueue[BatchT], *, is_slow: bool) -> None:
-        """End a request that has delivered the key's first event."""
+        """Record that a key's first event was delivered, and free its request slot."""
         topic = queue.topic
         self.limit.succeeded(queue.request, is_slow=is_slow)
         topic.limit.succeeded(queue.request, is_slow=is_slow)
@@ -232,10 +238,11 @@ class KeyQueues(Generic[BatchT]):
         now: float,
         witness: Hashable | None,
     ) -> None:
-        """End a request that has failed.
+        """Record a failed attempt to send a key's first event, and set its backoff.
 
-        Only an event's first failure says something about its topic. It counts toward
-        an outage once for each distinct ``witness``, and not at all for None.
+        A topic is down after enough independent failures. Failures with the same
+        ``witness`` value count as one, and those with None do not count. Neither do
+        failed retries, which say nothing new about the topic.
         """
         topic = queue.topic
         if not queue.failures:
@@ -260,23 +267,24 @@ class KeyQueues(Generic[BatchT]):
         self.release(queue)
 
     def release(self, queue: KeyQueue[BatchT]) -> None:
-        """End a request without an outcome."""
+        """Free a key's request slot, without recording a success or a failure."""
         self.in_flight -= 1
         queue.topic.in_flight -= 1
         if not queue.topic.is_offered:
             self.offer(queue.topic)
 
     def retry(self, queue: KeyQueue[BatchT]) -> None:
-        """Make a failed key ready again."""
+        """Let :meth:`take` return a key again, now that its backoff has ended."""
         heappush(queue.topic.retries, (queue.events[0].number, queue))
         self.offer(queue.topic)
 
     def cancel_retries(
         self, topic: Topic[BatchT], queues: Container[KeyQueue[BatchT]]
     ) -> list[KeyQueue[BatchT]]:
-        """Undo :meth:`retry` for these keys; return the ones that were ready.
+        """Remove ``queues`` from a topic's pending retries; return those removed.
 
-        The caller gives up on these keys, so a pause that they caused ends too.
+        The caller gives up on their first events. If the topic was paused because the
+        destination told such events to wait, that pause ends too.
         """
         topic.asked_until = (0.0,) * len(topic.asked_until)
         cancelled = [queue for _, queue in topic.retries if queue in queues]
@@ -287,7 +295,7 @@ class KeyQueues(Generic[BatchT]):
         return cancelled
 
     def offer(self, topic: Topic[BatchT]) -> None:
-        """Let :meth:`take` consider a topic, if it has a key that is ready."""
+        """Make a topic a candidate for the next request, if it has an event ready."""
         if not topic.is_offered and (ready := topic.retries or topic.fresh):
             topic.is_offered = True
             heappush(self._ready, (ready[0][0], topic))
@@ -330,7 +338,11 @@ class KeyQueues(Generic[BatchT]):
         return topic
 
     def _next_topic(self, now: float) -> Topic[BatchT] | None:
-        """Pop topics until one may send. The others are offered again when they may."""
+        """Remove and return the first ready topic that may start a request now.
+
+        Returns None if there is none. A topic that is skipped becomes a candidate again
+        when one of its requests finishes, or when its pause ends.
+        """
         while self._ready:
             topic = heappop(self._ready)[1]
             topic.is_offered = False
@@ -345,9 +357,11 @@ class KeyQueues(Generic[BatchT]):
         return None
 
     def _next_responsive_topic(self, now: float) -> Topic[BatchT] | None:
-        """Return a topic without timeouts, which may exceed a lowered limit by one.
+        """Return a ready topic that timeouts have not slowed down, or None.
 
-        Otherwise another topic's hanging request could hold the only connection.
+        When timeouts have lowered the overall concurrency limit, such a topic may
+        exceed it by one request. Otherwise another topic's hanging request could hold
+        the only connection.
         """
         passed = []
         while (

@@ -32,7 +32,10 @@ _TYPED: Final[dict[str, Callable[[Any], tuple[str, str]]]] = {
 
 
 class TaskHeader(BaseModel):
-    """The header of a prebuilt message. A sink adds its transport's member."""
+    """The routing and AMQP properties of a Celery task, from its outbox row's header.
+
+    A sink's subclass adds a field for the options of its own kombu transport.
+    """
 
     exchange: str
     routing_key: str

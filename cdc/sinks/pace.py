@@ -33,7 +33,7 @@ _LIMITED_BACKOFF_FACTOR: Final = 1.3
 
 
 class Pace:
-    """The time between the starts of a topic's requests.
+    """Adapts the interval between a topic's requests to how busy the destination is.
 
     Attributes:
         interval_s: 0 while the topic is sent at full speed.
@@ -59,7 +59,12 @@ class Pace:
             self._set(max(self._exact_s, _AFTER_OUTAGE_S))
 
     def delivered(self, *, was_just_refused: bool) -> None:
-        """Note a success, and whether the same event was refused a moment ago."""
+        """Adjust the interval between requests after a successful one.
+
+        ``was_just_refused`` means that the destination was too busy for the same event
+        a moment ago, which suggests a rate limiter. The interval then follows the
+        number of refusals since the last success; otherwise it shrinks.
+        """
         if was_just_refused:
             excess = self._refusals - _REFUSALS_PER_DELIVERY
             self._set(self._exact_s * _STEP**excess)
@@ -68,11 +73,14 @@ class Pace:
         self._refusals, self._is_limited = 0, was_just_refused
 
     def backoff_after(self, previous_s: float, keys: int) -> float:
-        """Return a refused key's next backoff; ``previous_s`` is 0 the first time.
+        """Return how long to wait before resending an event to a busy destination.
 
-        Behind a rate limiter it grows slowly, so that no unlucky key falls far behind.
-        It stays short if the topic has few ``keys`` queued: they cause little load, and
-        the limiter would be idle while all of them wait.
+        ``previous_s`` is the event's last backoff, or 0. ``keys`` is the number of keys
+        with queued events in the topic.
+
+        Behind a rate limiter the backoff grows slowly, so that no unlucky key falls far
+        behind. It stays short if there are few keys: they cause little load, and the
+        limiter would be idle while all of them wait.
         """
         factor = _LIMITED_BACKOFF_FACTOR if self._is_limited and self.interval_s else 2
         # Even if jitter halves it, each key gets a turn at the slowest pace.

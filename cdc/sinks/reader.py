@@ -64,7 +64,11 @@ class Retained(NamedTuple):
 
 
 class PartitionStart(NamedTuple):
-    """Whether a partition's oldest records are gone, and its first event's time."""
+    """The start of a partition: whether records were deleted, and what is left.
+
+    ``first_ms`` is the timestamp of its oldest remaining event; None if there is none
+    or it was not looked up.
+    """
 
     is_truncated: bool
     first_ms: int | None
@@ -130,18 +134,27 @@ class RecordReader(ABC):
                     yield topic, records
 
     async def offsets(self, topic: str, partition: int, since_ms: int) -> range | None:
-        """Return the offsets that :meth:`records` covers; None if it cannot seek."""
+        """Return a partition's range of offsets from ``since_ms`` to its current end.
+
+        Returns None if this sink cannot start reading at an offset.
+        """
         del topic, partition, since_ms
         return None
 
     def records_from(
         self, topic: str, partition: int, offset: int
     ) -> AsyncGenerator[list[Record], None]:
-        """Yield records from an offset on; needed only with :meth:`offsets`."""
+        """Yield a partition's records from an offset on.
+
+        A subclass needs to implement this only if its :meth:`offsets` returns a range.
+        """
         raise NotImplementedError
 
     async def retained(self, topic: str) -> Retained:
-        """Return what may have expired. Call it after reading the records."""
+        """Return how much of a topic's history the sink still holds.
+
+        Call it after reading the records, because more may expire during the read.
+        """
         del topic
         return Retained()
 
@@ -165,7 +178,7 @@ class RecordReader(ABC):
         return [0]
 
     def partition_of(self, partition_key: bytes | int, partitions: int) -> int:
-        """Return the partition to which the sink writes a key, of this many."""
+        """Return the partition for a key, in a topic with ``partitions`` partitions."""
         del partition_key, partitions
         return 0
 
@@ -179,7 +192,10 @@ class RecordReader(ABC):
         return {}
 
     async def ids(self, topic: str, *, since_ms: int) -> AsyncIterator[list[str]]:
-        """Yield the records' ids, so that a reader can serve as ``published_ids``."""
+        """Yield the event ids of a topic's records, in chunks.
+
+        This lets a reader also serve as a sink's ``published_ids``.
+        """
         async for records in self.records(topic, since_ms=since_ms):
             yield [record.event_id for record in records]
 

@@ -60,7 +60,7 @@ _log = structlog.get_logger("cdc.sinks")
 
 @dataclass(slots=True, eq=False)
 class _Batch:
-    """The events of a published batch that are not yet delivered or rejected."""
+    """Counts the events of a batch that are not yet delivered or rejected."""
 
     number: int
     delivery: PartialDelivery
@@ -70,7 +70,7 @@ class _Batch:
     has_progressed: bool = False
 
     def report_progress(self) -> None:
-        """Report the undelivered events and bytes, so that the relay can read more."""
+        """Tell the relay how many events and bytes remain, so that it can read more."""
         if self.has_progressed and self.delivery.on_progress is not None:
             self.has_progressed = False
             self.delivery.on_progress(self.events, self.size_bytes)
@@ -80,7 +80,10 @@ _Queue: TypeAlias = KeyQueue[_Batch]
 
 
 class Sender(Sink):
-    """A sink that only has to implement :meth:`send`.
+    """A base class for sinks that send each event in a request of its own.
+
+    A subclass only has to implement :meth:`send`. This class adds order per key,
+    concurrency and retries.
 
     Attributes:
         concurrency: the limit on requests in flight; each key has at most one.
@@ -128,13 +131,20 @@ class Sender(Sink):
         """Release what :meth:`connect` acquired, in bounded time."""
 
     def ordering_key(self, event: Event) -> tuple[str, bytes] | None:
-        """Return what events that must stay in order share; None for no order."""
+        """Return a key such that events with equal keys are sent in order.
+
+        None means that the event may be sent in any order.
+        """
         if event.key is None:
             return None
         return self.order_scope(event.topic, event.headers), event.key
 
     def failure_scope(self, event: Event) -> str:
-        """Name the events that an outage or a rate limit affects together."""
+        """Return the name of the group in which an event's failures are tracked.
+
+        Events of one group share outage detection and rate limiting. By default the
+        group is the topic.
+        """
         return event.topic
 
     async def __aenter__(self) -> Self:
@@ -159,14 +169,19 @@ class Sender(Sink):
         return await self._session.publish(batch)
 
     def wind_down(self, limit_s: float) -> None:
-        """Finish partly sent batches if time allows; fail the rest with Withdrawn."""
+        """Begin a shutdown that must end within ``limit_s``.
+
+        Partly sent batches get half of that time to finish. Batches that were not
+        started fail with Withdrawn, which leaves them to the next run.
+        """
         if self._session is not None:
             self._session.wind_down(limit_s)
 
     def reject_waiting(self) -> None:
         """Reject the events that have been failing for some seconds, for any reason.
 
-        A recovery calls this repeatedly once an operator has asked to park such events.
+        While the relay recovers missed events from the outbox table, an operator can
+        ask it to set failing ones aside (park them). It then calls this repeatedly.
         """
         if self._session is not None:
             self._session.reject_waiting()
@@ -178,12 +193,12 @@ class Sender(Sink):
 
     @property
     def is_stalled(self) -> bool:
-        """Whether several new events have failed, and none was delivered since."""
+        """Whether several different events have failed since the last delivery."""
         return self._session is not None and self._session.is_stalled
 
 
 class _Session:
-    """The queues and tasks of a sender, from entering it to leaving it."""
+    """A sender's queues and tasks, for the duration of one ``async with`` block."""
 
     def __init__(self, sink: Sender, taken: dict[str, TopicCount]) -> None:
         self._sink = sink
@@ -303,7 +318,7 @@ class _Session:
             self._fail(error)
 
     def _dispatch(self) -> None:
-        """Start a worker for each ready key, up to the limit."""
+        """Start a task for each key with a ready event, up to the concurrency limit."""
         while queue := self._next():
             self._spawn(self._work(queue))
         while self._queues.waiting:
@@ -383,7 +398,11 @@ class _Session:
             batch.report_progress()
 
     def _report_progress(self) -> None:
-        """Keep a stuck or busy key from holding whole batches in the relay's window."""
+        """Tell the relay how much of each unfinished batch is still undelivered.
+
+        Otherwise one stuck or busy key would make whole batches count against the
+        relay's limit on unacknowledged events.
+        """
         self._progress_due = self._loop.time() + _PROGRESS_S
         for batch in self._batches.values():
             batch.report_progress()
@@ -410,7 +429,11 @@ class _Session:
             self._back_off(queue, error.seconds if isinstance(error, Busy) else 0.0)
 
     def _gives_up(self, queue: _Queue, error: CdcError, now: float) -> bool:
-        """Count a failure if it is the event's; return whether to stop retrying."""
+        """Return whether to stop retrying a key's first event after this error.
+
+        If the event rather than the destination is to blame, this also counts the
+        failure toward ``max_attempts``.
+        """
         sink = self._sink
         if queue.events[0].batch.is_parked:
             waited_s = now - queue.failed_at
@@ -439,9 +462,10 @@ class _Session:
         self._dispatch()
 
     def _require_handler(self, queue: _Queue, error: RecordRefused) -> RejectionHandler:
-        """Return the rejection handler, if it accepts the key's first event.
+        """Return the relay's handler for rejected events, which parks or skips them.
 
-        Otherwise raises RecordRefused, which ends the session.
+        If there is none, or it does not accept the queue's first event, this raises
+        RecordRefused, which ends the session.
         """
         event, handler = queue.events[0].event, self._sink.rejection_handler
         if handler is None or not handler.accepts(event):
@@ -454,7 +478,10 @@ class _Session:
         return handler
 
     def _reject(self, queue: _Queue, error: RecordRefused) -> None:
-        """Hand a key's first event to the relay, with the later events it blocks."""
+        """Give up on a key's first event, and pass it to the relay's rejection handler.
+
+        The handler also takes the later events of the key that must not overtake it.
+        """
         handler, events = self._require_handler(queue, error), queue.events
         handler.reject(events[0].event, _reason(events[0].event, error))
         rejected = [events[0]]
@@ -475,7 +502,10 @@ class _Session:
                 self._settle(event, batch)
 
     def _report_delay(self, queue: _Queue, error: CdcError, now: float) -> None:
-        """Log a failure and add it to the troubles, unless it may be a passing one."""
+        """Show a failure in the sink's status, unless it may still be transient.
+
+        The first such failure of a topic is also logged.
+        """
         topic = queue.topic
         if isinstance(error, Busy):
             is_lasting = now + error.seconds - queue.failed_at >= _BUSY_PATIENCE_S
@@ -528,7 +558,10 @@ class _Session:
 
 
 def _way_past(sink: Sender, queue: _Queue, error: CdcError) -> str:
-    """Say how to continue without a waiting event; empty if that would not help."""
+    """Return advice on how an operator can set aside (park) a key's failing event.
+
+    The result is empty if that would not help, as when the destination is unreachable.
+    """
     _, event, batch = queue.events[0]
     is_unreachable = isinstance(error, SinkUnavailable) and not isinstance(error, Busy)
     if is_unreachable or batch.is_parked:

@@ -111,6 +111,10 @@ def python_fill(
     """Append events to the open batches of their partitions.
 
     Returns the first event that needs a new batch, or None after the last.
+
+    ``batches`` has the open batch of each partition, ``partitions`` is the topic's
+    partition count, and ``unkeyed`` is the partition for events without a partition
+    key.
     """
     _, oldest_ms, _, newest_ms = clock
     for event in events:
@@ -128,7 +132,11 @@ def python_fill(
 
 
 def fill_with(partitioner: Partitioner) -> Callable[..., Event | None]:
-    """Return the fastest ``fill`` for a partitioner; the C one knows only murmur2."""
+    """Return the fastest function that appends events to their partitions' batches.
+
+    That is the C version if it was built and ``partitioner`` is murmur2, the only one
+    that it implements. Otherwise it is :func:`python_fill`.
+    """
     if partitioner is partition_of:
         return fill
     return partial(python_fill, partitioner=partitioner)
@@ -146,7 +154,10 @@ else:
     fill = _records.fill
 
     class Records(_records.Records):
-        """The C version of :class:`LibraryRecords`; :func:`fill` appends to it."""
+        """The records of one batch, encoded by the C extension.
+
+        It replaces :class:`LibraryRecords`. :func:`fill` appends to it.
+        """
 
         def __init__(self, limit_bytes: int, compression: int) -> None:
             self.limit_bytes = limit_bytes

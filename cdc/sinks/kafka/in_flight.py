@@ -103,9 +103,12 @@ class InFlight:
         self._fail_batches(first)
 
     def wind_down(self, limit_s: float) -> None:
-        """Leave to the next run whatever a quota does not let through in time.
+        """Keep a Kafka quota from delaying the shutdown beyond ``limit_s``.
 
-        The queues can be full before the first response reveals a quota.
+        If the producer is throttled when most of that time has passed, its
+        unacknowledged batches fail with Withdrawn, and the next run sends them. The
+        backlog can be large, because the producer's queues can fill up before the first
+        response reveals a quota.
         """
         if self._stop_timer is None:
             self._stop_timer = asyncio.get_running_loop().call_later(
@@ -224,7 +227,11 @@ class InFlight:
         self._deadline_timer = loop.call_at(due, self._check_oldest)
 
     def _check_oldest(self) -> None:
-        """Time out the batch that has waited longest, or report a silent cluster."""
+        """Stop the producer if the longest-waiting batch is past its deadline.
+
+        Otherwise schedule the next check, and log a warning if Kafka has acknowledged
+        nothing for some seconds.
+        """
         self._deadline_timer = None
         oldest = min(self._batches.values(), key=self._producer.deadline, default=None)
         if oldest is None:

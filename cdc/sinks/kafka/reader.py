@@ -100,7 +100,11 @@ class KafkaReader(RecordReader):
         )
 
     async def cleanup(self, topic: str) -> Cleanup:
-        """Return where each partition starts, and what the topic's settings allow."""
+        """Describe what retention and compaction may have removed from a topic.
+
+        The result has the start of each partition, and the limits that follow from the
+        topic's settings.
+        """
         starts = await self._starts(topic)
         if not starts:
             return Cleanup()

@@ -79,7 +79,11 @@ class LearnedLimits:
             )
 
     def needs_own_producer(self, topic: str) -> bool:
-        """Return whether a topic's events need a separate producer."""
+        """Return whether a topic's writes were denied or have timed out.
+
+        Its next events are then sent with a separate producer, so that another failure
+        does not affect other topics.
+        """
         return topic in self.denied or topic in self.stalled
 
     def mark_accepted(self, topic: str) -> None:
@@ -101,12 +105,20 @@ class LearnedLimits:
             )
 
     def batch_limit(self, topic: str, *limits: int) -> int:
-        """Return the lowest of the learned and given size limits, ignoring zeros."""
+        """Return the size limit in bytes for a topic's record batches.
+
+        It is the lowest of ``limits`` and the limit learned from batches that the
+        broker found too large. A zero means no limit.
+        """
         learned = self.batch_limits.get(topic, 0)
         return min(limit for limit in (learned, *limits) if limit)
 
     def classify(self, batch: RecordBatch, exc: BaseException, now_ms: int) -> CdcError:
-        """Update the limits from a batch's failure, and return the error to raise."""
+        """Return the error to raise for a failed batch, and remember the cause.
+
+        For example, a batch that was too large lowers its topic's batch size limit, so
+        that the retry does not fail in the same way.
+        """
         if isinstance(exc, AppendUnverified):
             if batch.where in self.unverified:
                 self.fence_faults.append(str(exc))

@@ -53,14 +53,21 @@ class Sender:
         self._partition_counts: dict[str, int] = {}
 
     def ready_topic(self, name: str) -> Topic | None:
-        """Return the topic if it exists, is writable and needs no more fencing."""
+        """Return a topic's metadata if events can be sent to it now, or else None.
+
+        The topic must exist and be writable. Under exactly-once delivery, the relay's
+        earlier producers must also have been fenced there.
+        """
         topic = self.topics.known(name)
         if topic is None or self.once is None or self.once.has_taken_over(topic):
             return topic
         return None
 
     async def fence(self, names: Iterable[str], *, limit_s: float) -> None:
-        """Fence and read back the topics that exist, under exactly-once delivery."""
+        """Fence the relay's earlier producers in these topics, and read their records.
+
+        Topics that do not exist are skipped. Does nothing under at-least-once delivery.
+        """
         if self.once is not None:
             topics = list(filter(None, map(self.topics.known, names)))
             await self.once.take_over_topics(topics, limit_s=limit_s)
@@ -147,6 +154,6 @@ class Sender:
 
 
 def _count_within(events: Sequence[Event], size_bytes: int) -> int:
-    """Return how many of the first events fit this size; at least one."""
+    """Return how many leading events fit in ``size_bytes`` together; at least one."""
     totals = list(accumulate(event.size_bytes for event in events))
     return max(1, bisect(totals, size_bytes))

@@ -46,7 +46,10 @@ _log = structlog.get_logger("cdc.sinks.kafka")
 
 
 class Session:
-    """Sends each topic's events, or queues them until their topic is ready."""
+    """The Kafka sink's work with one producer, from connecting until closing.
+
+    It sends each topic's events, or queues them until their topic is ready.
+    """
 
     def __init__(self, sender: Sender) -> None:
         self.sender = sender
@@ -100,7 +103,11 @@ class Session:
 
     @property
     def appends_once(self) -> bool:
-        """Whether every topic is fenced and can be read back."""
+        """Whether delivery is exactly-once for every topic.
+
+        That requires producer fencing, and that the relay can read each topic to find
+        the events that it has already sent.
+        """
         return self.sender.once is not None and not self.sender.once.unreadable
 
     def troubles(self) -> list[str]:
@@ -160,7 +167,7 @@ class Session:
                 await sender.send(topic, events, delivery)
 
     async def _prepare(self, by_topic: dict[str, list[Event]]) -> None:
-        """Look up and fence the topics that are new to this session."""
+        """Look up topics that are new to this session, and fence earlier producers."""
         topics = self.sender.topics
         names = [name for name in by_topic if name not in self._waiting]
         try:

@@ -156,7 +156,11 @@ class KafkaSink(Sink):
 
     @property
     def is_stalled(self) -> bool:
-        """Whether the brokers are silent; a waiting topic delays no other."""
+        """Whether batches are in flight and none was acknowledged for some seconds.
+
+        Events that wait for an unusable topic do not count, because they delay no other
+        topic.
+        """
         session = self._session
         return session is not None and bool(session.sender.in_flight.silence())
 

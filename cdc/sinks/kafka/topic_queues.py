@@ -109,7 +109,10 @@ class TopicQueues:
         self._waiting.clear()
 
     def lines(self, reasons: Mapping[str, str]) -> list[str]:
-        """Describe the waiting topics; any not in ``reasons`` is reported missing."""
+        """Return status lines that say why events wait for each topic.
+
+        A topic without an entry in ``reasons`` is reported as not existing.
+        """
         listed = itertools.islice(self._queues, _LISTED)
         lines = [self.line(topic, reasons) for topic in listed]
         if more := len(self) - len(lines):
@@ -139,7 +142,7 @@ def fail(future: asyncio.Future[None], error: CdcError) -> None:
 
 
 def pauses_s() -> Iterator[float]:
-    """Yield the pauses between polls for a topic."""
+    """Yield exponentially growing pauses between checks of an unusable topic."""
     pause_s = _FIRST_PAUSE_S
     while True:
         yield pause_s

@@ -33,7 +33,9 @@ _log = structlog.get_logger("cdc.sinks.kafka")
 
 
 class TopicWatch:
-    """Compares current topic ids with the ids that the relay has published to.
+    """Detects topics that were deleted or recreated after the relay published to them.
+
+    It compares each topic's current id with the one that the relay last saw.
 
     Args:
         topic_ids: by name; updated in place. Empty ids come from brokers before 2.8.
@@ -55,12 +57,16 @@ class TopicWatch:
             self._compare(topic.name, topic.topic_id)
 
     def truncated(self, names: set[str]) -> None:
-        """Report topics with a partition that ends before an acknowledged offset."""
+        """Log and record that these topics have lost acknowledged records.
+
+        The caller has found that one of their partitions ends before an acknowledged
+        offset.
+        """
         for name in names:
             self._report(name, "was truncated or recreated")
 
     async def run(self, client: KafkaClient) -> NoReturn:
-        """Poll, so that a loss is also found while nothing is published."""
+        """Poll the topic ids, so that an idle relay also notices a deleted topic."""
         while True:
             # Ignore errors: the producer already reports an outage.
             with contextlib.suppress(CdcError):

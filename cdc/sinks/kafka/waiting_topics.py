@@ -53,7 +53,11 @@ _log = structlog.get_logger("cdc.sinks.kafka")
 
 
 class WaitingTopics:
-    """The topics of one session whose events are queued instead of sent."""
+    """Queues the events of unusable topics, and sends them once the topic is usable.
+
+    A topic may be missing, forbidden or timing out, or the relay's earlier producers
+    may not be fenced there yet.
+    """
 
     def __init__(self, sender: Sender) -> None:
         self._sender = sender
@@ -149,8 +153,9 @@ class WaitingTopics:
     async def _has_recovered(self, name: str) -> bool:
         """Return whether a topic that made the producer fail accepts events again.
 
-        Starts a trial with a separate producer if none is running. Raises RecordRefused
-        if the broker rejects an event.
+        To find out, its first queued events are sent with a separate producer, in the
+        background. The result is False until they have arrived. Raises RecordRefused if
+        the broker rejects an event.
         """
         waiting = self._queues.first(name)
         if waiting is None or self._sender.ready_topic(name) is None:

@@ -93,7 +93,11 @@ class Broker:
         return connection
 
     async def login(self) -> tuple[Address, ssl.SSLContext | None]:
-        """Return the address and TLS context, rereading the password file."""
+        """Return the address, with credentials, and the TLS context for a new login.
+
+        This does not connect. The password file is read again on each call. The context
+        is None without TLS.
+        """
         address, file = self._address, self._settings.password_file
         if file is not None:
             try:
@@ -269,7 +273,7 @@ class Broker:
         return found[1] == self.exchange
 
     def grant_topics(self, exchange: str) -> str:
-        """Return the command that allows every routing key."""
+        """Return the ``rabbitmqctl`` command that lets our user use any routing key."""
         words = ["rabbitmqctl", "set_topic_permissions", "-p", self._address.vhost]
         return shlex.join([*words, self._address.user, exchange, ".*", "^$"])
 

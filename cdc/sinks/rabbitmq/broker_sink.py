@@ -81,10 +81,11 @@ class BrokerSink(Sink):
             await asyncio.gather(ended, return_exceptions=True)
 
     def _restore_watermark(self) -> None:
-        """If this is the leader, load what RabbitMQ confirmed to earlier leaders.
+        """Load the stored record of what RabbitMQ confirmed to earlier runs.
 
+        It has the routing keys that led to a queue, or a stream's last publishing id.
         That is needed to notice a queue or stream that has been deleted since; see
-        :mod:`cdc.sinks.rabbitmq.losses`.
+        :mod:`cdc.sinks.rabbitmq.losses`. Does nothing unless this relay is the leader.
         """
         if self._watermarks is not None and self.is_leader:
             self._broker.losses.restore(self._watermarks.watermark)
@@ -97,7 +98,11 @@ class BrokerSink(Sink):
     def order_scope(
         self, topic: str, headers: Sequence[tuple[str, bytes | None]]
     ) -> str:
-        """Return the part of the routing key that an aggregate's events share."""
+        """Return the part of the routing key that an aggregate's events share.
+
+        For example, that is ``order`` for ``order.placed`` and ``order.paid``. Events
+        with the same result and the same key are kept in order.
+        """
         return self._scopes.of(topic, headers)
 
     def remedy_for(self, error: CdcError) -> str:
@@ -115,7 +120,9 @@ class BrokerSink(Sink):
 def without_headers(
     event: Event, rejection: RecordRefused, encode: Callable[[Event], _Encoded]
 ) -> _Encoded:
-    """Encode a rejected event without the headers from an auto-detected column.
+    """Encode a rejected event again, without the headers from its outbox row.
+
+    This applies only if the relay detected the headers column by itself.
 
     The user did not configure those headers, so they must not cause a rejection. Raises
     ``rejection`` if there are no such headers. Also raises it for a prebuilt message,

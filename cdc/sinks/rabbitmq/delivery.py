@@ -30,7 +30,7 @@ class BatchDelivery:
         self.done = PartialDelivery()
 
     def report_progress(self) -> None:
-        """Report the undelivered events and bytes to the relay."""
+        """Tell the relay how many of the batch's events and bytes are undelivered."""
         if self.done.on_progress is not None and not self.done.done():
             self.done.on_progress(self.open, self.open_bytes)
 

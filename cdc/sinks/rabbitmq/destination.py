@@ -14,7 +14,10 @@ from cdc.sinks.rabbitmq.names import check_exchange, check_routing_key
 
 
 def destination(exchange: str, routing_key: str, own: str) -> str:
-    """Return the route for an exchange and a routing key.
+    """Combine an exchange and a routing key into one string, called a route.
+
+    The form is ``exchange/routing key``. The relay's configured exchange is left out,
+    unless the routing key contains a slash.
 
     Args:
         exchange: the exchange's name; empty for the default exchange.
@@ -36,19 +39,25 @@ def check_destination(topic: str) -> str | None:
 
 
 def parts_of(route: str, own: str) -> tuple[str, str]:
-    """Split a route into exchange and routing key."""
+    """Split ``exchange/routing key`` into its two parts.
+
+    A bare routing key gets ``own``, the relay's configured exchange.
+    """
     exchange, between, routing_key = route.partition(SEPARATOR)
     return (unquote(exchange), routing_key) if between else (own, route)
 
 
 def named_exchange(route: str) -> str | None:
-    """Return the exchange that a route names, or None for the relay's own."""
+    """Return the exchange in ``exchange/routing key``.
+
+    Returns None for a bare routing key, which goes to the relay's configured exchange.
+    """
     exchange, between, _ = route.partition(SEPARATOR)
     return unquote(exchange) if between else None
 
 
 def described(route: str) -> str:
-    """Describe a route for a log or error message."""
+    """Describe an ``exchange/routing key``, or a bare routing key, for a message."""
     exchange, routing_key = parts_of(route, "")
     if exchange:
         return f"routing key '{routing_key}' of exchange '{exchange}'"

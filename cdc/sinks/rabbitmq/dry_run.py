@@ -28,7 +28,11 @@ if TYPE_CHECKING:
 async def first_rejected(
     broker: Broker, suspects: Sequence[Message]
 ) -> tuple[Message, str] | None:
-    """Return the first message that the broker rejects, and its reason."""
+    """Find the first of ``suspects`` that the broker rejects, without delivering any.
+
+    They are published in transactions that are rolled back. Returns the message and the
+    broker's reason, or None if no message is at fault.
+    """
     if not suspects or not await _rejection(broker, suspects):
         return None
     while half := len(suspects) // 2:

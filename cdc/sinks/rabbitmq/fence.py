@@ -43,12 +43,16 @@ _log = structlog.get_logger("cdc.sinks.rabbitmq")
 
 
 def queue_of(relay: str) -> str:
-    """Return the name of the queue that a relay normally holds."""
+    """Return the name of the exclusive queue that a relay normally uses as its lock."""
     return f"walferry.{relay}"
 
 
 def queues_of(relay: str) -> list[str]:
-    """Return the name of a relay's usual exclusive queue, then the spare names."""
+    """Return the names of the exclusive queues that a relay can use as its lock.
+
+    The usual name comes first. The others are spares, because a name stays locked while
+    its queue's node is down.
+    """
     stem = first = queue_of(relay)
     if len(f"{stem}~0".encode()) > MAX_SHORT:
         stem = queue_of(hashlib.sha256(relay.encode()).hexdigest())

@@ -24,10 +24,10 @@ _SENTENCES: Final = {
 
 
 def naming_of(settings: RabbitmqSettings) -> Naming:
-    """Return the template from which an event's topic is built.
+    """Return the template and the validation rule for an event's destination name.
 
-    It is the routing key template. If rows name their exchanges, the exchange template
-    is its prefix.
+    The template is that of the routing key. If the exchange also depends on the row,
+    the exchange's template is put before it.
     """
     if settings.own_exchange:
         return Naming(settings.routing_key, check_routing_key)

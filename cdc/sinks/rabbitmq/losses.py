@@ -50,7 +50,10 @@ class Watermark:
 
 
 class RabbitmqPositions(WatermarkPositions[Watermark]):
-    """Stores the position in Postgres, together with a :class:`Watermark`."""
+    """Stores the relay's position in Postgres, with what RabbitMQ has confirmed.
+
+    The latter, a :class:`Watermark`, lets a later run detect a deleted queue or stream.
+    """
 
     member = "rabbitmq"
 
@@ -71,26 +74,33 @@ class Losses:
         self._routed: dict[str, None] = {}
 
     def restore(self, watermark: Watermark) -> None:
-        """Merge in a stored watermark, unless it is for another exchange or stream."""
+        """Load the working routing keys and last publishing id of an earlier run.
+
+        A ``watermark`` that was stored for another exchange or stream is ignored.
+        """
         if watermark.destination == self._destination:
             self.routed(watermark.routes)
             self.last_confirm = self.last_confirm or watermark.last_confirm
 
     async def watermark(self) -> Watermark:
-        """Return what RabbitMQ has confirmed so far, to be stored with the position."""
+        """Return the routing keys that reached a queue, and the last publishing id.
+
+        They are stored with the relay's position, so that a later run can detect a
+        deleted queue or stream.
+        """
         # Postgres cannot store a NUL character in jsonb.
         storable = (route for route in reversed(self._routed) if "\0" not in route)
         newest = tuple(islice(storable, _MAX_STORED_ROUTES))
         return Watermark(self._destination, newest[::-1], self.last_confirm)
 
     def routed(self, routes: Iterable[str]) -> None:
-        """Note routes on which a queue has accepted a message."""
+        """Remember routing keys that reached a queue, to notice if it disappears."""
         if len(self._routed) >= _MAX_ROUTES:
             self._routed = dict.fromkeys([*self._routed][-_MAX_STORED_ROUTES:])
         self._routed.update(dict.fromkeys(routes))
 
     def returned(self, route: str) -> None:
-        """Handle an unroutable message: report a loss if its route had a queue."""
+        """Report a deleted queue if a now unroutable routing key used to reach one."""
         if route in self._routed:
             del self._routed[route]
             is_queue = named_exchange(route) == ""

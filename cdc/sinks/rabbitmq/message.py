@@ -152,7 +152,10 @@ class MessageEncoder:
         return b"".join(pieces)
 
     def _method(self, event: Event) -> tuple[str, bytes]:
-        """Return the route and the method frame for an event's topic."""
+        """Return an event's route and ``basic.publish`` frame, and cache them by topic.
+
+        The route is its exchange and routing key as one string.
+        """
         own, topic = self._exchange, event.topic
         exchange, key = (own, topic) if own else parts_of(topic, own)
         # The routing key was checked when the event was built, but a parked event may
@@ -291,7 +294,7 @@ def _copies(name: str, value: bytes | None, event: Event) -> bytes:
 
 
 def _kept(known: dict[str, _Kept], name: str, encoded: _Kept) -> _Kept:
-    """Cache an encoding, in a cache of bounded size."""
+    """Return ``encoded``, after adding it to the cache ``known`` if there is room."""
     if len(known) < _MAX_CACHED:
         known[name] = encoded
     return encoded
@@ -324,12 +327,12 @@ def body_size(frames: bytes) -> int:
 
 
 def mark_of(event_id: str) -> str:
-    """Return the ``message_id`` of an event: empty for an id that does not fit."""
+    """Return the event id as an AMQP ``message_id``; empty if it is over 255 bytes."""
     return event_id if len(event_id.encode()) <= MAX_SHORT else ""
 
 
 def _publish(exchange: str, routing_key: str, *, is_mandatory: bool) -> bytes:
-    """Return the method frame."""
+    """Encode the ``basic.publish`` method frame for an exchange and a routing key."""
     names = _short(exchange.encode()) + _short(routing_key.encode())
     return _frame(_METHOD, _PUBLISH + names + bytes((is_mandatory,)))
 

@@ -32,7 +32,7 @@ _TIME: Final = struct.Struct(">Q")
 
 
 class PrebuiltMessage(NamedTuple):
-    """A prebuilt message that is ready to send.
+    """An AMQP message that the application has built itself, such as a Celery task.
 
     ``properties`` is encoded as in a content header frame, starting with the flags. It
     always includes ``message_id``.
@@ -48,7 +48,7 @@ class PrebuiltMessage(NamedTuple):
 
 
 def prebuilt_message(event: Event) -> PrebuiltMessage:
-    """Decode the prebuilt message of an event.
+    """Decode the complete AMQP message, such as a Celery task, that an event holds.
 
     Raises ValueError, which names the invalid field.
     """

@@ -189,11 +189,14 @@ class Publisher:
 
     @property
     def is_stalled(self) -> bool:
-        """Whether the broker takes nothing; a held routing key delays no other."""
+        """Whether the connection is lost, or blocked by a resource alarm.
+
+        A paused routing key does not count, because other routing keys continue.
+        """
         return self._connection.lost is not None or bool(self._connection.blocked)
 
     def fail(self, error: CdcError) -> None:
-        """Fail every pending delivery. If an earlier error is known, it is used."""
+        """Fail every pending delivery with this publisher's first error."""
         if self.broken is None:
             self.broken = error
         for delivery in self._deliveries:
@@ -213,7 +216,7 @@ class Publisher:
                 yield exc
 
     def _waiting(self) -> Iterator[str]:
-        """Return the routing keys that events wait for."""
+        """Return the paused routing keys that have events waiting to be sent."""
         return filter(self._routes.waiting, self._routes.held)
 
     def _trouble(self, key: str) -> str:
@@ -245,7 +248,7 @@ class Publisher:
         self._connection.write(b"".join([message.frames for message in taken]))
 
     def _end(self, error: CdcError) -> None:
-        """Fail, and abort the connection so that buffered data is not sent."""
+        """Fail all pending deliveries, and abort the connection to drop unsent data."""
         self.fail(error)
         self._connection.abort(error)
 

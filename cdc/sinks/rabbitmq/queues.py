@@ -24,9 +24,10 @@ _MAX_ARGUMENTS: Final = 30
 
 
 async def make_queue(broker: Broker, name: str) -> list[str]:
-    """Bind a queue to every routing key; return what was created.
+    """Bind a queue to the relay's exchange so that it receives every event.
 
-    A missing queue is created. An existing one keeps its arguments.
+    A missing queue is created. An existing one keeps its arguments. Returns a line for
+    the user if the queue was created.
     """
     _require_valid(name)
     if not broker.exchange:

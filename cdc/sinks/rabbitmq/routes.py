@@ -84,7 +84,9 @@ class _Route:
 
 
 class Routes:
-    """The unconfirmed and waiting messages of one connection.
+    """Tracks one connection's messages, and decides which of them may be sent now.
+
+    State is kept per *route*: a routing key, with its exchange if rows name exchanges.
 
     Args:
         ask_for_each: have every route checked with the broker before its first message
@@ -124,7 +126,7 @@ class Routes:
         return len(self._queue) >= MAX_UNCONFIRMED
 
     def add(self, messages: Sequence[Message]) -> None:
-        """Append messages in order."""
+        """Append messages to the send queue, in order."""
         self._queue.extend(messages)
         for key in dict.fromkeys(map(ROUTE_OF, messages)):
             if key not in self._routes:
@@ -152,7 +154,11 @@ class Routes:
             self._waiting.wake(key)
 
     def missed(self, exchange: str, reason: str, *, is_missing: bool = False) -> None:
-        """Record why the lookup of an exchange failed, and pause its routes."""
+        """Pause the messages for an exchange that turned out to be unusable.
+
+        ``reason`` is shown to the user. ``is_missing`` means that the exchange does not
+        exist.
+        """
         for key in self.unknown[exchange]:
             self._hold(key, reason)
         if is_missing:
@@ -161,7 +167,7 @@ class Routes:
             self.missing.discard(exchange)
 
     def drop(self) -> list[Message]:
-        """Remove and return the non-mandatory messages of missing exchanges."""
+        """Remove and return non-mandatory messages whose exchange does not exist."""
         keys = chain.from_iterable(map(self.unknown.__getitem__, self.missing))
         return [*chain.from_iterable(map(self._waiting.drop_optional, keys))]
 
@@ -262,7 +268,11 @@ class Routes:
         return False
 
     def resume(self, now: float) -> None:
-        """Retry routes whose backoff is over, and require a probe on idle routes."""
+        """Let paused routing keys be retried if their backoff is over.
+
+        This also marks the routing keys that have been idle. They may have lost their
+        binding, so their next message is sent alone and must be confirmed first.
+        """
         pending = len(self._queue) + len(self.sent)
         pending += 0 if self.held else len(self._waiting.messages)
         idle_s = BEHIND_IDLE_S if pending > BEHIND else IDLE_S
@@ -277,7 +287,10 @@ class Routes:
                 del self.held[key]
 
     def waiting(self, key: str) -> int:
-        """Return how many messages wait for a route, as far as is known."""
+        """Return how many messages are held back for a routing key.
+
+        Messages that are still in the send queue are not counted.
+        """
         return self._waiting.counts[key]
 
     def _pop_confirmed(self, tag: int, *, multiple: bool) -> Sequence[Message]:

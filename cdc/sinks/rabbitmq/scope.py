@@ -26,7 +26,9 @@ _MAX_CACHED: Final = 4096
 
 
 class OrderScopes:
-    """Reduces a topic to the part that all events of an aggregate share.
+    """Reduces a routing key to the part that all events of an aggregate share.
+
+    For ``order.placed`` and ``order.paid``, the shared part is ``order``.
 
     That part consists of the aggregate type, the table, and any columns in the exchange
     name other than the event type.
@@ -54,7 +56,10 @@ class OrderScopes:
         self._cached = lru_cache(_MAX_CACHED)(self._scope)
 
     def of(self, topic: str, headers: Sequence[tuple[str, bytes | None]]) -> str:
-        """Return the scope of an event."""
+        """Return the part of a routing key that all events of its aggregate share.
+
+        For example, that is ``order`` for ``order.placed``.
+        """
         # The type is always the second header, where there is one.
         has_type = len(headers) > 1 and headers[1][0] == "type"
         return self._cached(topic, headers[1][1] if has_type else None)

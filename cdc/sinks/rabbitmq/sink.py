@@ -167,7 +167,7 @@ class RabbitmqSink(BrokerSink):
 
     @property
     def troubles(self) -> Sequence[str]:
-        """Routing keys without a queue, and the broker's resource alarms."""
+        """A line for each delay, such as an unbound routing key or a resource alarm."""
         return self._publisher.troubles if self._is_entered else ()
 
     @property
@@ -203,10 +203,11 @@ class RabbitmqSink(BrokerSink):
             )
 
     def _accepted_form(self, event: Event) -> Event:
-        """Return the form of an event to send, given the broker's earlier rejections.
+        """Return the event, without its row's headers if the broker has rejected it.
 
-        After one rejection, the headers from an auto-detected column are dropped. If
-        the event has none, or is rejected again, this raises RecordRefused.
+        Headers are dropped only if the relay detected their column by itself. If a
+        rejected event has no such headers, or is rejected again without them, this
+        raises RecordRefused.
         """
         reference = reference_of(event.headers)
         if reference in self._stripped:

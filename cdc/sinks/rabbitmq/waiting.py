@@ -64,7 +64,10 @@ class Message:
 
 
 class WaitingMessages:
-    """The waiting messages of one connection.
+    """Keeps the messages that cannot be sent yet in order, for one connection.
+
+    Each message waits in two lines: one for its route (exchange and routing key), and
+    one for its aggregate (the entity that the event is about).
 
     Args:
         held: a live view of the routes that the broker does not accept.
@@ -100,11 +103,11 @@ class WaitingMessages:
         self._stall_if_held(message)
 
     def next(self, is_open: Callable[[str], bool]) -> Message | None:
-        """Return the oldest due message whose route ``is_open`` accepts, if any.
+        """Return the oldest message that may be sent now, or None.
 
-        A message is due when no earlier one waits for its route or its aggregate. The
-        later messages of its aggregate keep waiting until it is passed to
-        :meth:`remove`.
+        ``is_open`` must be true for its routing key, and no earlier message may be
+        waiting for that routing key or for its aggregate. The later messages of its
+        aggregate keep waiting until it is passed to :meth:`remove`.
         """
         while self._candidates:
             number, route = heappop(self._candidates)
@@ -142,12 +145,15 @@ class WaitingMessages:
         self._stall_if_held(successor)
 
     def wake(self, route: str) -> None:
-        """Make a route's first waiting message a candidate for :meth:`next` again."""
+        """Have :meth:`next` reconsider the first waiting message of a routing key."""
         if line := self.by_route.get(route):
             heappush(self._candidates, (line[0], route))
 
     def stall(self, route: str) -> None:
-        """Mark as stalled the aggregates that wait for a route that was just paused."""
+        """Mark the aggregates whose next message is for a newly paused routing key.
+
+        Other aggregates may then overtake their later messages on other routing keys.
+        """
         for number in self.by_route.get(route, ()):
             self._stall_if_held(self.messages[number])
 

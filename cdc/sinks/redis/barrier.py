@@ -43,7 +43,10 @@ _log = structlog.get_logger("cdc.sinks.redis")
 
 
 class Barrier:
-    """Waits for durability on its own connection, blocking it up to 1 s at a time.
+    """Waits until earlier writes to Redis are fsynced and replicated, where possible.
+
+    It has its own connection, which ``WAIT`` and ``WAITAOF`` block for up to 1 s at a
+    time.
 
     Attributes:
         durability: what is waited for, as of the last call of :meth:`assess`.
@@ -65,9 +68,11 @@ class Barrier:
         self.trouble = ""
 
     async def probe(self, stored: Watermark | None = None) -> Server:
-        """Detect the server's durability features; raise if it is unusable.
+        """Detect how the server can confirm durability, and return its ``INFO``.
 
-        ``stored`` names the replicas that an earlier session has seen.
+        Raises if the server is unusable. ``stored`` has the number of replicas that an
+        earlier session saw, so that one that has disconnected since is still waited
+        for.
         """
         server, ask = await self._connection.server(), self._connection.ask_if_allowed
         server.require_usable()
@@ -88,15 +93,21 @@ class Barrier:
 
     @property
     def is_replica_away(self) -> bool:
-        """Whether a replica has just left, and is still waited for."""
+        """Whether a replica has disconnected so recently that writes still await it."""
         return self._online < self._replicas
 
     def with_replicas(self, watermark: Watermark) -> Watermark:
-        """Return the watermark with what the next session's :meth:`probe` needs."""
+        """Return ``watermark`` with the server's ``run_id`` and replica count added.
+
+        They are stored so that the next session can tell that a replica is missing.
+        """
         return replace(watermark, run_id=self._run_id, replicas=self._replicas)
 
     async def assess(self, server: Server) -> Durability:
-        """Choose what to wait for; raise if the server is no longer the primary."""
+        """Decide whether writes must wait for an fsync, and for how many replicas.
+
+        Raises if the server is no longer a usable primary.
+        """
         server.require_usable()
         await self._count_replicas(server.online_replicas)
         disk = server.disk(appendfsync=self._appendfsync, has_waitaof=self._has_waitaof)
@@ -173,7 +184,11 @@ class Barrier:
                 self.trouble = f"{text}: {remedy}"
 
     async def _missing(self) -> tuple[str, str] | None:
-        """Wait briefly; return what is still unconfirmed, and the remedy."""
+        """Wait briefly for the fsync and the replicas; return None if all confirmed.
+
+        Otherwise return two texts for the operator: what is unconfirmed, and the
+        remedy.
+        """
         # The settings or the replicas may have changed. A forbidden command is not
         # repeated, because operators watch the server's count of denials.
         if self._appendfsync:

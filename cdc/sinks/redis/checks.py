@@ -54,7 +54,11 @@ async def check_server(
 def check_durability(
     server: Server, durability: Durability, settings: RedisSettings
 ) -> CheckResult:
-    """Describe what the relay waits for before it confirms events."""
+    """Report whether the relay waits for an fsync or replicas before it checkpoints.
+
+    The result is a warning if it waits for neither, if ``WAIT`` is forbidden although
+    there are replicas, or if too few replicas are online.
+    """
     name, (disk, replicas) = "redis.durability", durability
     if settings.min_replicas > server.online_replicas:
         return warning(
@@ -147,7 +151,11 @@ async def _check_memory(
 async def _check_commands(
     connection: Connection, keys: Keys, settings: RedisSettings
 ) -> list[CheckResult]:
-    """Check the commands of the scripts; raise if one that appends need is missing."""
+    """Check that Redis allows the commands that the relay's Lua scripts use.
+
+    Raises if events cannot be appended. Problems with trimming or with Celery tasks are
+    returned as results.
+    """
     await _require(
         connection,
         *("HGET @ a", "HMGET @ a", "HSET @ a 1", "HINCRBY @ a 1", "SET @ a PX 1"),
@@ -188,9 +196,10 @@ async def _check_stream(connection: Connection, keys: Keys, topic: str) -> Check
 
 
 async def _require(connection: Connection, *lines: str, keys: Sequence[str]) -> None:
-    """Raise unless a script with these keys may run the commands.
+    """Raise unless a Lua script that declares ``keys`` may run these Redis commands.
 
-    In them, ``@`` stands for the first key.
+    Each of ``lines`` is one command, in which ``@`` stands for the first key. Nothing
+    is written.
     """
     commands = [[keys[0] if w == "@" else w for w in line.split()] for line in lines]
     script = ("EVAL", scripts.PROBE, len(keys), *keys, msgpack.packb(commands))

@@ -35,7 +35,9 @@ _log = structlog.get_logger("cdc.sinks.redis")
 
 
 class Chunk:
-    """The commands for a batch's events, up to the first event that is rejected.
+    """The Redis commands that append a batch's events in one Lua script call.
+
+    If an event is rejected, the chunk ends before it.
 
     Attributes:
         events: the event of each command; a task may have several commands.
@@ -68,7 +70,11 @@ class Chunk:
         self.rejection: RecordRefused | None = None
 
     async def fill(self, events: Sequence[Event], appended: bytes | None) -> None:
-        """Encode the events after the position ``appended``; all if that is None."""
+        """Encode events as Redis commands, skipping those that Redis already has.
+
+        ``appended`` is the ``cdc.position`` of the last event in Redis; with None,
+        nothing is skipped. Encoding stops at a rejected event, and sets ``rejection``.
+        """
         most, read_back = self._settings.max_event_bytes, self._read_back
         try:
             for event in events:

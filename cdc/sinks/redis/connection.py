@@ -27,7 +27,10 @@ _IDLE_S: Final = 1.5
 
 
 class Connection:
-    """Pipelines concurrent commands. It never reconnects: the server may differ."""
+    """A connection to Redis that pipelines concurrent commands.
+
+    It never reconnects, because the same address might then lead to another server.
+    """
 
     def __init__(
         self, link: client.AbstractConnection, settings: RedisSettings
@@ -42,7 +45,7 @@ class Connection:
         self._failure: CdcError | None = None
 
     async def ask(self, *command: str | bytes | int) -> Any:
-        """Return the reply; raise SinkUnavailable or SinkDenied."""
+        """Send a command and return its reply; raise SinkUnavailable or SinkDenied."""
         async with self._sending, self._guarded():
             await self._link.send_command(*command)
             self._sent = number = self._sent + 1
@@ -54,7 +57,10 @@ class Connection:
             return await self._link.read_response()
 
     async def ask_if_allowed(self, *command: str | bytes | int) -> Any:
-        """Return the reply; None if the command is unknown or forbidden."""
+        """Send a command and return its reply; None if it is unknown or forbidden.
+
+        Other error replies give None too, except ``BUSY``, which is raised.
+        """
         try:
             return await self.ask(*command)
         except SinkDenied:
@@ -66,7 +72,7 @@ class Connection:
             return None
 
     async def server(self) -> Server:
-        """Read the server's state. Hosted servers forbid CONFIG, but allow INFO."""
+        """Return the parsed ``INFO``, which hosted servers allow, unlike ``CONFIG``."""
         return Server.parse(self.where, await self.ask("INFO"))
 
     async def keep_alive(self) -> None:
@@ -139,7 +145,10 @@ def _link(settings: RedisSettings) -> client.AbstractConnection:
 
 
 def _tls_context(settings: RedisSettings, url: Tls) -> ssl.SSLContext:
-    """Load the certificates. A setting overrides the URL's option."""
+    """Build the TLS context from the settings and the URL's ``ssl_`` options.
+
+    If both name a certificate or key file, the setting wins.
+    """
     try:
         context = client_context(
             cafile=settings.cafile or url.cafile,

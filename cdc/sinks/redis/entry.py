@@ -61,7 +61,7 @@ def xadd(event: Event) -> Command:
 
 
 def record_of(entry_id: bytes, fields: Sequence[bytes]) -> Record:
-    """Decode an entry, which may be another producer's."""
+    """Decode a stream entry as a record, even if another producer wrote it."""
     key = payload = None
     headers: list[tuple[str, bytes | None]] = []
     for name, value in zip(fields[::2], fields[1::2], strict=True):
@@ -79,6 +79,10 @@ def record_of(entry_id: bytes, fields: Sequence[bytes]) -> Record:
 
 
 def next_count(entries: Sequence[tuple[bytes, Sequence[bytes]]], count: int) -> int:
-    """Return how many entries to read after these; Redis has no limit in bytes."""
+    """Return the ``COUNT`` for the next page of a stream, aiming at about 1 MiB.
+
+    Redis cannot limit a reply in bytes, so this estimates from the previous page, which
+    returned ``entries`` for a ``COUNT`` of ``count``.
+    """
     largest = max(sum(map(len, fields)) for _, fields in entries)
     return min(_PAGE_BYTES // (largest + 1) + 1, 4 * count, _MAX_COUNT)

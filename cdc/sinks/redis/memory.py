@@ -29,7 +29,7 @@ _log = structlog.get_logger("cdc.sinks.redis")
 
 
 class Memory:
-    """Decides whether an append may be sent.
+    """Decides whether Redis has enough free memory for more events.
 
     Attributes:
         trouble: why appending is paused; empty if it is not.
@@ -46,15 +46,18 @@ class Memory:
         self.trouble = ""
 
     def has_allowance(self, size: int) -> bool:
-        """Return whether this many bytes may be sent without a new measurement."""
+        """Return whether ``size`` bytes may be sent without measuring memory again."""
         return size <= self._allowance
 
     def spend(self, size: int) -> None:
-        """Count bytes that are about to be sent."""
+        """Deduct ``size`` from the bytes that may be sent before measuring again."""
         self._allowance -= size
 
     async def admits(self, size: int) -> bool:
-        """Spend this many bytes if they fit, after trimming if necessary.
+        """Return whether Redis has room for ``size`` more bytes, and reserve them.
+
+        Streams are trimmed first if necessary. If there is still no room, ``trouble``
+        says why.
 
         Earlier appends must be complete, so that a measurement includes them.
         """
@@ -74,7 +77,10 @@ class Memory:
         return True
 
     async def make_room(self, server: Server, size: int = 0) -> Usage:
-        """Trim until this many bytes fit or nothing can go; return the usage then."""
+        """Trim acknowledged stream entries until Redis has room for ``size`` bytes.
+
+        Stops early if nothing more can be trimmed. Returns the resulting memory usage.
+        """
         while True:
             async with self._measuring:
                 usage = await self.meter.measure(server, size)
@@ -85,13 +91,17 @@ class Memory:
             server = await self._connection.server()
 
     async def note_refusal(self) -> None:
-        """Handle an append that Redis has refused, perhaps at a limit that it hides."""
+        """Trim streams after an out-of-memory error, or else report delivery as paused.
+
+        The error can come despite our measurements, because a server may not report its
+        limit.
+        """
         if not await self._trimming.drop_acknowledged():
             usage = await self.make_room(await self._connection.server())
             await self._pause("has reached maxmemory, and has nothing to evict", usage)
 
     def note_append(self) -> None:
-        """End the pause, if there is one."""
+        """Clear the low-memory status, if any, because an append has succeeded."""
         if self.trouble:
             _log.info("delivery_resumed")
             self.trouble = ""

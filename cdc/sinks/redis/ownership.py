@@ -48,9 +48,13 @@ async def require_unused(
     *,
     patience_s: float = _PATIENCE_S,
 ) -> None:
-    """Wait for another origin's heartbeat to expire; raise StateInUse if it goes on.
+    """Wait until no relay of another database uses the Redis hash ``state``.
 
-    ``last_owner`` is the token of this process's previous session, which has ended.
+    Such a relay keeps a heartbeat in the hash. Raises StateInUse if the heartbeat has
+    not expired after ``patience_s``.
+
+    ``origin`` identifies our own database. ``last_owner`` is the token of this
+    process's previous session, which has ended and so is not waited for.
     """
     deadline = time.monotonic() + patience_s
     while True:
@@ -78,9 +82,10 @@ async def send_heartbeats(
     owner: str,
     read_origin: Callable[[], Awaitable[str]],
 ) -> NoReturn:
-    """Renew the heartbeat whenever Postgres answers.
+    """Keep recording in the Redis hash ``state`` that this relay is running.
 
-    A leader that hangs on a dead primary thus does not block its successor.
+    Each heartbeat is written only after Postgres has answered ``read_origin``. A leader
+    that hangs on a dead primary thus does not block its successor.
     """
     while True:
         with suppress(CdcError, SlotError):  # the session notices an outage by itself

@@ -44,7 +44,9 @@ class _Append(NamedTuple):
 
 
 class Pipeline:
-    """The appends of one session. Call :meth:`submit` for one chunk at a time.
+    """Keeps several appends to Redis in flight, and completes them in order.
+
+    Calls of :meth:`submit` must not overlap.
 
     Args:
         spawn: starts a task that ends with the session.
@@ -71,7 +73,11 @@ class Pipeline:
         self._must_drain = False
 
     async def submit(self, chunk: Chunk) -> asyncio.Task[None]:
-        """Start appending a chunk once there is room; raise if an append has failed."""
+        """Wait for room in the pipeline, then start appending a chunk of events.
+
+        Returns the task that completes the append. Raises if an earlier append has
+        failed.
+        """
         pending, size = self._pending, len(chunk.content)
         while pending and (pending[0].task.done() or not self._has_room(size)):
             await asyncio.shield(pending[0].task)
@@ -116,7 +122,11 @@ class Pipeline:
     async def _send(
         self, chunk: Chunk, token: str, previous: _Append | None
     ) -> Reply | None:
-        """Return the reply; None if Redis has not run the request."""
+        """Send a chunk of events to the append script, and return the script's reply.
+
+        Returns None if nothing was written, because Redis is out of memory or the
+        ``previous`` append did not complete.
+        """
         self._before_send()
         try:
             return await self._session.append(
@@ -126,7 +136,10 @@ class Pipeline:
             return None
 
     async def _send_alone(self, chunk: Chunk, token: str) -> Reply:
-        """Append a chunk whose predecessors are done; wait while memory is short."""
+        """Append a chunk without pipelining, retrying until Redis has memory for it.
+
+        All earlier chunks must be complete.
+        """
         while True:
             if not await self._memory.admits(len(chunk.content)):
                 self._before_send()

@@ -36,7 +36,10 @@ SELECT pg_catalog.current_database()::pg_catalog.text,
 
 
 class RedisPositions(WatermarkPositions[Watermark]):
-    """The position store. The leader's ``next_watermark`` waits for durability.
+    """Stores the relay's position in Postgres, once Redis has made its events durable.
+
+    The wait for that happens in ``next_watermark``, a callback that the leader's sink
+    sets.
 
     Attributes:
         is_takeover: the current write begins a term, and does not move the position.
@@ -68,7 +71,10 @@ class RedisPositions(WatermarkPositions[Watermark]):
         return await super().read(name)
 
     async def read_origin(self) -> str:
-        """Identify the database in a way that no copy of it shares."""
+        """Return the Postgres database's name and its server's start time, as text.
+
+        Together they distinguish this database from any copy of it.
+        """
         ((database, started),) = await self._query(_ORIGIN)
         return f"database {database}, on a server that started at {started} UTC"
 

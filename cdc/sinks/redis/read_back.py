@@ -30,17 +30,26 @@ _MAX_TASKS: Final = 100_000
 
 
 def remember_task(sent: str, task: Event) -> Command:
-    """Return the command that adds a task to the list ``sent``."""
+    """Return the command that records a Celery task as sent, for deduplication.
+
+    It pushes the task's digest onto the Redis list with the key ``sent``.
+    """
     return ["RPUSH", sent, _digest(task)]
 
 
 def forget_old_tasks(sent: str) -> Command:
-    """Return the command that bounds the list ``sent``."""
+    """Return the ``LTRIM`` that keeps only the newest digests of sent Celery tasks.
+
+    ``sent`` is the key of their list.
+    """
     return ["LTRIM", sent, str(-_MAX_TASKS), "-1"]
 
 
 class ReadBack:
-    """Reads the end of each stream once, on demand.
+    """Finds out which events Redis already has, by reading the ends of its streams.
+
+    This is needed after a Postgres restart, when a position may have been reused for
+    another event. Each stream is read once, on demand.
 
     Args:
         last: the position of the last event that was appended in the earlier history.
@@ -61,7 +70,7 @@ class ReadBack:
         self.is_done = False
 
     async def has(self, event: Event, position: bytes) -> bool:
-        """Return whether an event was appended. Call it in order of position."""
+        """Return whether Redis already has an event. Call it in order of position."""
         if position > self._last:
             self.is_done = True
             self._digests.clear()

@@ -22,7 +22,11 @@ if TYPE_CHECKING:
 
 
 class StreamReader(RecordReader):
-    """A stream is a topic with one partition, and an entry's id is its offset."""
+    """Reads events back from Redis streams, for recovery, audit and trace.
+
+    A stream is presented as a topic with one partition, and an entry's id as its
+    offset.
+    """
 
     _connection: Connection
 

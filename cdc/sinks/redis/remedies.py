@@ -30,7 +30,11 @@ class LargestKey(NamedTuple):
 
 
 def explain(key: LargestKey | None, *, trims: bool) -> tuple[str, str]:
-    """Return the cause and its remedy. ``key`` is None if no key stands out."""
+    """Return two texts for the operator: what fills Redis, and how to free memory.
+
+    ``key`` is the relay's largest stream or queue; None if none is large. ``trims``
+    says whether the relay is configured to trim its streams.
+    """
     if key is None:
         trim = "lower CDC_REDIS__KEEP_S" if trims else "set CDC_REDIS__TRIM=true"
         return (
@@ -68,6 +72,9 @@ def explain(key: LargestKey | None, *, trims: bool) -> tuple[str, str]:
 
 
 def _argument(name: bytes) -> str:
-    """Quote a name for redis-cli's prompt. Names come from rows."""
+    """Quote a key or group name so that it is safe to paste into redis-cli.
+
+    Names can come from outbox rows, and so may contain any byte.
+    """
     escaped = _UNSAFE.sub(lambda found: b"\\x%02x" % ord(found[0]), name)
     return name.decode() if name and escaped == name else f'"{escaped.decode()}"'

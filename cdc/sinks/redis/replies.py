@@ -42,7 +42,7 @@ class OutOfMemory(ErrorReply):
 
 
 def error_of(where: str, reply: str) -> CdcError:
-    """Return the error for a reply, which may come from a command in a script."""
+    """Convert a Redis error reply, from a command or a Lua script, to a relay error."""
     if _DENIED.search(reply):
         return SinkDenied(f"{where} denies access: {reply}", hint=_GRANT)
     remedies = (text for words, text in _REMEDIES.items() if re.search(words, reply))

@@ -123,14 +123,19 @@ class Server:
 
     @property
     def online_replicas(self) -> int:
-        """The replicas that could be promoted now."""
+        """The number of replicas that are online, and so could be promoted now."""
         return sum(
             name.startswith("slave") and "state=online" in value
             for name, value in self.fields.items()
         )
 
     def disk(self, *, appendfsync: str, has_waitaof: bool) -> Disk:
-        """Choose how to wait for an fsync; ``appendfsync`` is empty if unknown."""
+        """Return how the relay should wait for its writes to reach this server's disk.
+
+        The result is ``"fsync"`` if the server can confirm one, ``"delay"`` for a fixed
+        wait, and empty if AOF or its fsync is off. ``appendfsync`` is the server's
+        setting; empty if unknown.
+        """
         if not self.number("aof_enabled") or appendfsync == "no":
             return ""
         # With everysec, Valkey 9.1 answers WAITAOF before the fsync.

@@ -48,7 +48,10 @@ class Reply(NamedTuple):
 
 
 class Session:
-    """One session's appends; :mod:`cdc.sinks.redis.pipeline` schedules them.
+    """Appends events over one connection, skipping those that Redis already has.
+
+    :mod:`cdc.sinks.redis.pipeline` schedules the appends. A *watermark* records how
+    many of them Redis has acknowledged.
 
     Args:
         watermark: the stored one.
@@ -80,7 +83,12 @@ class Session:
         self.watermark = self.durable = watermark
 
     async def claim(self, owner: str, history: str) -> list[str]:
-        """Become the only session that appends; return the topics that lost events."""
+        """Fence the relay's earlier sessions in Redis, and load how far they got.
+
+        ``owner`` is this session's token. ``history`` names the period within which
+        event positions are unique. Returns the topics whose acknowledged events Redis
+        has lost.
+        """
         self._owner, self._history = owner, history
         count, last_history, position = await self._connection.ask(
             "EVAL", scripts.CLAIM, 1, self._state, self._owner
@@ -111,7 +119,7 @@ class Session:
         return bool(self._owner and has_position and not batch.is_late)
 
     async def encode(self, batch: EventBatch) -> Chunk:
-        """Encode the events that are not appended yet."""
+        """Encode a batch as Redis commands, without events that Redis already has."""
         if self._read_back is not None and self._read_back.is_done:
             self._read_back = None
         chunk = Chunk(self._connection, self._settings, self._keys, self._read_back)
@@ -124,10 +132,11 @@ class Session:
         return chunk
 
     async def append(self, chunk: Chunk, token: str, *, after: str) -> Reply | None:
-        """Run the append script; raise OutOfMemory if Redis refuses it.
+        """Append a chunk's events with one Lua script call, and return its reply.
 
-        If ``after`` is not empty, it must be the ``token`` of the last complete append.
-        Otherwise nothing is written, and the result is None.
+        ``token`` identifies this append. If ``after`` is given and is not the token of
+        the last complete append, nothing is written and the result is None. Raises
+        OutOfMemory if Redis is full.
         """
         own = self._keys
         keys = [self._state, own.streams, own.tasks, own.deleted, own.last, *chunk.keys]
@@ -140,7 +149,10 @@ class Session:
         return Reply(*details) if outcome == b"done" else None
 
     def record(self, chunk: Chunk, reply: Reply | None) -> None:
-        """Record the next chunk's reply, which is None if it had nothing to append.
+        """Update the session's progress from the reply to an append.
+
+        Call it for each chunk in order. ``reply`` is None if the chunk had nothing to
+        append.
 
         Raises the error of the first event that has failed or is rejected.
         """
@@ -156,7 +168,10 @@ class Session:
             raise chunk.rejection
 
     async def make_durable(self) -> Watermark:
-        """Wait until the appends so far are durable; return their watermark."""
+        """Wait until the appends so far are fsynced and replicated, where possible.
+
+        Returns the record of those appends, to be stored with the relay's position.
+        """
         watermark = self.watermark
         if not self._owner or watermark.serial > self.durable.serial:
             await self._barrier.wait(self._touch)

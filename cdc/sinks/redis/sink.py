@@ -205,7 +205,11 @@ class RedisSink(Sink):
         self._monitor = self._spawn(self._watch(connection, session, trimming))
 
     async def _claim(self, connection: Connection, session: Session) -> list[str]:
-        """Take over the relay's state, unless another database's relay is using it."""
+        """Take ownership of the relay's state in Redis, and start the heartbeat.
+
+        Returns the topics whose acknowledged events Redis has lost. Raises StateInUse
+        if a relay of another Postgres database is using that state.
+        """
         positions, state = self._positions, self._positions.state_key
         await require_unused(connection, state, positions.origin, self._last_owner)
         self._last_owner = owner = secrets.token_hex(8)
@@ -245,7 +249,11 @@ class RedisSink(Sink):
     async def _watch(
         self, connection: Connection, session: Session, trimming: Trimming
     ) -> None:
-        """Notice changes to the server while the outbox is idle, and trim."""
+        """Check the server and trim the streams once a second.
+
+        This notices a failover, lost state or a deleted stream even while no events are
+        published.
+        """
         while True:
             await asyncio.sleep(_MONITOR_S)
             server = await connection.server()

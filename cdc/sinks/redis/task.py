@@ -79,7 +79,11 @@ class Task:
 
     @property
     def bindings_key(self) -> str:
-        """The key of the set of bindings of the task's exchange; empty if unneeded."""
+        """The key of the Redis set in which kombu keeps the exchange's bindings.
+
+        It is empty for the default exchange and for monitoring events, which need no
+        bindings.
+        """
         exchange, transport = self._header.exchange, self._transport
         if not exchange or transport.channel:
             return ""

@@ -37,7 +37,10 @@ class Trimming:
         self._logged: set[bytes] = set()
 
     async def drop_old(self) -> list[str]:
-        """Trim the next streams by age; return those of them that were deleted."""
+        """Remove old entries that no consumer group needs, from a few streams per call.
+
+        Returns the names of streams that turn out to have been deleted from Redis.
+        """
         deleted = await self._ask("SPOP", self._unreported, _STREAMS_PER_STEP)
         streams, budget, oldest_ms = await self._next_streams("old"), 0, 0
         if streams and self._settings.trim:
@@ -53,7 +56,10 @@ class Trimming:
         return [name.decode() for name in deleted]
 
     async def drop_acknowledged(self) -> bool:
-        """Remove some acknowledged entries of the next streams; False if none."""
+        """Free memory by removing entries that every consumer group has acknowledged.
+
+        Each call handles some of the streams. Returns whether anything was removed.
+        """
         if not self._settings.trim:
             return False
         streams = await self._next_streams("acknowledged")

@@ -53,7 +53,11 @@ class Usage(NamedTuple):
 
 @dataclass(slots=True)
 class _Scan:
-    """The databases that are left, and the keys with an expiry that were found."""
+    """The progress of a ``SCAN`` that adds up the keys that have an expiry.
+
+    ``databases`` are still to be scanned. ``count`` and ``size`` (in bytes) are the
+    totals so far.
+    """
 
     databases: list[int]
     cursor: bytes = b"0"
@@ -62,7 +66,7 @@ class _Scan:
 
 
 class Meter:
-    """Measures one server. Calls must not overlap."""
+    """Measures the memory that a Redis server cannot evict. Calls must not overlap."""
 
     def __init__(self, connection: Connection, keys: Keys) -> None:
         self._connection = connection
@@ -74,12 +78,16 @@ class Meter:
         self._is_allowed = True
 
     def add_keys(self, names: Iterable[str | bytes]) -> None:
-        """Count these streams or queues as the relay's own."""
+        """Add streams or queues to the relay's own keys, to measure them directly."""
         new = {name.encode() if isinstance(name, str) else name for name in names}
         self._own.update(islice(new - self._own, _MAX_OWN_KEYS - len(self._own)))
 
     async def measure(self, server: Server, wanted: int = 0) -> Usage:
-        """Return the usage. Keys are measured only if ``wanted`` does not fit."""
+        """Return how much memory Redis uses, and how much more the relay may add.
+
+        If ``wanted`` more bytes would exceed the relay's limit, keys are measured so
+        that evictable ones can be left out. Otherwise the total from ``INFO`` is used.
+        """
         used, most = server.used_memory, server.number("maxmemory")
         percent = self._connection.settings.max_memory_percent
         limit = most * percent / 100 if most and percent < _NO_LIMIT else math.inf
@@ -92,7 +100,7 @@ class Meter:
         return Usage(used, limit - used)
 
     async def explain(self, usage: Usage) -> tuple[str, str]:
-        """Return what takes the memory, and how to get more room."""
+        """Return two texts for the operator: what fills Redis, and how to get room."""
         if not self._is_allowed:
             remedy = (
                 f"give its user the ACL rule {MEASURING_RULE}, set"

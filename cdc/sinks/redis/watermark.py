@@ -41,7 +41,7 @@ class Watermark:
     replicas: int = 0
 
     def after(self, serial: int, topics: Iterable[str]) -> Watermark:
-        """Return the watermark after append number ``serial`` to these topics."""
+        """Return a copy that records that append number ``serial`` wrote ``topics``."""
         known = self.topics | dict.fromkeys(topics, serial)
         if len(known) > _MAX_TOPICS:
             known = dict(sorted(known.items(), key=lambda item: item[1])[-_MAX_TOPICS:])

@@ -84,7 +84,9 @@ class Fence:
         self.producer_id, self.epoch = answer.producer_id, answer.producer_epoch
 
     async def require_id_access(self) -> None:
-        """Raise ``TransactionalIdAuthorizationFailed`` unless we may use the id.
+        """Check that the ACLs let us use the relay's transactional id.
+
+        Raises ``TransactionalIdAuthorizationFailed`` if they do not.
 
         Has no side effects, because a relay may be running under that id.
         """

@@ -65,7 +65,10 @@ class PublishedEvents:
         return bool(self._transactions)
 
     def add(self, record: Published, topic: str = "", partition: int = 0) -> None:
-        """Remember a record found in Kafka; ignore a replayed one (no position)."""
+        """Remember a record found in Kafka, so that its event is not sent again.
+
+        A record without a ``cdc.position`` header, such as a replayed one, is ignored.
+        """
         transaction, number, mark = _place(record)
         if transaction:
             if len(self._transactions) >= self._limit:
@@ -87,7 +90,7 @@ class PublishedEvents:
             self._newest[stream] = dict(record.headers)["cdc.position"] or b""
 
     def add_late(self, events: Iterable[Event]) -> None:
-        """Record parked events that are now being delivered out of order.
+        """Record events that were set aside (parked) and are now sent out of order.
 
         Finding a later event of the same key in the log does not prove that they were
         delivered.
@@ -135,7 +138,7 @@ class PublishedEvents:
         )
 
     def has(self, event: Published) -> bool:
-        """Return whether an event is known to be in the log."""
+        """Return whether an event is known to be in Kafka already."""
         transaction, number, mark = _place(event)
         if self.forgotten and transaction >= self.forgotten:
             return False
@@ -163,7 +166,11 @@ class Published(Protocol):
 
 
 def _place(event: Published) -> tuple[bytes, int, int]:
-    """Return an event's transaction, its index in it, and a nonzero checksum."""
+    """Return an event's transaction, its index in that transaction, and a checksum.
+
+    The checksum is never 0, except that an event without a ``cdc.position`` header
+    gives ``(b"", 0, 0)``.
+    """
     known = dict(event.headers)
     position = known.get("cdc.position")
     if position is None:

@@ -42,7 +42,9 @@ _NO_LEADER: Final = -1
 
 
 class ReadBack:
-    """Reads each partition up to the transaction marker that fenced older producers.
+    """Finds the events that earlier runs of this relay have written to Kafka.
+
+    Each partition is read up to the transaction marker that fenced those runs.
 
     Args:
         producer_ids: this relay's earlier producer ids.
@@ -80,7 +82,9 @@ class ReadBack:
         self.unread_ends: dict[TopicPartition, int] = {}
 
     async def run(self, unread: dict[TopicPartition, int], *, limit_s: float) -> None:
-        """Read until every marker is found, or for at most ``limit_s``.
+        """Read each partition up to the transaction marker that this run wrote there.
+
+        Stops after ``limit_s``, even if some markers have not been found.
 
         ``unread`` has the next offset of each partition. It is updated in place, and
         finished partitions are removed. Raises Superseded on finding a marker from a
@@ -92,7 +96,10 @@ class ReadBack:
                     await self._read_leaders(unread)
 
     async def _read_leaders(self, unread: dict[TopicPartition, int]) -> None:
-        """Read from all leaders concurrently, until each is finished or has failed."""
+        """Fetch the unread partitions from all of their leader brokers concurrently.
+
+        Returns when each broker has been read to the end or has failed.
+        """
         leader_of = self._client.connections.cluster.leader_for_partition
         leaders: defaultdict[int, list[TopicPartition]] = defaultdict(list)
         for place in unread:

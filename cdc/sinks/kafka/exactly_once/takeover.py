@@ -73,7 +73,10 @@ _log = structlog.get_logger("cdc.sinks.kafka")
 
 
 class ExactlyOnce:
-    """Prevents duplicates for the lifetime of one producer.
+    """Keeps one producer from duplicating events that earlier runs have written.
+
+    It fences the relay's earlier producers, and then reads their latest records (the
+    *read-back*), so that those events can be skipped.
 
     Args:
         producer: a connected producer. It will publish under the producer id that
@@ -150,7 +153,11 @@ class ExactlyOnce:
             )
 
     def has_taken_over(self, topic: Topic) -> bool:
-        """Return whether all partitions of a topic are fenced and read back."""
+        """Return whether events can be sent to a topic without causing duplicates.
+
+        They can once earlier producers are fenced in all of its partitions, and their
+        latest records have been read.
+        """
         return self._taken_over.get(topic.name, 0) >= topic.partitions
 
     async def take_over_topics(
@@ -181,7 +188,11 @@ class ExactlyOnce:
     async def _fence_and_read(
         self, topics: Collection[Topic], wanted: Mapping[str, int], limit_s: float
     ) -> dict[str, str]:
-        """Fence partitions and read them back; return the failures by topic."""
+        """Fence earlier producers in the ``wanted`` topics, and read what they wrote.
+
+        ``wanted`` maps topic names to partition counts. Returns the reason for each
+        topic that could not be finished.
+        """
         try:
             async with asyncio.timeout(limit_s):
                 starts = await self._starts(topics, wanted)
@@ -252,7 +263,9 @@ class ExactlyOnce:
     async def _starts(
         self, topics: Collection[Topic], wanted: Mapping[str, int]
     ) -> dict[TopicPartition, int]:
-        """Return where to start reading each partition that is not yet read back.
+        """Return the offsets from which to search for events that earlier runs sent.
+
+        Partitions that were already searched are left out.
 
         A partition's offset is stored before its first event is sent. A partition
         without a stored offset therefore holds no event from this relay, and is read
@@ -347,9 +360,11 @@ class ExactlyOnce:
         return set()
 
     def accept(self, batch: EventBatch) -> None:
-        """Note a batch's last transaction, and whether its events had been parked.
+        """Record that a batch is about to be published.
 
-        Call it before any of the batch's events is sent or queued.
+        This notes its last Postgres transaction, and whether its events come out of
+        order because they had been set aside (parked). Call it before any of the
+        batch's events is sent or queued.
         """
         self.offsets.send(batch.events[-1].headers)
         if batch.is_late:

@@ -23,7 +23,11 @@ _SEPARATOR: Final = b"\0"
 
 
 class Manifest(NamedTuple):
-    """Names the chunks of a document."""
+    """Identifies the records (chunks) that a large document was split into.
+
+    ``token`` is the random part of their keys, ``chunks`` is their number, and
+    ``crc32`` is the checksum of the whole document.
+    """
 
     token: str
     chunks: int
@@ -35,7 +39,7 @@ class Manifest(NamedTuple):
         return [b"%s-%d" % (prefix, index) for index in range(self.chunks)]
 
     def join(self, key: bytes, chunks: Mapping[bytes, bytes]) -> bytes | None:
-        """Return the document; None if a chunk is missing or damaged."""
+        """Reassemble a document from its chunks; None if one is missing or damaged."""
         document = b"".join(
             chunks.get(chunk_key, b"") for chunk_key in self.keys_for(key)
         )
@@ -43,7 +47,10 @@ class Manifest(NamedTuple):
 
 
 def split(key: bytes, document: bytes, size: int) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the key and value of each chunk of a document, then of its manifest.
+    """Split a document into Kafka records, and yield each one's key and value.
+
+    Chunks of at most ``size`` bytes come first. The last record, under ``key`` itself,
+    is the manifest that identifies them.
 
     Only one chunk is copied at a time.
     """
@@ -61,7 +68,7 @@ def owner_of(key: bytes) -> bytes:
 
 
 def manifest_in(value: bytes | None) -> Manifest | None:
-    """Parse a record's value as a manifest; return None if it is not one.
+    """Parse a record's value as the manifest of a split document, or return None.
 
     A manifest of an unknown version also gives None. The record is then treated as a
     document of unknown version, which stops only the relay that owns it. Other relays

@@ -157,7 +157,11 @@ class CompactedTopic:
     async def _unsuitability(
         self, client: KafkaClient
     ) -> tuple[CheckResult | None, str]:
-        """Return why the topic is unsuitable, and its cleanup policy if readable."""
+        """Check that the topic exists, has one partition, and is only compacted.
+
+        Returns the failed check or None, and the topic's ``cleanup.policy``, which is
+        empty if it was not read.
+        """
         topic, name, kept = self._topic, self.check_name, self.contents
         partitions = await client.partitions(topic)
         if not partitions:

@@ -42,7 +42,9 @@ _OVERHEAD_BYTES: Final = 1024
 
 
 class KafkaParking(CompactedTopic):
-    """The parking store of the Kafka sink; see :class:`cdc.sinks.ParkingPlace`.
+    """Stores parked events, which await a later retry, in a compacted topic.
+
+    It implements :class:`cdc.sinks.ParkingPlace`.
 
     Args:
         settings: the cluster's settings. The timeouts for events apply here too.
@@ -136,7 +138,11 @@ class KafkaParking(CompactedTopic):
     async def _documents(
         self, client: KafkaClient, records: list[Any], incomplete: set[bytes]
     ) -> list[tuple[str, bytes | None]]:
-        """Reassemble documents; add those with a missing chunk to ``incomplete``."""
+        """Return the (key, document) pairs in fetched records; None is a tombstone.
+
+        A document that was split across several records is reassembled. If one of those
+        is missing or damaged, its key is added to ``incomplete`` instead.
+        """
         found = []
         for record in records:
             key, document = record.key or b"", record.value

@@ -58,7 +58,7 @@ _log = structlog.get_logger("cdc.sinks.kafka")
 
 
 class KafkaPositions(CompactedTopic):
-    """The position store of the Kafka sink.
+    """Stores each relay's position (its checkpoint) in a compacted Kafka topic.
 
     Args:
         settings: the cluster's settings. The timeouts for events apply here too.
@@ -208,7 +208,10 @@ class KafkaPositions(CompactedTopic):
         return [(_key(kept.name, kept.term, _OFFSETS), document)]
 
     async def write_offsets(self, offsets: PublishedOffsets) -> None:
-        """Store, at once, the offsets from which the next run looks for sent events."""
+        """Store the Kafka offsets now, without waiting for the next position write.
+
+        They tell the next run where to start looking for events that were already sent.
+        """
         self.offsets = offsets
         async with self._lock:
             producer = await self._ready()
@@ -244,7 +247,10 @@ class KafkaPositions(CompactedTopic):
     async def _read(
         self, producer: Producer, name: str
     ) -> tuple[dict[int, bytes], dict[int, bytes]]:
-        """Return a relay's positions and offsets, by leader term."""
+        """Return a relay's stored position documents and its Kafka offsets documents.
+
+        Both are keyed by term, a number that increases each time the relay starts.
+        """
         prefixes = name.encode(), name.encode() + _OFFSETS
         found = await self._scan(producer, prefixes)
         documents, offsets = (found.get(prefix, {}) for prefix in prefixes)
@@ -255,10 +261,11 @@ class KafkaPositions(CompactedTopic):
     async def _scan(
         self, producer: Producer, only: Sequence[bytes] = ()
     ) -> dict[bytes, dict[int, bytes]]:
-        """Read the whole topic; return the latest values by key prefix and term.
+        """Read the whole topic; return the latest values by key prefix, then by term.
 
-        A prefix is the part of a key before ``#{term}``. If ``only`` is given, all
-        other prefixes are skipped.
+        A key is ``{prefix}#{term}``. The prefix names a relay, and the term increases
+        each time that relay starts. If ``only`` is given, all other prefixes are
+        skipped.
         """
         await self._find_topic(producer)
         start = await producer.offset(self._topic, PARTITION, BEGINNING)

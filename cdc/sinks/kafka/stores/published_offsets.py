@@ -41,7 +41,7 @@ class TopicOffsets:
 
 
 class PublishedOffsets:
-    """What a relay stores about the partitions that it has published to.
+    """The Kafka offsets from which a relay's next run looks for events already sent.
 
     ``sent`` and ``position`` each hold the prefix of ``cdc.position`` that identifies a
     Postgres transaction. These prefixes sort in commit order.
@@ -80,7 +80,10 @@ class PublishedOffsets:
         return is_same
 
     def known(self, topic: str, topic_id: str) -> list[int]:
-        """Return a topic's stored offsets, or zeros if it was recreated."""
+        """Return a topic's stored offset for each partition; empty if none is stored.
+
+        They are all 0 if ``topic_id`` shows that the topic was recreated.
+        """
         stored = self.topics.get(topic)
         if stored is None:
             return []
@@ -89,14 +92,17 @@ class PublishedOffsets:
         return list(stored.offsets) if is_same else [0] * len(stored.offsets)
 
     def add(self, topic: str, topic_id: str, offsets: list[int]) -> None:
-        """Set the offsets before which a topic need not be read back."""
+        """Set where in each partition the next run starts to look for sent events."""
         self.topics[topic] = TopicOffsets(topic_id, offsets)
         self.topic_ids.setdefault(topic, topic_id)
         self._acknowledged[topic] = list(offsets)
         self._sample.pop(topic, None)
 
     def send(self, headers: Iterable[tuple[str, bytes | None]]) -> None:
-        """Advance ``sent`` to the transaction of an event that is about to be sent."""
+        """Record the Postgres transaction of an event that is about to be sent.
+
+        ``sent`` keeps the latest such transaction.
+        """
         self.sent = max(self.sent, transaction_of(headers))
 
     def acknowledged(self, topic: str, partition: int, next_offset: int) -> None:
@@ -104,16 +110,17 @@ class PublishedOffsets:
         self._acknowledged[topic][partition] = next_offset
 
     def stored(self, position: bytes) -> None:
-        """Advance the read-back offsets, now that ``position`` is being stored.
+        """Advance the offsets from which the next run looks for events already sent.
 
-        They cannot simply jump to the latest acknowledged offsets. After partitions are
-        added, an event that may still be redelivered can lie before acknowledged ones,
-        and the next run must find it.
+        Call it when ``position`` is being stored as the relay's checkpoint.
+
+        The offsets cannot simply jump to the latest acknowledged ones. After partitions
+        are added, an event that may still be redelivered can lie before acknowledged
+        events, and the next run must find it.
 
         So this takes a snapshot of the acknowledged offsets (``_sample``), and notes
-        the latest transaction sent or read back by then (``_sample_sent``). The
-        snapshot becomes the read-back offsets only once ``position`` is past that
-        transaction.
+        the latest transaction sent or found in Kafka by then (``_sample_sent``). The
+        snapshot takes effect only once ``position`` is past that transaction.
         """
         self.position = position
         if position > self.sent:

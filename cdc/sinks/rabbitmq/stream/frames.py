@@ -132,7 +132,7 @@ def whole_frames(buffer: bytearray) -> Iterator[tuple[int, bytes]]:
 
 
 def confirmed(content: bytes) -> tuple[int, Sequence[int]]:
-    """Return a publisher and the publishing ids that the broker has confirmed."""
+    """Parse a PublishConfirm frame into the publisher id and its publishing ids."""
     publisher, count = _CONFIRM.unpack_from(content)
     return publisher, struct.unpack_from(f">{count}Q", content, _CONFIRM.size)
 

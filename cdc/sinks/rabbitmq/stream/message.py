@@ -52,7 +52,10 @@ class PublishingId(NamedTuple):
 
 
 def publishing_id_of(position: str) -> PublishingId | None:
-    """Return the publishing id of a ``cdc.position``; None for an event without one."""
+    """Convert a ``cdc.position`` header to the id by which the stream deduplicates.
+
+    Returns None for an event without a position.
+    """
     if len(position) != _POSITION:
         return None
     epoch, lsn, index = EventPosition.parse(position)

@@ -123,7 +123,10 @@ class StreamSink(BrokerSink):
         self.is_leader = False
 
     async def publish(self, batch: EventBatch) -> Awaitable[None]:
-        """Send a batch. Only the relay limits how many events are unconfirmed."""
+        """Send a batch, and return a future that completes when it is confirmed.
+
+        This never waits for room; the relay itself limits the unconfirmed events.
+        """
         if self._broken is not None:
             raise self._broken
         delivery, rejected = BatchDelivery(), None
@@ -277,8 +280,8 @@ class StreamSink(BrokerSink):
     async def _publisher(self, part: str) -> int:
         """Return the id of the publisher for ``part``, declaring it on first use.
 
-        A part is an epoch and a range of LSNs. Each part has its own publisher, because
-        a whole event position does not fit in a publishing id. An empty ``part``
+        ``part`` is the high-order part of an event's position, which does not fit in a
+        64-bit publishing id, so each value gets its own publisher. An empty ``part``
         selects the unnamed publisher, which the broker does not deduplicate.
         """
         if part not in self._publishers:
@@ -332,7 +335,7 @@ class StreamSink(BrokerSink):
         return message
 
     def _rejection(self, event: Event, size: int) -> RecordTooLarge | None:
-        """Return the error for an event that exceeds the frame size."""
+        """Return RecordTooLarge if ``size`` bytes do not fit in a frame, else None."""
         limit = self._connection.frame_max - OVERHEAD - MESSAGE_OVERHEAD
         if size <= limit:
             return None
@@ -388,12 +391,12 @@ class StreamSink(BrokerSink):
             self._fail(self._connection.lost)
 
     def _end(self, error: CdcError) -> None:
-        """Fail, and abort the connection so that buffered data is not sent."""
+        """Fail all pending deliveries, and abort the connection to drop unsent data."""
         self._fail(error)
         self._connection.abort(error)
 
     def _fail(self, error: CdcError) -> None:
-        """Fail every pending delivery. If an earlier error is known, it is used."""
+        """Fail every pending delivery with this connection's first error."""
         if self._broken is None:
             self._broken = error
         for delivery, _, _ in self._sent.values():
