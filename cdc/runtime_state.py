@@ -73,13 +73,13 @@ class RuntimeState:
         window: tracks the unacknowledged batches; None while the relay is not
             streaming.
         halt: set from a failure until the relay streams or stands by again.
-        losses: the losses in the stored position.
+        losses: the event losses that the relay's checkpoint records.
         backlog_events: the events that a polling relay has not published. Like
             ``backlog_age_s``, it is NaN while it cannot be measured.
         delayed_events: how many delayed events wait; None if they are not counted.
         oldest_unread_at_s: the commit time of the first event that waits in the slot.
-        unread_until: the end of the WAL when that was sampled. A stream that has
-            reached it has left no such event.
+        unread_until: the end of the WAL when ``oldest_unread_at_s`` was sampled. That
+            sample is obsolete once the stream has reached this LSN.
 
     """
 
@@ -134,8 +134,9 @@ class RuntimeState:
     def oldest_event_age_s(self) -> float:
         """Return the age of the oldest unacknowledged commit in seconds, 0 if none.
 
-        The age keeps growing while the relay is disconnected. Then, and while the relay
-        is behind, it also covers the unread events that the source's monitor reports.
+        The age keeps growing while the relay is disconnected. If the relay is
+        disconnected or behind, the events that it has not yet read from Postgres count
+        too.
         """
         since_s = self._oldest_commit_at_s()
         is_behind = self.window and self.window.position < self.unread_until
@@ -151,7 +152,7 @@ class RuntimeState:
         self.window, self._streaming_since = None, math.inf
 
     def _oldest_commit_at_s(self) -> float | None:
-        """Return when the oldest event that was sent but not acknowledged committed."""
+        """Return the Unix commit time of the oldest sent but unacknowledged event."""
         oldest = self.window.oldest if self.window else None
         if oldest is None and time.monotonic() - self._streaming_since > BEHIND_S:
             # This stream has not resent what the last one left: those events may be

@@ -51,7 +51,7 @@ _HEADERS: Final = (
 
 
 def column_names(text: str) -> tuple[str, ...]:
-    """Parse the alternative names of a column setting; empty text gives none."""
+    """Split a setting into its comma-separated column names; empty text gives none."""
     try:
         rows = list(csv.reader([text], skipinitialspace=True, strict=True))
     except csv.Error:
@@ -179,7 +179,10 @@ def checked(check: Callable[[Any], object]) -> AfterValidator:
 
 
 def _with_unit(parse: Callable[[str], float], wanted: str) -> BeforeValidator:
-    """Return a validator for values like ``7d``; a bare number passes through."""
+    """Return a validator that converts a value with a unit, like ``7d``, to a number.
+
+    A bare number passes through. ``wanted`` describes the valid values in the error.
+    """
 
     def read(value: Any) -> Any:
         if not isinstance(value, str) or not _HAS_UNIT.fullmatch(value):
@@ -193,7 +196,11 @@ def _with_unit(parse: Callable[[str], float], wanted: str) -> BeforeValidator:
 
 
 def parse_age(text: str) -> float:
-    """Parse a retention period as seconds; raise ValueError if it is ambiguous."""
+    """Parse a retention period, such as ``7d``, into seconds.
+
+    Raises ValueError if it is invalid or has the unit ``M``, which could mean months or
+    minutes.
+    """
     return parse_seconds(_no_months(text))
 
 
@@ -271,7 +278,10 @@ Listen: TypeAlias = Annotated[str, checked(_listen)]
 
 
 def sink_name(built_in: Collection[str]) -> BeforeValidator:
-    """Accept one of these names in any case, or ``module:factory``."""
+    """Return a validator that accepts a built-in sink's name or ``module:factory``.
+
+    Built-in names are case-insensitive.
+    """
 
     def validate(value: Any) -> Any:
         name = _choice(value, built_in)

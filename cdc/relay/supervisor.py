@@ -72,7 +72,7 @@ _log = structlog.get_logger("cdc.relay")
 
 
 class Recovery(Protocol):
-    """What the supervisor needs of an automatic resnapshot."""
+    """An automatic recovery, which publishes missed events from the outbox table."""
 
     async def run(self) -> object:
         """Run to completion, or raise."""
@@ -80,7 +80,7 @@ class Recovery(Protocol):
 
 
 class Runnable(Recovery, Protocol):
-    """What the supervisor needs of a session, which runs until it is stopped."""
+    """A session: one attempt to connect, become leader and publish until stopped."""
 
     @property
     def place(self) -> str:
@@ -88,12 +88,14 @@ class Runnable(Recovery, Protocol):
         ...
 
     def stop(self) -> None:
-        """Drain and end."""
+        """Ask the session to wait for outstanding acknowledgements, and then end."""
         ...
 
 
 class Supervisor:
-    """Runs sessions until it is stopped or cannot continue.
+    """Runs one session after another, until it is stopped or cannot continue.
+
+    A session is one attempt to connect, become the leader and publish.
 
     Args:
         new_session: creates a session. The session reports each state that it reaches
@@ -147,12 +149,12 @@ class Supervisor:
 
     @property
     def remedy(self) -> str:
-        """The remedy for the current reason; empty if there is none."""
+        """How to fix the error that keeps the relay from streaming; may be empty."""
         return self._reason_field("remedy")
 
     @property
     def runbook(self) -> str:
-        """The runbook section for the current reason; empty unless it is an error."""
+        """The runbook section on the error that prevents streaming; may be empty."""
         return self._reason_field("runbook")
 
     def _reason_field(self, fact: str) -> str:
@@ -215,7 +217,11 @@ class Supervisor:
         return ExitCode.OPERATOR if self.state in OPERATOR else ExitCode.CLEAN
 
     async def _run_to_end(self, session: Recovery) -> None:
-        """Run a session as its own task, so that a second signal can cancel it."""
+        """Run a session as its own task, so that :meth:`stop` can cancel it.
+
+        Raises the session's error, or ForcedStop if a second stop request cancelled it
+        while it was draining.
+        """
         async with asyncio.TaskGroup() as group:
             self._task = group.create_task(_outcome(session), name="session")
         if self._task.cancelled():
@@ -304,7 +310,10 @@ class Supervisor:
         return ExitCode.UNACKNOWLEDGED if retryable else code
 
     async def _wait_for_slot(self, exc: SlotBusy | SlotNotReady) -> ExitCode | None:
-        """Wait until the slot is free, or open transactions stop blocking a new one."""
+        """Back off because the slot is in use, or transactions block its creation.
+
+        Returns None to try again, or an exit code if the wait has exceeded its limit.
+        """
         try:
             self._refuse_long_wait(str(exc), exc.hint)
         except SlotWaitExpired as expired:
@@ -404,10 +413,10 @@ async def _outcome(session: Recovery) -> Exception | None:
 
 
 async def uncancelled(asked: Awaitable[T], what: str) -> T:
-    """Await something; raise Interrupted if anyone but us cancels it.
+    """Await ``asked``; raise Interrupted if it is cancelled but our own task is not.
 
-    A task group treats a cancelled task as finished and continues without it, so the
-    failure would go unnoticed.
+    A task group treats a cancelled task as finished and continues without it, so a
+    stray CancelledError would go unnoticed. ``what`` names the work in the error.
     """
     try:
         return await asked
@@ -427,8 +436,8 @@ def is_transient(exc: Exception) -> bool:
 def is_same(one: Exception, other: Exception | None) -> bool:
     """Return whether two errors have the same cause.
 
-    Two source mismatches are not compared by message, since the numbers in it may
-    differ.
+    Errors are compared by message. Two SourceMismatch errors are compared by their
+    ``cause`` and ``reason`` instead, since the numbers in their messages may differ.
     """
     if isinstance(one, SourceMismatch) and isinstance(other, SourceMismatch):
         return (one.cause, one.reason) == (other.cause, other.reason)

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 class StoppedRelay(NamedTuple):
-    """What a source needs to find the objects that a stopped relay has left behind.
+    """What ``cdc destroy`` needs to find a stopped relay's database objects.
 
     Attributes:
         source: the value of ``CDC_SOURCE``.
@@ -34,7 +34,7 @@ class StoppedRelay(NamedTuple):
 
 
 class Removal(NamedTuple):
-    """Something that belongs to the relay, and the call that removes it."""
+    """One step of ``cdc destroy``: what is removed, and the call that does it."""
 
     what: str
     run: Callable[[], Awaitable[object]]

@@ -35,9 +35,10 @@ _log = structlog.get_logger("cdc.retention")
 
 
 class Pruning:
-    """Prunes periodically while the relay runs; a failed round is logged and retried.
+    """Periodically deletes old, published outbox rows while the relay runs.
 
-    Rounds are skipped while ``outcomes`` has no position.
+    A failed round is logged and retried. Rounds are skipped while ``outcomes()`` has no
+    position, the checkpoint that shows which rows are published.
     """
 
     def __init__(
@@ -63,7 +64,7 @@ class Pruning:
         return max(stall.lasted_s(time.monotonic()) for stall in self._stalls.values())
 
     def alarm(self) -> Finding | None:
-        """Return the alarm for the first table that has been stalled for too long."""
+        """Return an alarm if the pruning of a table has been stalled for too long."""
         now_s = time.monotonic()
         after_s = max(_SHORTEST_ALARM_S, _ALARM_INTERVALS * self._interval_s)
         for table, stall in self._stalls.items():

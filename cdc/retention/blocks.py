@@ -32,7 +32,10 @@ async def count_blocks(connection: Connection, oid: int) -> int:
 
 
 def in_blocks(first: int, end: int | None) -> sql.Composed:
-    """Return the condition for rows from one block up to another, or to the last."""
+    """Return an SQL condition for the rows in heap blocks ``first`` to ``end - 1``.
+
+    If ``end`` is None, the range extends to the end of the table.
+    """
     condition = sql.SQL("ctid >= {}::tid").format(f"({first},0)")
     if end is None:
         return condition

@@ -52,9 +52,11 @@ async def changed_in(
     held: Sequence[NullIds],
     position: Position,
 ) -> list[NullIds]:
-    """Return the transactions in ``held`` whose rows may have been given an id.
+    """Return the transactions in ``held`` in which a NULL id may have been filled in.
 
-    Those are the ones that now have fewer rows with a NULL id than were recorded.
+    ``held`` counts, for each transaction, the rows that were parked or skipped because
+    their id was NULL. A transaction is returned if fewer of its rows have a NULL id
+    now. Pruning must keep those rows, but can no longer recognize them by their id.
     """
     oids = [
         covered.table
@@ -89,7 +91,10 @@ async def changed_in(
 
 
 def may_be_one_of(changed: Sequence[NullIds], table: Table) -> sql.Composable:
-    """Return the condition for a row that these transactions may have written."""
+    """Return an SQL condition for rows that a ``changed`` transaction may have written.
+
+    A row without a usable ``txid`` matches unless it is older than all of them.
+    """
     if not changed:
         return sql.SQL("false")
     is_later = sql.SQL("{} >= {}").format(

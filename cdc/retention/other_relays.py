@@ -75,7 +75,7 @@ class OtherRelay(NamedTuple):
     """Another relay that reads a table.
 
     Attributes:
-        description: names it in a message.
+        description: how warnings refer to that relay.
         horizon: an xid; that relay has published the rows of all older transactions.
         remedy: how to allow pruning of the rows that are kept for that relay.
 
@@ -89,7 +89,10 @@ class OtherRelay(NamedTuple):
 async def other_relays(
     connection: Connection, table: Table, position: Position
 ) -> list[OtherRelay]:
-    """Return the relays that read a table, apart from the one with this position."""
+    """Return the other relays that read a table, and how far each has published.
+
+    ``position`` is our own checkpoint, which identifies the relay to leave out.
+    """
     polling = await _polling(connection, table, position) if has_txid(table) else []
     return [*polling, *await _streaming(connection, table, position)]
 

@@ -127,7 +127,10 @@ async def prune(
 ) -> list[TablePruned]:
     """Delete old, published rows; return a report for each table.
 
-    The position must be verified on this server. Without a horizon, all rows stay.
+    ``position`` is the relay's checkpoint, and the caller must have verified that it
+    belongs to this server. Only rows below its horizon (the xid below which the relay
+    has processed every transaction) are deleted; if it has none, all rows stay. The
+    rows in ``held``, whose events are parked or skipped, also stay.
 
     Raises:
         RequirementMissing: a table or its age column is missing.
@@ -146,10 +149,11 @@ async def prune(
 
 
 async def require_same_server(connection: Connection, position: Position) -> None:
-    """Raise ServerUnavailable unless the position was verified on this very server.
+    """Raise ServerUnavailable unless this is the server that ``position`` describes.
 
-    On a promoted standby or a restored volume, unpublished rows have transaction ids
-    below the horizon.
+    Servers are compared by their start time. A promoted standby or a restored volume
+    can reuse transaction ids, so unpublished rows there could look published and be
+    deleted.
     """
     if await server_started(connection) != position.identity.server_started_us:
         raise ServerUnavailable(
@@ -265,9 +269,12 @@ class _TablePruner:
     async def _routes(
         self, table: Table, partitions: Sequence[Partition]
     ) -> list[tuple[Partition, Route | None]]:
-        """Decide how to reach each partition's rows; raise PermissionDenied.
+        """Decide whether to query each partition directly or through its root table.
 
-        A new partition inherits no grants, but those on the root apply to all its rows.
+        Each partition is paired with None for direct access, or with a Route if the
+        role lacks privileges on it: a new partition inherits no grants, but those on
+        the root apply to all its rows. An empty partition that would need a Route is
+        omitted. Raises PermissionDenied if neither way is allowed.
         """
         routes: list[tuple[Partition, Route | None]] = []
         for partition in partitions:
@@ -321,12 +328,15 @@ class _TablePruner:
         return bool(has_index)
 
     async def _try_by_index(self, rows: Rows, *, dry_run: bool) -> bool:
-        """Prune using the index on the age column; return whether that succeeded.
+        """Delete a partition's old rows by using the index on the age column.
 
-        Each batch has to skip all older rows that must stay, which can take too long.
-        The index cannot split that work, since millions of rows may have the same age.
-        The caller then scans the table by blocks instead, which also gets past locked
-        rows that the role may not skip.
+        Returns False if the caller must scan the table block by block instead: there is
+        no index, a query timed out, or the role lacks the privilege to skip a locked
+        row. A dry run only counts the rows.
+
+        A query can time out because it must step over all older rows that have to stay.
+        Splitting it by age would not help, since millions of rows may have the same
+        age.
         """
         if not await self._has_index(rows):
             return False
@@ -374,7 +384,10 @@ class _TablePruner:
         return True
 
     async def _delete_by_blocks(self, rows: Rows) -> None:
-        """Scan the table once, a few blocks at a time, up to its current end."""
+        """Delete old, published rows by scanning the table a few blocks at a time.
+
+        Blocks that are added during the scan are left for the next round.
+        """
         blocks = await count_blocks(self._connection, rows.partition.oid)
         steps, block = Steps(rows.limit), 0
 
@@ -432,9 +445,10 @@ class _TablePruner:
 
 
 def _age(table: Table, column: str, *, tracks_commits: bool) -> tuple[str | None, str]:
-    """Return the age column, or None to use the commit time, and its type.
+    """Return the name and type of the column that gives a row's age.
 
-    Raises RequirementMissing when there is neither.
+    The name is None if the column does not exist and commit timestamps are used
+    instead. Raises RequirementMissing if neither can be used.
     """
     found = table.columns.get(column)
     if found is not None and found.type in TIME_TYPES:

@@ -29,10 +29,11 @@ class TablePruned:
             predate the relay, or were skipped.
         held: rows that are old enough, but kept for parked or skipped events.
         ageless: rows of unknown age, which are kept.
-        oldest: the time of the oldest remaining row; a resnapshot can reach back no
-            further.
+        oldest: the time of the oldest remaining row; older events can no longer be
+            recovered from the table.
         warnings: one line each.
-        awaited: another relay that has yet to publish rows, and the remedy.
+        awaited: the reason and the remedy, if rows stay because another relay has yet
+            to publish them.
         worked_s: how long the server was kept busy.
 
     """
@@ -51,7 +52,7 @@ class TablePruned:
 
     @property
     def kept(self) -> int:
-        """How many rows stay for another reason than being too young."""
+        """The number of rows that were not deleted, excluding those too young."""
         return self.unacknowledged + self.unproven + self.held + self.ageless
 
     def obstacle(self) -> tuple[str, str]:
@@ -118,7 +119,10 @@ class TablePruned:
         return [*(f"{self.table}: {fact}" for fact in facts), *self.warnings]
 
     def unproven_text(self) -> str:
-        """Describe the unproven rows, which are kept until an operator acts."""
+        """Describe the old rows that stay because they may never have been published.
+
+        They are kept until an operator acts.
+        """
         return (
             f"{counted(self.unproven, 'row is', 'rows are')}"
             " old enough and may never have been published"
@@ -126,7 +130,7 @@ class TablePruned:
         )
 
     def facts(self) -> dict[str, object]:
-        """Return the report as JSON members."""
+        """Return the report as a dictionary, for JSON output and the log."""
         return {
             "table": self.table,
             "deleted": self.deleted,

@@ -110,7 +110,9 @@ SELECT NOT {is_ours}
 
 
 class Route(NamedTuple):
-    """The way to a partition's rows for a role that has privileges only on the root.
+    """How to query a partition through its root table.
+
+    This is for a role that has privileges only on the root.
 
     ``bounds`` is the partition's constraint, as SQL, which lets the planner skip the
     other partitions.
@@ -132,12 +134,13 @@ class Rows:
         time_type: the age column's type.
         zones: the time zones that its values may be in; empty for ``timestamptz``.
         keep_s: rows that are younger stay.
-        horizon: every relay that reads the table has passed all older transactions.
-        is_unproven: the condition for a row that the source may never have selected.
+        horizon: an xid; every relay that reads the table has processed all older
+            transactions.
+        is_unproven: the condition for a row that the relay may never have read.
         held: rows of parked and skipped events.
         was_without_id: the condition for a row that may have been parked or skipped
             with a NULL id, and been given an id since.
-        id_column: None if the table has none of the mapped names.
+        id_column: the column with the event id; None if the table lacks it.
         row_filter: the publication's row filter, as SQL; None when it sends every row.
         limit: rows deleted in one transaction.
 
@@ -206,7 +209,11 @@ class Rows:
         )
 
     def cutoff(self, zones: tuple[str, ...]) -> sql.Composable:
-        """Return the value below which a time in one of these zones is old enough."""
+        """Return SQL for the time before which a row is old enough to delete.
+
+        For a column without a time zone, ``zones`` lists those that its values may be
+        in. The earliest local time is used, so that no row is deleted early.
+        """
         moment = sql.SQL("(pg_catalog.now() - pg_catalog.make_interval(secs => {}))")
         return earliest_local(moment.format(self.keep_s), zones)
 

@@ -37,17 +37,25 @@ class Stall:
         return 0.0 if self.since_s is None else now_s - self.since_s
 
     def is_alarming(self, after_s: float, now_s: float) -> bool:
-        """Return whether it has lasted ``after_s``, and too long to end by itself."""
+        """Return whether pruning has been stalled for at least ``after_s`` seconds.
+
+        A stall that only waits for this relay's own progress must also last 30 minutes,
+        because any long transaction causes one, and it then ends by itself.
+        """
         return self.lasted_s(now_s) >= max(after_s, self._grace_s)
 
     def failed(self, reason: str, remedy: str, now_s: float) -> None:
-        """Record a round that could not do its work."""
+        """Record that a pruning round failed or was blocked, and why."""
         self.reason, self.remedy, self._grace_s = reason, remedy, 0.0
         if self.since_s is None:
             self.since_s = now_s
 
     def finished(self, done: TablePruned, now_s: float) -> None:
-        """Record a round that ran to its end."""
+        """Record a completed pruning round, and decide whether pruning is stalled.
+
+        It is stalled if nothing was deleted, and old rows either await acknowledgement
+        or keep piling up.
+        """
         before, self._kept = self._kept, done.kept
         has_deleted = bool(done.deleted or done.dropped)
         if has_deleted or before is None or done.kept < before:

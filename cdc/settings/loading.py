@@ -48,7 +48,7 @@ class RawSettings:
 
     Attributes:
         values: by variable name.
-        origins: for each of them, its file or ``environment``.
+        origins: where each variable was set: a file's path, or ``environment``.
         warnings: about what is valid, but probably not what was meant.
         toml: the TOML file, which need not exist.
 
@@ -68,7 +68,7 @@ def load_settings() -> Settings:
 def read_raw_settings(*, must_exist: bool = True) -> RawSettings:
     """Merge the TOML file, ``.env`` and the environment; later sources win.
 
-    ``must_exist`` applies to a file that ``--config`` names.
+    With ``must_exist``, it is an error if the file that ``--config`` names is missing.
     """
     known = set(all_names())
     try:
@@ -105,7 +105,7 @@ def read_raw_settings(*, must_exist: bool = True) -> RawSettings:
 
 
 def validated(values: Mapping[str, Any]) -> Settings:
-    """Return the settings for values by variable name; raise SettingsError."""
+    """Build Settings from ``CDC_*`` variables; raise SettingsError if invalid."""
     _refuse(
         f"{name}: must be UTF-8 text"
         for name, value in values.items()
@@ -120,7 +120,7 @@ def validated(values: Mapping[str, Any]) -> Settings:
 
 
 def unknown_names(names: Iterable[str]) -> list[str]:
-    """Return the names that look like settings but are not."""
+    """Return the names that start with ``CDC_`` but are not known settings."""
     known = all_names()
     return [
         name
@@ -130,7 +130,10 @@ def unknown_names(names: Iterable[str]) -> list[str]:
 
 
 def _nested(values: Mapping[str, Any]) -> dict[str, Any]:
-    """Group values by name; TOML's numbers, booleans and lists keep their type."""
+    """Turn flat variables into nested dicts: ``CDC_A__B`` becomes ``["a"]["b"]``.
+
+    Numbers, booleans and lists from TOML keep their type.
+    """
     texts = {name: value for name, value in values.items() if isinstance(value, str)}
     nested = _Variables(texts)()
     for name in values.keys() - texts.keys():

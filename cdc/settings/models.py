@@ -459,12 +459,15 @@ class Settings(BaseSettings, _SinkGroups):
 
 
 def setting_name(path: Iterable[object]) -> str:
-    """Return the environment variable of a path of fields."""
+    """Return a field's variable name: ``CDC_SLOT__NAME`` for ``["slot", "name"]``."""
     return PREFIX + "__".join(str(part).upper() for part in path)
 
 
 def setting_path(name: str) -> list[str]:
-    """Return the path of fields, or of TOML keys, of an environment variable."""
+    """Split a variable name into the names of its nested fields, or TOML keys.
+
+    ``CDC_SLOT__NAME`` gives ``["slot", "name"]``.
+    """
     return name.removeprefix(PREFIX).lower().split("__")
 
 

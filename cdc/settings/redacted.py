@@ -47,7 +47,7 @@ def by_name(settings: Settings) -> dict[str, Any]:
 
 
 def secrets_of(settings: Settings) -> list[str]:
-    """List every secret in every form in which it could be quoted, longest first."""
+    """Return each spelling of each secret, longest first, for masking in logs."""
     forms = {
         form
         for _, value, masking in _leaves(settings, ())
@@ -110,7 +110,11 @@ def _dsn(dsn: str) -> str:
 
 
 def _command(command: str) -> str:
-    """Show only the program; mask anything else, as it may be a misplaced password."""
+    """Return the password command for display, with its arguments masked.
+
+    If the program is not found, the whole text is masked: it may be a misplaced
+    password.
+    """
     try:
         program, *arguments = shlex.split(command)
     except ValueError:

@@ -35,7 +35,7 @@ def additions(proposed: Mapping[str, Any], given: RawSettings) -> dict[str, Any]
     """Return the proposed settings that the TOML file lacks, without secrets.
 
     A server address that is already set is kept. Raises SettingsError if any other
-    proposed setting has a different value anywhere.
+    proposed setting already has a different value in the environment or in a file.
     """
     wanted = {
         name: value

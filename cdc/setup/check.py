@@ -38,7 +38,7 @@ _REJECTIONS: Final = {MappingError.kind, RecordRefused.kind}
 async def check_all(
     settings: Settings, queues: Sequence[str] = ()
 ) -> list[CheckResult]:
-    """Check every requirement of a run, and these RabbitMQ queues."""
+    """Run every check of ``cdc check``, including one for each of the ``queues``."""
     config, sink, source = relay_of(settings), sink_of(settings), setup_of(settings)
     if queues:
         with_queues(sink)
@@ -77,7 +77,7 @@ def _passed(results: Iterable[CheckResult]) -> bool:
 
 
 async def _check_leader(config: RelayConfig, sink: Sink) -> list[CheckResult]:
-    """Report a running leader of this name that publishes somewhere else."""
+    """Warn if an active relay with our name publishes to a different destination."""
     try:
         async with await connect(config.target) as connection:
             leader = await lock_holder(connection, config.name)
@@ -114,7 +114,11 @@ async def _check_rows(
 async def _check_last_stop(
     position: Position, sink: Sink, policy: str
 ) -> list[CheckResult]:
-    """Report if the relay stopped at an event, and would stop there again."""
+    """Report if the last run stopped at an event that it could not publish.
+
+    Nothing is reported if ``policy`` (``CDC_ON_REFUSED``) would now park or skip the
+    event.
+    """
     # No policy parks or skips a row that lacks a mapped column.
     kinds = {ColumnMissing.kind, *(_REJECTIONS if policy == "stop" else ())}
     stop = position.last_stop
@@ -133,7 +137,11 @@ async def _check_last_stop(
 
 
 async def _to_be_parked(sink: Sink, relay: str) -> list[str]:
-    """Return the positions of the events that ``cdc parked park`` has named."""
+    """Return the positions of the events that an operator has asked to set aside.
+
+    The requests come from ``cdc parked park``. The list is empty if they cannot be
+    read.
+    """
     try:
         async with ParkingStore(sink, relay, detailed=0) as store:
             requests = store.log.requests.values()

@@ -110,7 +110,7 @@ def settings_for(
     given: Mapping[str, Any],
     ask: Callable[[str, list[str]], str | None],
 ) -> dict[str, Any]:
-    """Return the settings that map a table, by variable name.
+    """Propose the settings that publish an existing table's rows, by variable name.
 
     Settings in ``given`` keep their values. ``ask`` picks one of a setting's possible
     values, or returns None; all unanswered questions are raised as one SettingsError.
@@ -153,7 +153,10 @@ def settings_for(
 def _extra_columns(
     current: Mapping[str, Any], given: Mapping[str, Any]
 ) -> dict[str, Any]:
-    """Return the user's settings for columns that init never proposes, to keep them."""
+    """Return the user's own partition, timestamp and header column settings.
+
+    ``cdc init`` never proposes these, but saves them along with those that it does.
+    """
     names = ["CDC_OUTBOX__COLUMNS__PARTITION", "CDC_OUTBOX__COLUMNS__TIMESTAMP"]
     # Keep headers only if all are column references: constant text may be a secret.
     if all(
@@ -211,7 +214,11 @@ def _roles(
 
 
 def _value(role: str, column: str) -> str:
-    """Format a column name as the value of the setting that maps it to ``role``."""
+    """Format a column name as a setting's value, quoting it where needed.
+
+    ``role`` is what the column is used for. For ``topic``, the value is the template
+    ``{column}``.
+    """
     if role == "topic":
         return f"{{{column}}}"
     if role != "age" and re.search('[",]', column):

@@ -29,7 +29,11 @@ _SHOWN: Final = 3
 async def check_numeric_ids(
     connection: Connection, tables: Iterable[Table], id_columns: Sequence[str]
 ) -> list[CheckResult]:
-    """Report tables whose ids are numbers, unless one sequence provides them all."""
+    """Warn if several outbox tables have numeric ids that do not share a sequence.
+
+    Different events could get the same id, and a receiver would drop them as
+    duplicates.
+    """
     counters: dict[object, str] = {}
     for table in tables:
         column = next(filter(None, map(table.columns.get, id_columns)), None)

@@ -32,7 +32,7 @@ _PRINT_TIMEOUT_S: Final = 3.0
 
 
 async def read_plan(settings: Settings, *, upgrade: bool) -> Plan:
-    """Return the plan for the database as it is now; nothing is changed."""
+    """Inspect the database and return the steps of ``cdc init``; nothing is changed."""
     config = relay_of(settings)
     async with await connect(config.target) as connection:
         catalog = await read_catalog(connection, config.source)
@@ -40,7 +40,7 @@ async def read_plan(settings: Settings, *, upgrade: bool) -> Plan:
 
 
 async def script(settings: Settings, *, upgrade: bool) -> list[str]:
-    """Return the plan as SQL for a DBA, including the steps that are already done.
+    """Return the steps of ``cdc init`` as SQL for a DBA, even those already done.
 
     Without a DSN the relay's role is unknown, and its grants are commented out.
     """
@@ -64,7 +64,10 @@ async def upgrade_script(settings: Settings) -> list[str]:
 
 
 async def _printable_plan(settings: Settings) -> Plan:
-    """Plan for the database if it can be reached, and otherwise for an empty one."""
+    """Return the steps of ``cdc init``; the database need not be reachable.
+
+    If it cannot be reached, it is assumed to be empty.
+    """
     config = relay_of(settings)
     if _role(settings) != _ANY_ROLE:
         try:
@@ -116,7 +119,11 @@ def _outbox_grants(settings: Settings, role: str) -> Step:
 async def _sink_steps(
     settings: Settings, catalog: Catalog | None, role: str
 ) -> list[Step]:
-    """Describe the sink's tables, which its stores create on their own connections."""
+    """Return the ``cdc init`` steps for the sink's state tables in Postgres.
+
+    These steps are shown and checked, but not executed: the sink creates the tables
+    itself, on its own connections.
+    """
     try:
         sink = sink_of(settings)
     except SettingsError as exc:

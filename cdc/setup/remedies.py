@@ -20,7 +20,11 @@ _SETTINGS: Final = {
 
 
 def setting_at_fault(part: str, settings: Settings) -> str:
-    """Return the setting that maps a part of the event; empty if there is none."""
+    """Return the name of the setting to change if a part of an event is invalid.
+
+    ``part`` is, for example, ``topic`` or ``headers``. The result is empty if no
+    setting controls it.
+    """
     return topic_setting(settings) if part == "topic" else _SETTINGS.get(part, "")
 
 

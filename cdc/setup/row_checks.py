@@ -170,11 +170,11 @@ class RowChecks:
         return row.problem and f"event {row.event_id}: {row.problem}"
 
     def _is_ahead(self, row: SampledRow) -> bool:
-        """Return whether a bad row is still ahead of the relay and will stop it.
+        """Return whether the relay has yet to reach an invalid row, and stop there.
 
-        Getting past a bad row takes a restart, and every start records the current xmax
-        in the position. So the relay has not passed a row whose xid is at or above
-        every recorded xmax.
+        Getting past an invalid row takes a restart, and every start records the
+        server's next xid (xmax) in the relay's checkpoint. So a row whose xid is at or
+        above every recorded xmax is still to come.
         """
         position = self._position
         if position is None:

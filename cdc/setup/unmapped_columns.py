@@ -52,9 +52,10 @@ class Unmapped(NamedTuple):
 def unmapped_columns(
     types: Mapping[str, str], mapping: EventMapping, topic_setting: str
 ) -> list[Unmapped]:
-    """Return the columns that the mapping does not read, except txid and seq.
+    """Return the unpublished columns, grouped by the setting that would publish them.
 
-    No setting occurs twice, so all of them can be used together.
+    walferry's ordering columns, ``txid`` and ``seq``, are left out. No setting occurs
+    twice, so all of them can be used together.
     """
     used = {column.name for column in mapping.layout(types)}
     if _ORDERING.items() <= types.items():
@@ -80,9 +81,10 @@ def unmapped_columns(
 def _own_setting(
     name: str, kind: str, mapping: EventMapping, topic_setting: str
 ) -> tuple[str, str]:
-    """Return the setting and value that map a partition, topic or headers column.
+    """Suggest a setting for a column that seems to hold a partition, topic or headers.
 
-    Both are empty for any other column.
+    Returns the setting's name and value; both are empty for any other column. ``kind``
+    is the column's Postgres type.
     """
     plain = normalized_name(name)
     if _PARTITION.fullmatch(plain) and kind in _INTEGERS:

@@ -33,14 +33,19 @@ _PARKED_RETRY_AFTER_S: Final = 60.0
 def counts_against_event(
     error: CdcError, queue: KeyQueue[Any], *, recovery_parks: bool
 ) -> bool:
-    """Return whether a key's latest failure counts toward rejecting its first event.
+    """Return whether a failed send is blamed on the event rather than on an outage.
+
+    Only these failures count toward rejecting the event.
 
     Args:
         error: why the request failed.
-        queue: the key, whose counts include this failure.
-        recovery_parks: the event is a row of a recovery that would park it. No later
-            request may come, because the stream waits for the recovery. Parking is easy
-            to undo, so it needs less evidence than skipping or stopping.
+        queue: the pending events of one key, the first of which has failed. Its
+            counters already include this failure.
+        recovery_parks: the event is being recovered from the outbox table, and would be
+            parked (stored for a later retry) if rejected. Streaming waits for the
+            recovery, so there may be no later request to prove that the destination
+            works. Parking is easy to undo, so it needs less evidence than skipping or
+            stopping.
 
     """
     if not isinstance(error, RecordRefused | SinkUncertain):
@@ -58,7 +63,11 @@ def counts_against_event(
 
 
 def is_rejected(error: CdcError, queue: KeyQueue[Any], max_attempts: int) -> bool:
-    """Return whether to give up on an event, after a failure that counts against it."""
+    """Return whether to stop retrying an event, after a failure that is blamed on it.
+
+    RecordRefused is final at once. Other errors are retried up to ``max_attempts``, or
+    indefinitely if that is 0.
+    """
     if isinstance(error, RecordRefused):
         return True
     # Without a later success, such a failure counts only in a recovery that parks.
@@ -70,10 +79,11 @@ def is_rejected(error: CdcError, queue: KeyQueue[Any], max_attempts: int) -> boo
 def stays_parked(
     error: CdcError, failures: int, waited_s: float, max_attempts: int
 ) -> bool:
-    """Return whether to end the retry of a parked event, which then stays parked.
+    """Return whether to stop retrying a parked (dead-lettered) event for now.
 
-    This applies even to "not now". Otherwise an event that an operator has parked for
-    that reason would hold the position again after every start.
+    Even transient errors, such as a rate limit, end the retry eventually. Every start
+    retries the parked events, and the relay's checkpoint waits for them, so an event
+    that an operator parked for such an error would otherwise block it again.
     """
     if isinstance(error, RecordRefused):
         return True

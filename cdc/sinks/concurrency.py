@@ -9,7 +9,7 @@ _SLOW_STEP: Final = 0.1
 
 
 class ConcurrencyLimit:
-    """Halves on a timeout, and grows again with each success.
+    """A limit on concurrent requests that halves on a timeout and grows on success.
 
     A server with few workers queues the other requests, and runs them even after they
     have timed out. At a fixed concurrency it would never catch up.
@@ -41,6 +41,10 @@ class ConcurrencyLimit:
             self.value = int(self._exact)
 
     def timed_out(self, request: int) -> None:
-        """Lower the limit, unless a later success rules out a queue."""
+        """Halve the limit after a timeout, unless a later request has succeeded.
+
+        Such a success shows that the server has no backlog. ``request`` is the sequence
+        number of the request that timed out.
+        """
         if request > self.newest_success:
             self._exact = self.value = max(1, self.value // 2)

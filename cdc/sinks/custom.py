@@ -44,10 +44,11 @@ def naming(factory: str, outbox: OutboxNaming) -> Naming:
 
 
 class SinkObject(str):
-    """A value of ``CDC_SINK`` that carries an existing sink, and is its factory.
+    """A string that wraps a sink instance, so that it can be the ``CDC_SINK`` setting.
 
-    Its text is ``module:Class``, so that the processes that embed a relay, and the
-    commands that are given that name, agree on the destination.
+    Calling it returns the sink, as a factory would. Its text is ``module:Class``, so
+    that an application that embeds the relay, and a ``cdc`` command that is given that
+    text, agree on the destination.
     """
 
     __slots__ = ("_sink", "naming_rule")
@@ -55,7 +56,7 @@ class SinkObject(str):
     naming_rule: object
 
     def __new__(cls, sink: object) -> Self:
-        """Name the sink after its class."""
+        """Wrap a sink in a string whose text is the sink's ``module:Class``."""
         self = super().__new__(cls, f"{type(sink).__module__}:{type(sink).__name__}")
         self._sink, self.naming_rule = sink, getattr(sink, "naming_rule", any_name)
         return self
@@ -109,7 +110,11 @@ class _Forwarded:
 
 
 def _is_method_hook(sink: object, name: str) -> bool:
-    """Return whether a method overrides a ``Sink`` method, or only shares its name."""
+    """Return whether a custom sink's ``name`` implements that method of ``Sink``.
+
+    False if it is missing, or is an unrelated method that happens to have the same
+    name.
+    """
     default = getattr(Sink, name)
     if not (callable(default) and callable(method := getattr(sink, name, None))):
         return False

@@ -35,4 +35,8 @@ class TimedOut(SinkUncertain):
 
 
 class Declined(SinkUncertain):
-    """The destination calls the event invalid, as an outdated one may do with any."""
+    """The destination calls the event invalid, as an outdated one may do with any.
+
+    This alone does not prove that the event is at fault: a receiver that has not been
+    updated yet may also refuse valid events.
+    """

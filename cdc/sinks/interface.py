@@ -67,7 +67,10 @@ class Withdrawn(SinkUncertain):
 
 
 class DelayReason(str):
-    """A line of ``Sink.troubles`` with a remedy, which ``cdc status`` shows."""
+    """A string that says why delivery is delayed, with a ``remedy`` attached.
+
+    A sink returns these from ``Sink.troubles``, and ``cdc status`` shows them.
+    """
 
     __slots__ = ("remedy",)
     remedy: str
@@ -80,9 +83,10 @@ class DelayReason(str):
 
 
 class PartialDelivery(asyncio.Future[None]):
-    """A delivery that reports progress while some of its events have to wait.
+    """A future for a batch's delivery that also reports partial progress.
 
-    Otherwise one waiting event would keep its whole batch in the relay's window.
+    Without it, one delayed event would make its whole batch count against the relay's
+    limit on unacknowledged data.
 
     Attributes:
         on_progress: set by the relay; called with the number of events that are not
@@ -97,7 +101,7 @@ class PartialDelivery(asyncio.Future[None]):
 
 
 class RejectionHandler(Protocol):
-    """Lets a sink reject single events without ending the session.
+    """Lets a sink reject single events without making the relay reconnect.
 
     The sink hands such events to this handler, and the relay parks or skips them. Their
     batch is complete only after :meth:`flush`.
@@ -111,18 +115,23 @@ class RejectionHandler(Protocol):
         ...
 
     def reject(self, event: Event, reason: str) -> None:
-        """Take over an event that the destination will never accept."""
+        """Hand the relay an event that the destination will never accept.
+
+        The relay parks it (stores it for a later retry) or skips it.
+        """
         ...
 
     def withhold(self, event: Event) -> bool:
-        """Take over an event and return True if an earlier one of its key is parked.
+        """Hold an event back if an earlier one with its key is parked (dead-lettered).
 
-        Call it for each new event, and for a rejected event's queued successors.
+        Returns True if so: the relay parks this event too, and the sink must not send
+        it. Call this for each new event, and for the events that are queued behind a
+        rejected one.
         """
         ...
 
     async def flush(self) -> None:
-        """Durably store the events taken over so far."""
+        """Durably store the events that were rejected or withheld so far."""
         ...
 
 
@@ -262,7 +271,9 @@ class Sink(ABC):
         del limit_s
 
     async def until_lost(self) -> None:
-        """Raise the error that ends the connection, so that an idle relay reconnects.
+        """Wait until the connection is lost, and then raise the error that ended it.
+
+        This makes the relay reconnect even while it has nothing to send.
 
         The default, for sinks that reconnect by themselves, waits until cancelled.
         """
@@ -275,9 +286,10 @@ class Sink(ABC):
 
     @property
     def is_stalled(self) -> bool:
-        """Whether ``troubles`` hold back all events, which makes the relay unready.
+        """Whether delivery of all events is blocked, which makes the relay unready.
 
-        Override it if a trouble can be confined to some keys or topics.
+        By default, any entry in ``troubles`` counts. Override this if a problem can be
+        confined to some keys or topics.
         """
         return bool(self.troubles)
 
@@ -296,7 +308,8 @@ class Sink(ABC):
     ) -> str:
         """Name the group within which the events of one key stay in order.
 
-        A parked event blocks later events with the same scope and key.
+        By default that is the topic. A parked (dead-lettered) event blocks later events
+        with the same scope and key.
         """
         del headers
         return topic
@@ -318,10 +331,11 @@ class Sink(ABC):
         return []
 
     async def check_takeover(self) -> None:
-        """Raise OperatorNeeded if this relay is publishing here from another database.
+        """Raise OperatorNeeded if a relay of our name is active on another database.
 
-        That happens if our database is a copy of it. The call changes nothing, uses
-        separate connections, and may take a few seconds.
+        It is detected by its writes to this sink. That happens if our database is a
+        copy of the other one. The call changes nothing, uses separate connections, and
+        may take a few seconds.
         """
         return
 
@@ -422,11 +436,12 @@ class PositionStore(Connectable, Protocol):
         ...
 
     async def list_positions(self) -> list[StoredPosition]:
-        """Return what :meth:`read` would for every name; empty if that is unknown.
+        """Return the latest position of every relay; empty if they cannot be listed.
 
-        A relay without a position looks here for the owner of its slot. The call must
-        not change what the store remembers of the last :meth:`read`. A table in the
-        source database needs no implementation, because the relay reads it directly.
+        A relay without a stored position uses this to find out whether its replication
+        slot belongs to another relay. The call must not change any state that the store
+        keeps from the last :meth:`read`. A table in the source database needs no
+        implementation, because the relay reads it directly.
         """
         return []
 

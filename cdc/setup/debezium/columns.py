@@ -95,7 +95,12 @@ def _require(
 
 
 def _set_schema(report: Report, side: str, schemas: set[str]) -> None:
-    """Set a Connect schema, since the WAL has no column nullability or defaults."""
+    """Add the setting with the Kafka Connect schema of keys or values (``side``).
+
+    The relay cannot derive the schema, since the WAL has no column nullability or
+    defaults. ``schemas`` has each table's schema; the import is rejected if they differ
+    or one is unknown (empty).
+    """
     option, setting = f"{side} schema", f"CDC_RECORD__{side.upper()}_SCHEMA"
     if len(schemas) > 1:
         report.reject(option, "it differs between the tables: use a relay for each")
@@ -111,7 +116,10 @@ def _set_schema(report: Report, side: str, schemas: set[str]) -> None:
 
 
 def _envelope_schema(report: Report, router: Router, table: Table) -> str:
-    """Return the schema of a table's envelope; empty if any field's is unknown."""
+    """Return the Connect schema of the struct that wraps payload and extra columns.
+
+    The result is empty if the schema of any of its fields is unknown.
+    """
     version = router.prefix + SCHEMA_VERSION
     if report.get(version):
         report.reject(version, "walferry does not put a version into the schema")

@@ -60,7 +60,12 @@ def is_class(value: str, java_class: str) -> bool:
 def translate_converters(
     report: Report, worker: dict[str, str], answers: dict[str, str | None]
 ) -> dict[str, str]:
-    """Translate the key and value converters; one error lists all unknown ones."""
+    """Translate the key and value converters into settings; return each one's format.
+
+    ``answers`` and the result are keyed by ``key`` and ``value``. An answer is the
+    user's choice for a converter that neither the connector nor its worker names.
+    Raises one ConverterUnknown for all converters that remain unknown.
+    """
     kinds, unknown = {}, []
     for side, answer in answers.items():
         try:
@@ -75,7 +80,11 @@ def translate_converters(
 def _converter_of(
     report: Report, side: str, worker: dict[str, str], answer: str | None
 ) -> str:
-    """Translate the converter of keys or values; return its name in FORMATS."""
+    """Translate the key or value converter (``side``) into a setting in the report.
+
+    Returns its format, such as ``json``; empty if it is unsupported. ``answer`` is the
+    user's choice, used if neither the connector nor its worker names a converter.
+    """
     option = _inherit(report, f"{side}.converter", worker)
     setting = f"CDC_RECORD__{side.upper()}_FORMAT"
     name = report.get(option)
@@ -123,9 +132,11 @@ def _kind_of(name: str) -> str:
 
 
 def _inherit(report: Report, option: str, worker: dict[str, str]) -> str:
-    """Return the name of the converter option that applies: connector's or worker's.
+    """Copy a converter's options from the Connect worker if the connector sets none.
 
-    A converter's properties are taken from the same file as the converter itself.
+    Returns the option's name in the report, which starts with ``worker`` if it was
+    copied. A converter's properties are taken from the same file as the converter
+    itself.
     """
     if option in report.options:
         return option

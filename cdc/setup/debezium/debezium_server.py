@@ -27,7 +27,10 @@ _PREFIXES: Final = {
 
 
 def server_report(given: dict[str, str]) -> Report:
-    """Start the report for a Debezium Server, keeping its option names for display."""
+    """Return a new Report with Debezium Server's options under Kafka Connect's names.
+
+    The original names are kept for display.
+    """
     report = Report({})
     for name, value in given.items():
         prefix = next((prefix for prefix in _PREFIXES if name.startswith(prefix)), None)

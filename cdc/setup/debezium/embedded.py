@@ -30,12 +30,14 @@ _STRING_OR_PLACEHOLDER: Final = re.compile(
 
 
 def loads(text: str) -> Any:
-    """Parse JSON in which a placeholder may stand for a number or a boolean."""
+    """Parse JSON, reading unquoted placeholders such as ``${PORT}`` as strings."""
     return json.loads(_quote_placeholders(text), strict=False)
 
 
 def embedded_objects(text: str) -> Iterator[Any]:
-    """Yield each JSON object that has a ``connector.class``, as curl would send it.
+    """Yield each JSON object with a ``connector.class`` in a script or other text.
+
+    Shell quoting and constant variables are resolved first.
 
     Raises JSONDecodeError, with the line number in ``text``, if one is malformed.
     """
@@ -84,7 +86,10 @@ def _word(text: str, at: int, variables: dict[str, str]) -> tuple[str, int]:
 
 
 def _expand(text: str, variables: dict[str, str], quote: str = "") -> str:
-    """Apply the shell's rules for double quotes and here-documents."""
+    """Expand variables and escapes as a shell does in double quotes or here-documents.
+
+    An unknown variable or a command substitution becomes a placeholder.
+    """
 
     def replace(match: re.Match[str]) -> str:
         if match["escaped"]:

@@ -57,7 +57,7 @@ def read_connectors(text: str) -> list[Options]:
 
 
 def read_worker(text: str) -> Options:
-    """Return a worker's options: its properties, or a Strimzi ``KafkaConnect``."""
+    """Parse a Connect worker's properties file, or a Strimzi ``KafkaConnect``."""
     documents = _documents(text, "worker")
     for node in (mapping for document in documents for mapping in _mappings(document)):
         spec = node.get("spec")
@@ -115,7 +115,11 @@ def _quote_templates(text: str) -> str:
 
 
 def _mappings(document: Any) -> Iterator[dict[str, Any]]:
-    """Yield every mapping, including a properties file inside a ConfigMap."""
+    """Yield every dict in a parsed JSON or YAML document, at any depth.
+
+    Lists of environment variables, and a properties file inside a ConfigMap, are also
+    yielded as dicts.
+    """
     pending = [document]
     for _ in range(_MAX_NODES):
         if not pending:
@@ -161,7 +165,7 @@ def _connector(node: dict[str, Any]) -> Options:
 
 
 def _flat(mapping: Any) -> Options:
-    """Return a mapping as Java sees it: dotted names, and text values."""
+    """Flatten a nested mapping into Java properties: dotted names and text values."""
     options: Options = {}
     pending = list(reversed(mapping.items())) if isinstance(mapping, dict) else []
     for _ in range(_MAX_NODES):

@@ -15,7 +15,7 @@ the same name.
 
 
 def unresolved(value: str) -> str:
-    """Return why a value cannot be used; empty if it has no placeholder."""
+    """Return an error text if a value has a placeholder like ``${X}``; else empty."""
     found = PLACEHOLDER.search(value)
     if found is None:
         return ""

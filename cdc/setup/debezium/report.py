@@ -18,7 +18,11 @@ _RESOLVE: Final = (
 
 
 class Translation(NamedTuple):
-    """Settings by variable name, and a line for each option. Neither holds a secret."""
+    """The result of importing a Debezium connector. It holds no secrets.
+
+    ``settings`` has walferry's settings by variable name, and ``lines`` tells the user
+    what became of each Debezium option.
+    """
 
     settings: dict[str, Value]
     lines: list[str]
@@ -45,7 +49,10 @@ class Unsupported(SettingsError):
 
 
 class Report:
-    """A translation in progress. Verdicts show settings, never an option's value.
+    """Collects walferry settings while a Debezium connector is being translated.
+
+    Each option gets a verdict for the user, such as "translated" or "unsupported". A
+    verdict shows the resulting settings, never the option's own value.
 
     Attributes:
         options: the connector's options, by the names that Kafka Connect uses.
@@ -73,19 +80,22 @@ class Report:
         return value
 
     def flag(self, option: str, *, default: bool = False) -> bool:
-        """Like :meth:`get`, for a boolean option."""
+        """Return a boolean option's value; reject it unless it is true or false."""
         values = ("true", "false") if default else ("false", "true")
         return self.choice(option, *values) == "true"
 
     def choice(self, option: str, default: str, *others: str) -> str:
-        """Return an option that has a fixed set of values, in lower case."""
+        """Return an option's value in lower case; reject it if it is not a choice.
+
+        The choices are ``default`` and ``others``.
+        """
         value = self.get(option, default).lower()
         if value not in (default, *others):
             self.reject(option, f"it must be {' or '.join(sorted({default, *others}))}")
         return value
 
     def translate(self, option: str, **settings: Value) -> None:
-        """Record the settings that an option, or its default, becomes."""
+        """Record the settings that replace a Debezium option or its default."""
         self.settings |= settings
         shown = ", ".join(
             f"{name}={json.dumps(value, ensure_ascii=False)}"
@@ -94,7 +104,7 @@ class Report:
         self._verdicts[option] = f"translated: {shown}"
 
     def omit(self, option: str, reason: str) -> None:
-        """Record that an option, if it is set, needs no counterpart."""
+        """Record that a Debezium option, if it is set, needs no walferry setting."""
         if option in self.options:
             self._verdicts[option] = f"not needed: {reason}"
 
@@ -108,7 +118,10 @@ class Report:
             self._verdicts[option] = f"warning: ignored, as in Debezium: {reason}"
 
     def differ(self, option: str, difference: str) -> None:
-        """Record a difference in the records that the user has accepted."""
+        """Warn that walferry's records will differ from Debezium's for an option.
+
+        The import does not fail, because the user has accepted the difference.
+        """
         self._verdicts[option] = f"warning: records differ: {difference}"
 
     def defer(self, option: str, advice: str) -> None:
@@ -120,7 +133,7 @@ class Report:
         self._errors.setdefault(option, reason)
 
     def undecided(self, prefix: str = "") -> list[str]:
-        """Return the options that have no verdict yet."""
+        """Return the options that start with ``prefix`` and are not yet handled."""
         decided = self._verdicts.keys() | self._errors.keys()
         return [
             option
@@ -129,7 +142,7 @@ class Report:
         ]
 
     def raise_rejections(self) -> None:
-        """Raise Unsupported if an option that the next step needs was rejected."""
+        """Raise Unsupported if any option has been rejected so far."""
         if self._errors:
             self.finish()
 

@@ -70,17 +70,20 @@ class Router:
     envelope: dict[str, str] = field(default_factory=dict)
 
     def option_of(self, role: str) -> str:
-        """Return the option that names a column."""
+        """Return the Debezium option that sets the column for a role like ``KEY``."""
         return self.prefix + _COLUMNS[role][0]
 
     def option_naming(self, column: str) -> str:
-        """Return the option, without its prefix, that requires a column."""
+        """Return the unprefixed name of the router option that selects a column."""
         role = next(role for role, name in self.columns.items() if name == column)
         return _COLUMNS[role][0]
 
 
 def translate_router(report: Report) -> Router:
-    """Translate columns and topic, and reject every other transformation."""
+    """Translate the EventRouter's column and topic options into walferry settings.
+
+    Any other transformation of the connector is rejected.
+    """
     router = _find(report)
     for role, (option, default) in _COLUMNS.items():
         column = report.get(router.prefix + option, default)
@@ -119,7 +122,10 @@ def _check_renamed(report: Report, router: Router) -> None:
 
 
 def ignore_unknown(report: Report, router: Router) -> None:
-    """Warn of the router's remaining options, which are usually misspelled."""
+    """Warn of unrecognized EventRouter options, which are usually misspelled.
+
+    Tracing options are rejected instead.
+    """
     for option in report.undecided(router.prefix):
         name = option.removeprefix(router.prefix)
         if name.startswith("tracing."):
@@ -173,7 +179,7 @@ def _translate_topic(report: Report, router: Router) -> None:
 
 
 def translate_payload(report: Report, router: Router, converter: str) -> None:
-    """Translate tombstones and the expansion of JSON."""
+    """Translate the EventRouter's tombstone and JSON expansion options."""
     option = router.prefix + _TOMBSTONES
     if option in report.options:
         report.translate(option, CDC_RECORD__TOMBSTONE_ON_EMPTY=report.flag(option))
@@ -206,7 +212,11 @@ def translate_payload(report: Report, router: Router, converter: str) -> None:
 def translate_placements(
     report: Report, router: Router, existing: Collection[str] | None
 ) -> None:
-    """Translate additional fields, given the columns that exist if they are known."""
+    """Translate ``table.fields.additional.placement`` into walferry settings.
+
+    That option maps extra columns to headers, envelope fields or the partition.
+    ``existing`` has the outbox tables' column names, or is None if they are unknown.
+    """
     option = router.prefix + PLACEMENT
     is_strict = _requires_placed_columns(report, router)
     # Debezium sends only the headers listed in table.fields.additional.placement.

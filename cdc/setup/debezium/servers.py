@@ -38,7 +38,7 @@ partitions.
 
 
 def translate_database(report: Report) -> None:
-    """Translate the connection to Postgres."""
+    """Translate the connector's ``database.*`` options into a password-free DSN."""
     given = {
         option: report.options[option] for option in _LIBPQ if option in report.options
     }
@@ -89,7 +89,10 @@ def translate_slot(report: Report) -> None:
 
 
 def translate_producer(report: Report, worker: dict[str, str]) -> None:
-    """Translate the worker's producer and the connector's overrides of it."""
+    """Translate the Kafka producer options into ``CDC_KAFKA__*`` settings.
+
+    The connector's ``producer.override.*`` options take precedence over the worker's.
+    """
     inherited = [option for option in worker if option == "bootstrap.servers"]
     inherited += [option for option in worker if option.startswith("producer.")]
     sources = {
@@ -130,7 +133,7 @@ def _translate_producer_option(report: Report, name: str, option: str) -> None:
 
 
 def translate_topic_creation(report: Report) -> None:
-    """Translate the default group of Connect's topic creation."""
+    """Translate Kafka Connect's ``topic.creation.default.*`` options into settings."""
     given = report.undecided("topic.creation.")
     if not given:
         report.defer(

@@ -57,7 +57,11 @@ class Table(NamedTuple):
 def select_tables(
     report: Report, router: Router, tables: Sequence[Table] | None
 ) -> list[Table]:
-    """Return the outbox tables; an empty list if the catalog is not read yet."""
+    """Return the outbox tables that the connector captures, and add them to the report.
+
+    ``tables`` has all tables of the database. If it is None, because they have not been
+    read yet, the result is empty.
+    """
     for option in (*_FILTERS, router.prefix + "predicate", router.prefix + "negate"):
         report.omit(option, "CDC_OUTBOX__TABLES lists the tables that it selects")
     return [] if tables is None else _outboxes(report, router, tables)

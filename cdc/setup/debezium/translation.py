@@ -167,7 +167,8 @@ def translate(
         worker_text: the contents of its worker's properties file.
         key_converter: the worker's key converter, if neither file names one.
         value_converter: the same for values.
-        tables: the database's tables. Without them, the result only serves to connect.
+        tables: the database's tables. Without them, the settings are incomplete, and
+            only good for connecting to the database to list its tables.
         plain_headers: accept plain-text headers where the connector encodes them.
 
     Raises:
@@ -199,7 +200,10 @@ def translate(
 
 
 def _outbox_connector(found: list[dict[str, str]]) -> Report:
-    """Start the report for the file's only Postgres outbox connector."""
+    """Pick the Postgres outbox connector among those in a file; return a Report for it.
+
+    Raises SettingsError if there are several, or if no connector is for Postgres.
+    """
     reports = [
         server_report(options) if SERVER_CLASS in options else Report(options)
         for options in found

@@ -32,7 +32,9 @@ _NOT_IN_NAME: Final = re.compile(r"[^A-Za-z0-9_-]")
 
 
 class Address(NamedTuple):
-    """A queue or topic. The parts that its text does not give are empty.
+    """The parsed name, URL or ARN of an SQS queue or an SNS topic.
+
+    Fields that the text does not contain are empty.
 
     Attributes:
         text: the name, URL or ARN.
@@ -48,7 +50,7 @@ class Address(NamedTuple):
 
     @property
     def is_fifo(self) -> bool:
-        """Whether it keeps order; AWS requires the suffix for exactly those."""
+        """Whether this is a FIFO queue or topic: only their names end in ``.fifo``."""
         return self.name.endswith(".fifo")
 
 
@@ -88,7 +90,10 @@ class Route(NamedTuple):
         return None if topic else "it is empty"
 
     def example(self) -> Address:
-        """Return one of its addresses; raise ValueError if the template is invalid."""
+        """Return the address for a dummy topic, to learn the region, account and so on.
+
+        Raises ValueError if the template is invalid.
+        """
         name = re.split(r"[:/]", self.template)[-1]
         if self.template.count("{") != name.count(PLACEHOLDER):
             raise ValueError(

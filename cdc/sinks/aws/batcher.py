@@ -30,7 +30,11 @@ class _Pending(NamedTuple):
 
 
 class Batcher:
-    """Keeps up to ``concurrency`` requests in flight; addresses take turns."""
+    """Combines concurrent sends to the same queue or topic into batch requests.
+
+    Up to ``concurrency`` requests are in flight, and destinations are served
+    round-robin.
+    """
 
     def __init__(
         self,

@@ -37,7 +37,9 @@ _LOADER: Final = create_loader()
 
 
 class Client:
-    """Makes single attempts, each within a time limit, and raises only our errors.
+    """An async wrapper around botocore's SQS or SNS client.
+
+    Each call has a time limit, is not retried, and raises only walferry's errors.
 
     Args:
         settings: those of the sink.
@@ -79,7 +81,10 @@ class Client:
             raise
 
     def error(self, method: str, address: Address, said: Mapping[str, str]) -> CdcError:
-        """Translate the ``Code`` and ``Message`` of a failed request or entry."""
+        """Return the walferry error for a failed AWS request or batch entry.
+
+        ``said`` has the ``Code`` and ``Message`` of the response.
+        """
         action = method.removesuffix("_batch").title().replace("_", "")
         error = error_of(
             said.get("Code") or "",

@@ -74,7 +74,7 @@ class Invalid(Declined):
 
 
 def error_of(code: str, detail: str, *, action: str, subject: str) -> CdcError:
-    """Describe the failure of a request, or of one of its entries.
+    """Return the walferry error for a failed AWS request or batch entry.
 
     Args:
         code: the error code, or the HTTP status if there is none.

@@ -72,11 +72,12 @@ def message_of(event: Event, relay: str, *, is_fifo: bool) -> Message:
 
 
 def deduplication_id(event: Event, relay: str) -> str:
-    """Return an id that only a resend of the same event has.
+    """Return a ``MessageDeduplicationId`` that only resends of this event share.
 
     AWS acknowledges and discards a message whose id it has seen in the last five
-    minutes. The event's id alone would lose a replay, or another table's event with the
-    same number. So the hash covers the content, with its position or ``cdc.replay``.
+    minutes. With the event's id alone, AWS would also discard a deliberate replay, or
+    another table's event with the same id. So this hashes the event's content,
+    including its ``cdc.position`` or ``cdc.replay`` header.
     """
     headers = [pair for pair in event.headers if pair[0] not in _MAY_CHANGE_ON_RESEND]
     digest = sha256(ascii((relay, event.topic, event.key, headers)).encode())
@@ -90,7 +91,11 @@ def _group_id(event: Event) -> str:
 
 
 def _body(payload: bytes | None) -> tuple[str, str]:
-    """Return the body, and its ``cdc.encoding`` unless it is the payload itself."""
+    """Return a payload as text that AWS accepts, and the name of the encoding used.
+
+    The name, sent as ``cdc.encoding``, is ``base64``, ``null`` or ``empty``. It is an
+    empty string if the payload is sent unchanged.
+    """
     if not payload:
         return "null", "null" if payload is None else "empty"
     text = payload.decode(errors="surrogateescape")

@@ -56,7 +56,9 @@ class _TooLarge(RecordRefused):
 
 
 class AwsSender(Sender):
-    """Delivers an event when a batch response lists it as successful.
+    """The base class of the SQS and SNS sinks, which send events in batch requests.
+
+    An event counts as delivered once a response lists it as successful.
 
     Attributes:
         noun: ``queue`` or ``topic``.
@@ -130,7 +132,11 @@ class AwsSender(Sender):
     def order_scope(
         self, topic: str, headers: Sequence[tuple[str, bytes | None]]
     ) -> str:
-        """Keep a key's order across all outbox topics that share its message group."""
+        """Return the name of the AWS queue or topic within which a key stays ordered.
+
+        Several outbox topics may map to it, and their events with the same key then
+        share a message group.
+        """
         del headers
         try:
             return self._route.address_of(topic).name
@@ -138,7 +144,10 @@ class AwsSender(Sender):
             return topic
 
     async def send(self, event: Event) -> None:
-        """Send an event, without its auto-detected headers if it only fits that way."""
+        """Send an event; if it is too large, retry without its optional headers.
+
+        The optional headers are those from an auto-detected headers column.
+        """
         try:
             await self._batcher.send(*self._sendable(event))
         except _TooLarge as exc:
@@ -213,7 +222,11 @@ class AwsSender(Sender):
         return MAX_BYTES
 
     async def _probe(self, client: Client) -> None:
-        """Raise if no request can succeed; a single destination may be missing."""
+        """Raise if AWS is unreachable or refuses the credentials.
+
+        An error that may affect only one queue or topic, such as its absence, is
+        ignored.
+        """
         try:
             await self._attributes(client, self._route.example())
         except (Unreachable, BadCredentials):

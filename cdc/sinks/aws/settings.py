@@ -71,12 +71,15 @@ class AwsSettings(Group):
 
     @property
     def endpoint(self) -> str | None:
-        """The configured endpoint, or the server in a queue URL that is not AWS's."""
+        """The endpoint URL to pass to botocore; None for its default.
+
+        It is ``endpoint_url``, or else the server of a queue URL outside AWS.
+        """
         example = self.route.example()
         return self.endpoint_url or ("" if example.region else example.origin) or None
 
     def location(self) -> Location:
-        """Return what tells this destination from others."""
+        """Identify the destination by its endpoint, region, account and name."""
         example = self.route.example()
         parts = self.endpoint, example.region or self.region, example.account
         return Location(" ".join(filter(None, parts)), example.name)

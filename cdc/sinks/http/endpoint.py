@@ -40,7 +40,10 @@ class Endpoint:
     query: str
 
     def target_of(self, event: Event) -> str:
-        """Return path and query; raise RecordRefused if a value escapes the path."""
+        """Return the URL's path and query, with placeholders filled in from the event.
+
+        Raises RecordRefused if that makes a path segment empty, ``.`` or ``..``.
+        """
         path = self.path
         if "{" in path:
             path = "/".join(_segment(segment, event) for segment in path.split("/"))

@@ -45,7 +45,7 @@ def is_generated(field: str) -> bool:
 def headers_of(
     event: Event, *, content_type: str, idempotency_key: bool
 ) -> list[tuple[str, str]]:
-    """Return the headers that are the same in every attempt."""
+    """Return an event's HTTP headers, except those that may vary between attempts."""
     event_id = _webhook_id(event)
     headers = [
         ("webhook-id", event_id),
@@ -76,10 +76,12 @@ def headers_of(
 def _with_exact(
     headers: list[tuple[str, str]], event: Event, at: int
 ) -> list[tuple[str, str]]:
-    """Repeat, inside one header, those whose names would not arrive as they are.
+    """Add ``walferry-headers``, which preserves header names that HTTP would alter.
 
-    HTTP ignores case, and nginx, gunicorn and Django drop a name with an underscore.
-    Other servers merge it with its hyphenated twin, so that one is repeated too.
+    It is inserted at index ``at``, and repeats the affected event headers as a query
+    string. HTTP ignores case, and nginx, gunicorn and Django drop a name with an
+    underscore. Other servers merge ``a_b`` with ``a-b``, so both are repeated. If the
+    result is too large, the separate copies are left out.
     """
     own = [(name, value) for name, value in event.headers if value is not None]
     fragile = {_folded_field(name) for name, _ in own if not _field(name)[1]}
@@ -129,7 +131,10 @@ def _webhook_id(event: Event) -> str:
 
 @lru_cache(maxsize=MAX_HEADERS)
 def _field(name: str) -> tuple[str, bool]:
-    """Return a header's name in HTTP, and whether it reaches any receiver intact."""
+    """Return an event header's HTTP name, and whether all servers preserve that name.
+
+    Upper-case letters and underscores, for example, may not survive.
+    """
     if name.lower() in _STANDARD:
         return name.lower(), True
     return quote(_prefixed(name), ""), bool(_IS_PORTABLE(name))

@@ -71,7 +71,7 @@ def statuses(text: str) -> frozenset[int]:
 
 
 def _status_text(value: Any) -> Any:
-    """Accept a number or a list, in TOML or as JSON text."""
+    """Turn a status code, or a TOML or JSON list of them, into comma-separated text."""
     return str(value).strip().strip("[]").replace("'", "").replace('"', "")
 
 

@@ -64,7 +64,7 @@ def from_settings(
 
 
 class HttpSink(Sender):
-    """Delivers an event when the endpoint responds with a 2xx status."""
+    """Sends each event as an HTTP request; a 2xx response counts as delivered."""
 
     _client: Client
 

@@ -146,7 +146,10 @@ def _record(line: bytes) -> tuple[str, bytes | None] | None:
 
 
 def _long(part: bytes, file: BinaryIO) -> tuple[str, bytes | None] | None:
-    """Finish reading a long line, copying its document only once.
+    """Read the rest of a line that starts with ``part``; return its key and document.
+
+    Returns None for a line torn by a crash. The document may be large, so it is copied
+    only once.
 
     Raises EOFError if the line is unterminated.
     """

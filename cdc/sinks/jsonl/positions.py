@@ -83,7 +83,10 @@ class SidecarPositions(DiskWork):
         ]
 
     async def newest_published(self) -> str:
-        """Return the greatest position among the last lines and the parked events."""
+        """Return the highest ``cdc.position`` header written so far; empty if unknown.
+
+        It is taken from the end of the events file, and from the parked events.
+        """
         entries = await self._in_thread(lambda: _entries(self._path))
         relays = {name.removesuffix("+added") for name in entries}
         if len(relays) != 1:

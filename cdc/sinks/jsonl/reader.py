@@ -22,7 +22,9 @@ _READ_BYTES: Final = 1 << 20
 
 
 class JsonlReadBack(RecordReader):
-    """Reads the file from its beginning each time. Offsets are line numbers.
+    """Reads published events back from the JSON lines file.
+
+    Each read starts at the beginning of the file. Offsets are line numbers.
 
     Args:
         path: the events file. A missing file counts as empty.
@@ -44,7 +46,10 @@ class JsonlReadBack(RecordReader):
     async def scan(
         self, since_ms: Mapping[str, int]
     ) -> AsyncGenerator[tuple[str, list[Record]], None]:
-        """Read the file once for all topics."""
+        """Yield (topic, records) chunks for several topics in one pass over the file.
+
+        ``since_ms`` maps each wanted topic to the earliest timestamp to include.
+        """
         async with aclosing(self._events()) as chunks:
             async for events in chunks:
                 by_topic: dict[str, list[Record]] = {}
@@ -57,7 +62,7 @@ class JsonlReadBack(RecordReader):
                     yield found
 
     async def retained(self, topic: str) -> Retained:
-        """Report that nothing has expired."""
+        """Report whether the file exists; its records never expire."""
         del topic
         return Retained(exists=self._path.is_file())
 

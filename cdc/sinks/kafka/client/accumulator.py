@@ -55,10 +55,11 @@ class _Partition:
     """The unacknowledged batches of a partition, oldest first.
 
     Attributes:
-        sent: the request of each batch in flight, and what ``known_until`` becomes when
-            it is acknowledged.
+        sent: for each batch in flight, its request and the value that ``known_until``
+            gets when the batch is acknowledged.
         leader: the broker that got the latest batch.
-        known_until: until then, that broker has the producer's state.
+        known_until: the time until which that broker is sure to remember our sequence
+            numbers, so that several batches can be in flight without being reordered.
 
     """
 
@@ -104,14 +105,22 @@ class Accumulator:
         return bool(self._waiting)
 
     def batch_limit(self, topic: str, limit_bytes: int) -> int:
-        """Lower a batch size limit slightly, if one more batch then fits a request."""
+        """Return ``limit_bytes``, reduced to leave room for a request's overhead.
+
+        One more full batch then fits in a request. The limit stays as it is if it would
+        have to shrink by 10% or more.
+        """
         count = max(1, self._request_bytes // limit_bytes)
         share = (self._request_bytes - _HEADROOM_BYTES) // count
         fitted = share - len(topic) - _FRAMING_BYTES
         return min(limit_bytes, fitted) if fitted > 0.9 * limit_bytes else limit_bytes
 
     def is_full(self, place: TopicPartition | None = None) -> bool:
-        """Return whether enough is queued, for one partition or in total."""
+        """Return whether a partition's queue is full.
+
+        Without ``place``, return whether all queues together have reached their size
+        limit.
+        """
         if place is not None:
             return len(self._partitions[place].queued) >= MAX_IN_FLIGHT
         sizes = [batch.size_bytes or batch.size() for batch in self._queued()]
@@ -170,16 +179,21 @@ class Accumulator:
         return batch
 
     def acknowledge(self, place: TopicPartition, *, enforces_order: bool) -> None:
-        """Remove a partition's oldest batch in flight."""
+        """Remove a partition's oldest batch in flight, which the broker has stored.
+
+        ``enforces_order`` says that the broker checks sequence numbers, so that several
+        batches may now be in flight at once.
+        """
         partition = self._partitions[place]
         _, until = partition.sent.pop(0)
         partition.known_until = until if enforces_order else -math.inf
 
     def requeue(self, failed: RecordBatch) -> list[RecordBatch]:
-        """Requeue a batch and those sent after it, and mute their partition.
+        """Requeue a failed batch and those sent after it; return them in order.
 
-        They are removed from their requests, since a response after a failure says
-        nothing about the batch itself. Returns them in order.
+        Their partition sends nothing until :meth:`unmute`. They are removed from their
+        requests, so that the responses are ignored: a later batch may be refused only
+        because the earlier one failed.
         """
         place = failed.place
         partition = self._waiting[place] = self._partitions[place]

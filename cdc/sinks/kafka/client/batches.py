@@ -111,7 +111,7 @@ class RecordBatch(Records):
         return None if event_id is None else event_id.decode(errors="replace")
 
     def position(self, index: int | None) -> str:
-        """Return a record's event reference (position or id); empty if unknown.
+        """Return the ``cdc.position`` or id that names a record; empty if unknown.
 
         See :func:`reference_of` for the format. ``index`` may be None if the batch has
         only one record.
@@ -122,7 +122,7 @@ class RecordBatch(Records):
         return reference_of(headers) if headers else ""
 
     def positions(self, indexes: Collection[int]) -> list[str]:
-        """Return the event reference (position or id) of each of these records."""
+        """Return the ``cdc.position`` or id that names each record at these indexes."""
         records = enumerate(MemoryRecords(bytes(self.data)).next_batch() or ())
         return [
             reference_of(record.headers)
@@ -192,8 +192,9 @@ def pack(  # noqa: PLR0913 - the limits are keywords
         topic: the destination topic. An event that is too old for the topic is
             timestamped with ``now_ms`` instead.
         new_batch: creates an empty batch for a partition.
-        batches: the batch that takes further records, by partition. New ones are added
-            after they are yielded; meanwhile the caller may remove any other.
+        batches: each partition's open batch, which is filled first. A new batch is
+            added here after it is yielded. During a yield, the caller may remove any
+            other.
         max_record_bytes: an event is rejected if a batch of it alone would be larger.
         now_ms: the time of publishing.
         clock_limit_ms: an event whose timestamp differs from ``now_ms`` by more than
@@ -225,8 +226,9 @@ def pack(  # noqa: PLR0913 - the limits are keywords
 def _accepted(event: Event, batch: RecordBatch, topic: Topic, max_bytes: int) -> Event:
     """Validate the first event of a batch, before its payload is copied.
 
-    Returns the event, without its auto-detected headers if it only fits without them.
-    Raises RecordRefused if it is too large or names a missing partition.
+    Returns the event to send. Headers from an auto-detected headers column are dropped
+    if that makes an oversized event fit. Raises RecordRefused if it is too large or
+    names a missing partition.
     """
     if batch.partition >= topic.partitions:
         raise PartitionMissing(

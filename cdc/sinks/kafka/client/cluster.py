@@ -83,7 +83,9 @@ _WITH_REPLICA: Final = 11
 
 
 class KafkaClient:
-    """Connections to a cluster. It can be entered repeatedly.
+    """A Kafka client for metadata, topic creation and reading ranges of offsets.
+
+    It is connected inside ``async with``, and can be entered again afterwards.
 
     Every call raises SinkDenied if an ACL is missing, and SinkUnavailable on a timeout.
 

@@ -89,7 +89,12 @@ class Superseded(SinkUncertain):
 
 
 class AppendUnverified(SinkUncertain):
-    """After the fence, a broker's response does not fit a new append."""
+    """After the fence, a broker's response does not fit a new append.
+
+    This is checked in partitions where earlier producers were fenced. The broker either
+    rejected the batch's sequence number, or acknowledged it below the known log end,
+    and so may have dropped it as a duplicate.
+    """
 
     hint = (
         "unacknowledged events are resent. If the topic was recreated or truncated,"

@@ -48,7 +48,9 @@ class Batch(NamedTuple):
 
 
 def unaborted_records(data: bytes, start: int) -> tuple[list[Any], int] | None:
-    """Return the records and next offset of a fetch without aborted transactions.
+    """Decode fetched data; return its records from ``start`` and the next offset.
+
+    The response must list no aborted transactions, since none are filtered out.
 
     This fast path avoids creating a ConsumerRecord per record. It returns None for
     unusual data, which the caller then passes to aiokafka.

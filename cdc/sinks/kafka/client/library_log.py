@@ -37,6 +37,6 @@ def is_logged(record: logging.LogRecord) -> bool:
 
 
 def install_log_filter() -> None:
-    """Install the filter; calling it again changes nothing."""
+    """Filter debug and repeated messages out of aiokafka's log; this is idempotent."""
     for name in _LOGGERS:
         logging.getLogger(name).addFilter(is_logged)

@@ -39,14 +39,14 @@ _PARTITION: Final = struct.Struct("!ihqqqih")
 
 
 class Response(NamedTuple):
-    """The fields of the library's ``ProduceResponse_v8``."""
+    """A Produce response, with the same fields as aiokafka's ``ProduceResponse_v8``."""
 
     topics: list[tuple[str, list[tuple[Any, ...]]]]
     throttle_time_ms: int
 
     @classmethod
     def decode(cls, data: BytesIO) -> Any:
-        """Decode a response; one with error details is left to the library."""
+        """Decode a Produce v8 response; use aiokafka if it has error details."""
         start, read, topics = data.tell(), data.read, []
         for _ in range(*_INT32.unpack(read(4))):
             name = read(*_INT16.unpack(read(2))).decode()
@@ -66,7 +66,7 @@ class _Header(NamedTuple):
 
 
 class _Pending(NamedTuple):
-    """What a connection needs to know of a request to parse its response."""
+    """Stands in for a request in aiokafka's connection, to parse the response."""
 
     RESPONSE_TYPE: Any
 

@@ -65,9 +65,10 @@ _CHECK_LIMIT_S: Final = 5.0
 
 @dataclass(slots=True)
 class _Broker:
-    """The requests in flight to a broker. Each prompt response allows one more.
+    """Counts and limits the requests in flight to one broker.
 
-    ``progress_at`` is the loop time of its last response, plus the throttle time.
+    Each fast response raises ``limit`` by one, up to five, and a slow one resets it to
+    one. ``progress_at`` is the loop time of the last response, plus its throttle time.
     """
 
     in_flight: int = 0
@@ -166,9 +167,9 @@ class Producer(KafkaClient):
     async def submit(self, batch: RecordBatch, answered: Answered) -> None:
         """Queue a batch; ``answered`` is later called with its base offset or error.
 
-        The caller must call :meth:`halt` once the batch is past its :meth:`deadline`,
-        which also ends every wait for room. Raises SinkUncertain after
-        :meth:`fail_queued`.
+        This waits while the partition's queue is full. The caller enforces the timeout
+        by calling :meth:`halt` once the batch is past its :meth:`deadline`; halting
+        also ends that wait. Raises SinkUncertain after :meth:`fail_queued`.
         """
         await self.wait_for_room(batch.place)
         if self._is_abandoned:
@@ -183,10 +184,11 @@ class Producer(KafkaClient):
         return self.waits_since(batch) + self.settings.delivery_timeout_s
 
     def waits_since(self, batch: RecordBatch) -> float:
-        """Return the loop time of a batch's submission, or of any later progress.
+        """Return the loop time from which a batch's delivery timeout counts.
 
-        An acknowledgement in its partition is progress. So are its leader's responses
-        and their throttle times, while the batch merely waits for its turn.
+        The timeout starts at submission, and restarts with each acknowledgement in the
+        batch's partition. Unless that partition is being retried, it also restarts
+        after each response of its leader, once the throttle time has passed.
         """
         place = batch.place
         since = max(batch.waits_since, self._progress_at.get(place, -math.inf))
@@ -208,7 +210,11 @@ class Producer(KafkaClient):
         return self.quota.is_limiting(self._clock())
 
     async def wait_for_budget(self) -> int:
-        """Wait until half of the quota's budget is free, and return that many bytes."""
+        """Wait until a throttled producer may send more; return how many bytes.
+
+        Under a broker quota, unacknowledged bytes are limited to a budget. This waits
+        until at most half of it is in use, and returns half of the budget.
+        """
         while True:
             half = self.quota.budget_bytes(self._clock()) // 2
             pending = sum(batch.size_bytes or batch.size() for batch in self._answers)

@@ -23,7 +23,7 @@ _NOTICEABLE_S: Final = 1.0
 
 
 class _RecentSum:
-    """The sum of the amounts whose time is at most ``WINDOW_S`` ago."""
+    """A sum over a sliding window of the last ``WINDOW_S`` seconds."""
 
     def __init__(self) -> None:
         self._by_second: dict[int, float] = {}
@@ -44,7 +44,7 @@ class _RecentSum:
 
 
 class Quota:
-    """What recent produce responses have shown about a quota.
+    """Tracks recent throttling and throughput, to pace a producer under a quota.
 
     Attributes:
         throttled_until: when the last throttle time of any broker ends.

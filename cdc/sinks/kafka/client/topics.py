@@ -216,10 +216,10 @@ class TopicDirectory:
             await self._remember(usable)
 
     async def _described(self, names: Collection[str]) -> dict[str, bool]:
-        """Return whether each topic is writable, omitting those known to be missing.
+        """Fetch metadata; return whether each topic is writable, omitting missing ones.
 
-        ``reasons`` can be displayed at any time, so an old entry is kept until there is
-        a new one to replace it.
+        This also updates ``reasons``, which says why a topic cannot be used. It may be
+        displayed at any time, so an old entry is kept until a new one replaces it.
         """
         answer = await self._client.ask(lambda _: TopicsRequest(names))
         found = {}
