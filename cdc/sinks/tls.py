@@ -30,9 +30,10 @@ class TlsFiles(Protocol):
 def tls_context(
     files: TlsFiles, prefix: str, error: type[CdcError] = SettingsError
 ) -> ssl.SSLContext:
-    """Load the certificates, or raise ``error`` with the setting's name.
+    """Build a client TLS context from the certificate files in the settings.
 
-    ``prefix`` is that of the group's variables, such as ``CDC_REDIS__``.
+    If a file is unusable, raises ``error`` with the name of its environment variable.
+    ``prefix`` is the start of that name, such as ``CDC_REDIS__``.
     """
     try:
         return client_context(

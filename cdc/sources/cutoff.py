@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class CutoffFilter(UntilFilter):
-    """Ends the stream at the cutoff, and tracks what was published until then.
+    """Ends a slot's stream at a cutoff LSN, and tracks where polling must take over.
 
     ``cut`` holds a Postgres snapshot, and the cutoff LSN that was read just after it. A
     transaction that commits between those two moments is streamed, although the
@@ -46,7 +46,11 @@ class CutoffFilter(UntilFilter):
         return Visibility.parse(self._cut.snapshot).including(self._unseen)
 
     def begin(self, transaction: Begin) -> None:
-        """Record a transaction that precedes the cutoff but is not in the snapshot."""
+        """Note a streamed transaction, so that polling does not publish it again.
+
+        It needs noting only if it commits before the cutoff LSN, but is not visible in
+        the snapshot that was taken just before that LSN was read.
+        """
         super().begin(transaction)
         if not self.is_reached and not self._cut.shows(transaction.xid):
             self._unseen.add(transaction.xid)

@@ -106,7 +106,12 @@ class Destroy:
     async def _connect(
         self, stack: AsyncExitStack, teardown: Teardown, *, with_lock: bool
     ) -> PooledConnection | None:
-        """Connect as polling does, which works for every role and through a pooler."""
+        """Connect to the source database; return None if it is gone or unreachable.
+
+        ``with_lock`` also takes the relay's lock. Raises SlotBusy if the relay is
+        running. The connection is an ordinary one, which works for every role and
+        through a pooler.
+        """
         config = self._polling
         try:
             connection = await stack.enter_async_context(open_connection(config))

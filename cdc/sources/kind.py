@@ -30,13 +30,16 @@ if TYPE_CHECKING:
 class AutomaticRecovery(Recovery, Protocol):
     """A recovery that the relay runs by itself between two sessions.
 
-    An example is the resnapshot after a slot is lost. The recovery takes the relay's
-    lock, and stores positions under a leader term of its own.
+    An example is replacing a lost slot and publishing the missed rows from the table.
+    The recovery takes the relay's lock, and stores positions as a new leader would.
     """
 
     @property
     def term(self) -> int | None:
-        """Its leader term; None until it has stored a position."""
+        """The fencing number under which this recovery stores positions.
+
+        It increases with each new leader. None until a position has been stored.
+        """
         ...
 
 
@@ -77,20 +80,27 @@ class SourceKind(ABC):
     async def diagnose(
         self, positions: PositionStore, bounds: Mapping[str, str], *, skips: bool
     ) -> RecoveryAssessment:
-        """Find out whether the relay can continue; it may be running.
+        """Find out whether the relay can continue from its stored position.
 
-        ``bounds`` and ``skips`` are the operator's options for the recovery.
+        This is safe while the relay runs. ``bounds`` holds the options, such as
+        ``--since``, that select the rows to recover. ``skips`` is ``--skip-missing``.
         """
 
     @abstractmethod
     async def adopt(
         self, positions: PositionStore, accept_gap: Lsn | None
     ) -> list[str]:
-        """Run ``cdc adopt``, and return a line for each action."""
+        """Run ``cdc adopt``: make the stored position agree with the server.
+
+        Returns a line to print for each action.
+        """
 
     @abstractmethod
     async def accept_losses(self, positions: PositionStore) -> list[str]:
-        """Run ``cdc adopt --accept-losses`` under the relay's lock."""
+        """Clear the alarms for lost events, under the relay's lock.
+
+        This is ``cdc adopt --accept-losses``. Returns the lines to print.
+        """
 
     @abstractmethod
     async def replay_unproven(self, run: RowPublisher) -> Progress:

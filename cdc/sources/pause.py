@@ -24,10 +24,10 @@ _CHECK_S: Final = 0.2
 
 @asynccontextmanager
 async def relays_paused(config: RelayConfig) -> AsyncIterator[None]:
-    """Make the leader drain, and keep every relay from leading during the block.
+    """Make the leader finish its sends and step down; let none lead during the block.
 
-    A relay that does not give way in time, such as one of an earlier release, is left
-    to the command, which then cannot get the lock.
+    If the leader does not step down in time, as with an earlier release, the block runs
+    anyway. The caller then fails when it tries to take the leader lock.
     """
     # Polling's lock works for every role, and through a pooler.
     async with open_connection(config) as one, open_connection(config) as other:

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RecoverRequest:
-    """The operator's options.
+    """The command-line options of ``cdc recover``.
 
     Attributes:
         bounds: ``since`` or ``all``; empty to start from the stored position.
@@ -75,7 +75,7 @@ class RecoveryPlan:
 
     @property
     def counts(self) -> Progress:
-        """The rows that the steps read or, with ``skips``, leave."""
+        """The counts of the rows that the recovery would read, or skip if ``skips``."""
         if Step.REPLAY in self.steps:
             return self.missing.plus(self.unproven)
         return self.missing
@@ -167,7 +167,11 @@ class Recover:
         return self._with_rejected_event(found)
 
     def _with_rejected_event(self, found: RecoveryAssessment) -> RecoveryAssessment:
-        """Refuse, or skip, if the relay has stopped at an event that it cannot send."""
+        """Adjust ``found`` if the relay has stopped at an event that it cannot send.
+
+        With ``--skip-missing`` and a slot, the result says to skip that event's
+        transaction. Otherwise such a stop raises OperatorNeeded.
+        """
         stored = found.stored
         if found.reason or stored is None or (failed := stored.recovery.failed) is None:
             return found
@@ -228,7 +232,11 @@ class Recover:
     def _steps_left(
         self, plan: RecoveryPlan, found: RecoveryAssessment
     ) -> tuple[Step, ...]:
-        """Return the steps that are still needed; raise if the plan does not fit."""
+        """Return the recovery steps that the fresh diagnosis ``found`` still calls for.
+
+        Raises OperatorNeeded if the situation has changed so that ``plan`` no longer
+        applies.
+        """
         planned = plan.assessment.diagnosis
         now = replace(found.diagnosis, has_unproven=Step.REPLAY in plan.steps)
         steps = self._steps(replace(found, diagnosis=now))

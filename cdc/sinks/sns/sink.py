@@ -17,7 +17,10 @@ if TYPE_CHECKING:
 
 
 class SnsSink(AwsSender):
-    """Publishes to existing topics. A new one would discard events until subscribed."""
+    """Publishes events to existing SNS topics.
+
+    It never creates a topic, because SNS discards events until a topic has subscribers.
+    """
 
     noun = "topic"
     batch_method = "publish_batch"

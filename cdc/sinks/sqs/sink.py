@@ -32,7 +32,7 @@ _HIGH_THROUGHPUT_FIFO: Final = {
 
 
 class SqsSink(AwsSender):
-    """Sends an event to its topic's queue, and a task to the queue that it names."""
+    """Sends an event to its topic's queue, and a Celery task to the queue it names."""
 
     noun = "queue"
     batch_method = "send_message_batch"
@@ -59,7 +59,7 @@ class SqsSink(AwsSender):
         return [f"created queue {response['QueueUrl']}"]
 
     async def check_queue(self, name: str) -> CheckResult:
-        """Check that a queue exists, and keeps order."""
+        """Check that a queue exists, and that it is a FIFO queue, which keeps order."""
         address = _given(name)
         with closing(self._new_client()) as client:
             result = await self._check_address(client, address)
@@ -67,14 +67,21 @@ class SqsSink(AwsSender):
         return self._unordered(name) if is_unordered else result
 
     def ordering_key(self, event: Event) -> tuple[str, bytes] | None:
-        """Order tasks by their message group, since each has a key of its own."""
+        """Return the key shared by the events that must stay in order with this one.
+
+        For a Celery task on a FIFO queue, that is its queue and message group. The
+        event's own key would not do, because it differs for every task.
+        """
         with suppress(ValueError):  # reported by send()
             if (task := task_of(event)) and task.address.is_fifo:
                 return task.address.name, task.group_id.encode()
         return super().ordering_key(event)
 
     def failure_scope(self, event: Event) -> str:
-        """Tell tasks apart by their queue, since all have the same topic."""
+        """Return the name under which send failures of this event are grouped.
+
+        For a Celery task, that is its queue, since all tasks have the same topic.
+        """
         with suppress(ValueError):
             if task := task_of(event):
                 return task.address.name
@@ -100,7 +107,10 @@ class SqsSink(AwsSender):
         return dict(response.get("Attributes", {}))
 
     async def _url(self, client: Client, address: Address) -> str:
-        """Return a queue's URL. It is a parameter: requests go to the endpoint."""
+        """Return a queue's URL, looking it up if only its name or ARN is known.
+
+        The URL is only passed as ``QueueUrl``; requests go to the client's endpoint.
+        """
         if address.origin:
             return address.text
         if address not in self._urls:

@@ -81,7 +81,10 @@ def _attribute(stored: dict[str, str]) -> tuple[dict[str, str | bytes], int]:
 
 
 def task_of(event: Event) -> Task | None:
-    """Return None for an ordinary event; raise ValueError for an unusable task."""
+    """Return the Celery task that an event carries; None for an ordinary event.
+
+    Raises ValueError if the task is malformed, or meant for another broker.
+    """
     if PREBUILT_HEADER not in dict(event.headers):
         return None
     header = _Header.of(event)

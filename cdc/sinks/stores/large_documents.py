@@ -35,7 +35,11 @@ async def write(
     table: sql.Identifier,
     connection: Connection,
 ) -> None:
-    """Replace the documents of these keys, in order, in the open transaction."""
+    """Replace the table's rows for the keys of ``documents``, with a chunked COPY.
+
+    Runs in the caller's transaction, under the advisory lock ``lock``. The rows are
+    inserted in the order given.
+    """
     async with connection.cursor() as cursor:
         await cursor.execute(_LOCK, [lock])
         await cursor.execute(_DELETE.format(table, [*documents]))
@@ -47,7 +51,7 @@ async def write(
 
 
 async def read(number: int, table: sql.Identifier, connection: Connection) -> bytes:
-    """Return the document of a record; empty if it is gone."""
+    """Read the document in row ``number`` in chunks; empty if the row is gone."""
     query = _READ.format(table=table, number=number, size=_CHUNK_BYTES)
     out = io.BytesIO()
     async with connection.transaction(), connection.cursor(binary=True) as cursor:
@@ -58,7 +62,7 @@ async def read(number: int, table: sql.Identifier, connection: Connection) -> by
 
 
 def _binary_copy(documents: Mapping[str, bytes | None]) -> Iterator[bytes]:
-    """Encode rows as "Binary Format" under COPY in the Postgres manual specifies."""
+    """Yield the (key, document) rows in Postgres's binary COPY format, in chunks."""
     yield b"PGCOPY\n\xff\r\n\0" + bytes(8)
     for key, document in documents.items():
         name, size = key.encode(), -1 if document is None else len(document)

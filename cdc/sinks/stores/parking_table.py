@@ -61,7 +61,10 @@ DELETE FROM {} ended
 
 
 class TableParking(SourceTable):
-    """A parking place in the source database; see :class:`cdc.sinks.ParkingPlace`."""
+    """Keeps parked events, which await a retry, in a table of the source database.
+
+    See :class:`cdc.sinks.ParkingPlace`.
+    """
 
     name = "walferry_parked"
     check_name = "postgres.parked_table"

@@ -106,7 +106,9 @@ class Place(NamedTuple):
 
 
 class SourceTable:
-    """One state table. A subclass supplies its definition and queries.
+    """A table in the source database that holds positions or parked events.
+
+    A subclass supplies the table's definition and queries.
 
     Args:
         target: the database, which is connected to on first use.
@@ -300,7 +302,10 @@ class SourceTable:
     async def _transact(
         self, write: Callable[[sql.Identifier, Connection], Awaitable[None]]
     ) -> None:
-        """Like :meth:`_change`, for a write that takes several statements."""
+        """Run ``write`` in a transaction; raise if the server has restarted or changed.
+
+        Use this instead of :meth:`_change` for a write that takes several statements.
+        """
 
         async def guarded(connection: Connection) -> bool:
             async with connection.transaction("writing"):
@@ -402,13 +407,13 @@ def _guarded(changes: str) -> str:
 
 
 def tables_of(sink: Sink) -> list[SourceTable]:
-    """Return those stores of a sink that are tables in the source database."""
+    """Return a sink's position and parking stores, if they are Postgres tables."""
     stores: tuple[object, ...] = sink.positions, sink.parking
     return [store for store in stores if isinstance(store, SourceTable)]
 
 
 def setup_sql_of(sink: Sink, role: str) -> list[str]:
-    """Return the setup SQL for those stores of a sink that are tables."""
+    """Return the SQL that creates a sink's state tables and grants ``role`` access."""
     return [
         statement for table in tables_of(sink) for statement in table.setup_sql(role)
     ]

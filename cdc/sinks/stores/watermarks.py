@@ -27,7 +27,10 @@ _Watermark = TypeVar("_Watermark")
 
 
 class WatermarkPositions(TablePositions, Generic[_Watermark]):
-    """Adds a watermark and the sink's losses to the position, so one write stores all.
+    """A position store that also saves a watermark and lost topics in the same write.
+
+    The watermark records what the broker has acknowledged. Comparing it with the
+    broker's state later reveals whether the broker has lost events.
 
     Attributes:
         member: the watermark's name in the stored JSON object.
@@ -67,12 +70,15 @@ class WatermarkPositions(TablePositions, Generic[_Watermark]):
         return stored
 
     async def write(self, kept: StoredPosition) -> None:
-        """Wait for the next watermark, and store the position with it."""
+        """Store a position with a fresh watermark of what the broker has acknowledged.
+
+        A record under another name than this relay's is stored unchanged.
+        """
         async with self._turn:
             await (self._store if kept.name == self._relay else super().write)(kept)
 
     async def store_losses(self) -> None:
-        """Store newly detected losses immediately.
+        """Store the last position again now, if the broker has lost further events.
 
         A relay that is idle, or whose events wait, writes no position. `cdc status`
         would not see the losses, and a crash would erase them.

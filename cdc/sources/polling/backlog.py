@@ -39,11 +39,13 @@ class Backlog(NamedTuple):
 
 
 async def measure(state: PollState, acknowledged: int = 0) -> Backlog:
-    """Measure the backlog, whether or not the relay runs.
+    """Return the number of unacknowledged events, and the age of the oldest.
 
-    An event that is not in a poll yet is dated by its row's time column. It counts as
-    no older than the last poll, because it had not committed by then. Events
-    numbered below ``acknowledged`` are left out, even if the poll table still has them.
+    This works whether or not the relay runs.
+
+    A row that the relay has not polled yet is dated by its time column. It counts as no
+    older than the last poll, because it had not committed by then. Events numbered
+    below ``acknowledged`` are left out, even if the poll table still lists them.
     """
     ends = await state.polls.ends()
     if ends is None:

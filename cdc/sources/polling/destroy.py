@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 async def plan_removal(
     config: RelayConfig, relay: StoppedRelay, teardown: Teardown
 ) -> None:
-    """Add the relay's polls to a plan, if it has any."""
+    """Add the relay's rows in the poll table to what ``cdc destroy`` removes."""
     try:
         await _plan_polls(relay.connection, config, teardown)
     except PermissionDenied:

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
 
 class PollingSource(SourceKind):
-    """``CDC_SOURCE=polling``."""
+    """The source that queries the outbox periodically: ``CDC_SOURCE=polling``."""
 
     @override
     def session(

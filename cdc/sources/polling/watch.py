@@ -48,7 +48,7 @@ async def findings(
 
 
 class BacklogWatch:
-    """The :class:`~cdc.relay.monitoring.SourceWatch` of polling."""
+    """Monitors a polling relay's backlog, for alarms, metrics and the status page."""
 
     def __init__(self, config: RelayConfig, relay: Monitoring) -> None:
         self._config = config

@@ -44,7 +44,7 @@ if TYPE_CHECKING:
 
 
 class SlotSource(SourceKind):
-    """``CDC_SOURCE=slot``."""
+    """The source that reads the outbox from a replication slot: ``CDC_SOURCE=slot``."""
 
     _has_run = False
 

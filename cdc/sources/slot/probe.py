@@ -55,7 +55,10 @@ class SlotProbe:
     async def position(
         self, positions: PositionStore, *, stored_only: bool = False
     ) -> Position | None:
-        """Return the verified position; see :meth:`SourceProbe.position`."""
+        """Return the stored position, if any, after verifying it against the server.
+
+        See :meth:`SourceProbe.position` for ``stored_only``.
+        """
         async with inspect(self.config, positions) as state:
             known = state.position()
             if known is None:

@@ -52,7 +52,11 @@ def insert_prefix(oid: int) -> bytes:
 
 
 def rows_changed(poll: Poll, found: int) -> PollMismatch:
-    """Return the error for a poll whose events can no longer be numbered as before."""
+    """Return the error for a poll whose number of rows has changed to ``found``.
+
+    A poll is the batch of outbox rows that committed between two snapshots. Its events
+    are numbered consecutively, so an added or deleted row would shift their numbers.
+    """
     counts = (
         f"a poll counted {counted(poll.events, 'event')}, but the outbox now has"
         f" {found:,}"
@@ -110,7 +114,7 @@ class Rows(NamedTuple):
 
 
 class Framer:
-    """Wraps the rows of one poll in Begin and Commit messages.
+    """Wraps each transaction's polled rows in pgoutput Begin and Commit messages.
 
     Attributes:
         done: how many of the poll's events have been framed, or were acknowledged.
@@ -131,7 +135,11 @@ class Framer:
         self._index, self._span = None, span
 
     def frames(self, rows: Rows) -> list[bytes]:
-        """Return the next rows' messages; raise PollMismatch on a wrong count."""
+        """Return the rows' Insert messages, with a Begin and Commit per transaction.
+
+        Rows that were already returned or acknowledged are dropped. Raises PollMismatch
+        if the number of rows differs from the count that the poll recorded.
+        """
         poll, index, frames = self._poll, self._index, []
         first, at_us = poll.first, poll.at_us - _POSTGRES_EPOCH_US
         start, expected, before, after = self._span

@@ -65,7 +65,10 @@ class Transaction(NamedTuple):
 
 
 class Order:
-    """Counts a large poll, and then returns its transactions in order.
+    """Counts the rows between two snapshots, and sorts their transactions on disk.
+
+    It serves polls that are too large for one query. Transactions are ordered by their
+    highest ``seq``.
 
     Counting and reading can share one instance, so that the outbox is scanned only
     once. Call :meth:`close` when done; the instance can then be used again.
@@ -147,7 +150,7 @@ class _Sorter:
             await _result(self._inserting.popleft())
 
     async def flush(self) -> None:
-        """Wait until all parts are inserted."""
+        """Wait until the background inserts into the SQLite database have finished."""
         while self._inserting:
             await _result(self._inserting.popleft())
 

@@ -96,7 +96,7 @@ class PolledTable(NamedTuple):
 
     @property
     def polled(self) -> sql.Composed:
-        """Like :attr:`source`, without the omitted rows, and named ``r``."""
+        """The table as FROM item ``r``, without the partitions in ``omitted``."""
         if not self.omitted:
             return sql.SQL("{} AS r").format(self.source)
         # Any names and values in these conditions are already quoted.
@@ -142,7 +142,10 @@ class Outbox:
 async def describe(
     connection: Connection, tables: Sequence[Table], id_columns: Sequence[str] = ()
 ) -> Outbox:
-    """Read the columns of existing tables, whose id is in one of ``id_columns``."""
+    """Read the outbox tables' columns and sequences from the catalog.
+
+    The first of ``id_columns`` that a table has is taken as its event id column.
+    """
     oids = [table.oid or 0 for table in tables]
     sequences = await read_sequences(connection, oids)
     # The digest comes first, so that a concurrent change invalidates it.
@@ -269,7 +272,10 @@ async def count_in_steps(
     prev: Visibility,
     now: Visibility,
 ) -> tuple[int, int]:
-    """Like :func:`count_between`, for rows that are too many for one query."""
+    """Return how many rows committed between two snapshots, and their highest seq.
+
+    This uses several short queries, for when the rows are too many for one.
+    """
     count = max_seq = 0
     async for parts in list_transactions(connection, tables, prev, now):
         count += sum(part.events for part in parts)
@@ -280,7 +286,11 @@ async def count_in_steps(
 async def transactions_after(
     connection: Connection, rows: sql.Composable, done: int
 ) -> list[int]:
-    """Return the transactions of a poll's ``rows`` that end after ``done`` events."""
+    """Return the ids of the transactions with rows left after the first ``done`` rows.
+
+    ``rows`` is a query for outbox rows. They are counted in publishing order: by
+    transaction, with transactions ordered by their highest ``seq``.
+    """
     query = sql.SQL(_AFTER).format(rows=rows, done=int(done))
     return [txid for (txid,) in await connection.rows(query)]
 

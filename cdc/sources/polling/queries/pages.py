@@ -46,11 +46,9 @@ _SLICE: Final = sql.SQL(
 
 
 class Page(NamedTuple):
-    """Consecutive events of a poll: whole transactions, or a slice of one.
+    """Consecutive polled rows for one query: whole transactions, or a slice of one.
 
-    Attributes:
-        rows: returns the query that selects them from some of ``tables``.
-
+    ``rows`` builds the query that selects them from some of ``tables``.
     """
 
     span: Span
@@ -75,7 +73,10 @@ _NO_SLICE: Final = _Slice(0, 0, _LOWEST_SEQ, _LOWEST_SEQ - 1)
 
 
 class Pages:
-    """The pages of one poll. Call :meth:`close` when done.
+    """Splits a poll into pages, each small enough for one short query.
+
+    A poll is the batch of outbox rows that committed between two snapshots. Call
+    :meth:`close` when done.
 
     Pass the ``order`` that has counted the poll, if any, to save a scan.
 
@@ -223,7 +224,10 @@ class Pages:
     async def _measure(
         self, tables: Sequence[PolledTable], txid: str, low: int, size: int
     ) -> tuple[int, int]:
-        """Return the number of a transaction's next rows, and their highest seq."""
+        """Return the count and highest ``seq`` of a transaction's next ``size`` rows.
+
+        The rows start at ``seq`` ``low``.
+        """
         firsts = [
             _FIRST_ROWS.format(table=table.polled, txid=txid, low=low, size=size)
             for table in tables

@@ -79,11 +79,12 @@ async def selections(
 async def as_counted(
     connection: Connection, tables: Sequence[PolledTable], poll: Poll
 ) -> tuple[Sequence[PolledTable], int]:
-    """Return the tables as a poll saw them, and the poll's number of rows in them.
+    """Return ``tables`` without partitions attached after ``poll``, and the row count.
 
-    That is the first of the :func:`selections` that has as many rows as the poll
-    recorded. If none has, return the tables with all partitions, and their current
-    count.
+    A poll records how many rows committed between its two snapshots, but not which
+    partitions existed. So each guess from :func:`selections` is tried until one gives
+    the recorded count. If none does, the result is ``tables`` with all partitions, and
+    the number of rows that the poll selects from them now.
     """
     counts = []
     async with aclosing(selections(connection, tables, poll)) as candidates:

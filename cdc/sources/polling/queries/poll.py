@@ -57,7 +57,10 @@ REQUEUED: Final = Visibility(REQUEUED_TXID + 1, REQUEUED_TXID + 1)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Poll:
-    """One row of the poll table.
+    """The batch of outbox rows that committed between two snapshots.
+
+    It is recorded as one row of the poll table. Events are numbered consecutively
+    across polls, and these numbers take the place of LSNs.
 
     Attributes:
         first: the number of its first event.
@@ -96,7 +99,7 @@ class Poll:
 
     @property
     def sample(self) -> TransactionSample:
-        """The poll's snapshot and end, in the form that the stored position keeps.
+        """The poll's snapshot and next event number, for the relay's stored position.
 
         Once all events below :attr:`end` are acknowledged, every transaction that the
         snapshot shows is published.
@@ -107,10 +110,10 @@ class Poll:
 
     @property
     def is_settled(self) -> bool:
-        """Whether every event polled so far has a txid below this snapshot's xmin.
+        """Whether every row polled so far has a txid below this poll's snapshot xmin.
 
-        If not, pruning cannot count all of them as published until there is another
-        poll.
+        Retention counts only rows below that xmin as published. If this is False,
+        another poll is needed, even an empty one, before all of them can be pruned.
         """
         return not self.events or not self.now.running
 
@@ -119,7 +122,11 @@ class Poll:
         return name in self.tables or oid in self.tables.values()
 
     def next_number(self, timeline: int) -> int:
-        """Return the next poll's first event number, which jumps on a new timeline."""
+        """Return the number of the next poll's first event.
+
+        On a new Postgres timeline the number jumps ahead, to avoid numbers that the old
+        primary may have used.
+        """
         if timeline == self.timeline or not self.timeline:
             return int(self.end)
         steps = self.end // TIMELINE_STEP + max(1, timeline - self.timeline)

@@ -154,7 +154,11 @@ def start_statement(table: TableName, config: RelayConfig) -> str:
 
 
 class PollTable:
-    """The polls of one relay, from the last acknowledged one to the newest."""
+    """Reads and writes one relay's rows in ``walferry_poll``, one row for each poll.
+
+    A poll is the batch of outbox rows that committed between two snapshots. The table
+    keeps them from the last acknowledged one to the newest.
+    """
 
     def __init__(
         self, connection: PooledConnection, table: TableName, relay: str
@@ -225,11 +229,12 @@ class PollTable:
         even_empty: bool = False,
         count: _Count | None = None,
     ) -> Poll | None:
-        """Record what has committed since the newest poll; None if nothing has.
+        """Record the rows committed since poll ``last`` as a new poll, and return it.
 
-        ``count`` counts a poll that is too large for one query.
+        Returns None if there are no such rows, unless ``even_empty`` is set. ``count``
+        counts the rows if they are too many for one query.
 
-        Raises TableAltered, or StreamLost if ``last`` is no longer the newest.
+        Raises TableAltered, or StreamLost if ``last`` is no longer the newest poll.
         """
         count = count or partial(count_in_steps, self.connection)
         while True:
@@ -258,7 +263,11 @@ class PollTable:
         *,
         even_empty: bool,
     ) -> Sequence[Any]:
-        """Run ``_APPEND``, after counting in steps if need be; return its row."""
+        """Try once to record a new poll; return the result row of ``_APPEND``.
+
+        That statement normally counts the new outbox rows itself. If they are too many,
+        or it times out, they are counted with ``count`` and it runs again.
+        """
 
         async def record(**counted: Any) -> Sequence[Any]:
             query = self._query(
@@ -302,7 +311,11 @@ class PollTable:
     async def _count_large_poll(
         self, last: Poll, outbox: Outbox, count: _Count
     ) -> dict[str, Any]:
-        """Count in steps what has committed; return the values for ``_APPEND``."""
+        """Count the rows committed since poll ``last``, in several short queries.
+
+        Returns the count, snapshot and times as parameters for ``_APPEND``, the
+        statement that records the new poll.
+        """
         query = sql.SQL(_NOW).format(partitions_digest(outbox.tables))
         ((text, at, started, self._partitions),) = await self.connection.rows(query)
         now = Visibility.parse(text)
@@ -358,7 +371,7 @@ class PollTable:
         )
 
     async def remove_relay(self) -> None:
-        """Delete all polls and receipts of the relay."""
+        """Delete the relay's recorded polls, and its hashes of the rows it has read."""
         query = self._query(
             "DELETE FROM {table} WHERE name IN ({name}, {receipts})",
             receipts=NAME_PREFIX + self._relay,

@@ -103,16 +103,20 @@ _MAX_RUNNING: Final = 200
 
 @dataclass(frozen=True, slots=True)
 class ReceiptStore:
-    """The receipts of one relay, in the poll table ``polls``."""
+    """Writes and deletes one relay's receipts, which are kept in the table ``polls``.
+
+    A receipt is a stored hash that proves that polling has read a row.
+    """
 
     polls: TableName
     relay: str
 
     async def add(self, connection: Connection, page: Page) -> bool:
-        """Commit receipts (row hashes) for a page of a poll, before it is read.
+        """Commit a receipt for each row of ``page``, just before the rows are fetched.
 
-        Returns False for a page that has gained or lost rows. It gets no receipts,
-        since reading it will fail.
+        A receipt is a stored hash that proves that polling has read a row. Returns
+        False, and writes none, if the page has gained or lost rows since it was
+        counted, because fetching it will fail.
         """
         rows = page.rows([_with_receipt(table) for table in page.tables])
         is_whole = sql.SQL("(SELECT sum(events) FROM blocks) = {}").format(
@@ -143,9 +147,10 @@ class ReceiptStore:
             await connection.run(query.format(receipt(table.id_column), rows, insert))
 
     async def covering_ended(self, connection: Connection) -> Receipts:
-        """Return the bounds for a backfill: the transactions that have ended by now.
+        """Return the xid bounds of the transactions that have ended by now.
 
-        The backfill will write receipts for the rows of those transactions.
+        :meth:`backfill` later gives each row of those transactions a receipt, a stored
+        hash that marks the row as read.
         """
         ((since, running),) = await connection.rows(_ENDED, [_MAX_RUNNING])
         if len(running) == _MAX_RUNNING:
@@ -159,10 +164,11 @@ class ReceiptStore:
         receipts: Receipts,
         polled: Visibility,
     ) -> AsyncIterator[int]:
-        """Write receipts for existing rows, in steps; yield each step's row count.
+        """Mark existing rows as read, in batches; yield the number scanned in each.
 
-        ``receipts`` says which transactions' rows get one. The scan covers the rows
-        that the snapshot ``polled`` shows.
+        The mark is a receipt, a stored hash of the row. ``receipts`` says which
+        transactions' rows get one. The scan covers the rows that the snapshot
+        ``polled`` shows.
         """
         tables = [_with_receipt(table) for table in tables]
         insert = self._insert(predates(receipts))
@@ -174,9 +180,11 @@ class ReceiptStore:
     async def sweep(
         self, connection: Connection, tables: Sequence[PolledTable]
     ) -> AsyncIterator[bool]:
-        """Delete the blocks of receipts whose transactions have no rows, oldest first.
+        """Delete the receipts (row hashes) of deleted outbox rows, oldest first.
 
-        Yields between steps whether the last one deleted any.
+        Receipts are stored in blocks. A block is deleted once the outbox has no row in
+        its range of transaction ids. Between batches, yields whether the last batch
+        deleted any block.
         """
         in_range = "txid BETWEEN ranges.low AND ranges.high"
         rows = rows_where((table, in_range) for table in tables)
@@ -196,7 +204,10 @@ class ReceiptStore:
             yield has_deleted
 
     def _insert(self, condition: sql.Composable) -> sql.Composed:
-        """Return the INSERT of receipts for the matching rows of the CTE ``step``."""
+        """Return an INSERT that stores the hashes of the rows that meet ``condition``.
+
+        It reads the rows from a CTE named ``step``, which the caller must define.
+        """
         return self._query(_ADD, blocks=self._query(_BLOCKS, condition=condition))
 
     def _query(self, template: sql.SQL, **values: object) -> sql.Composed:

@@ -73,9 +73,11 @@ async def list_transactions(
     *,
     write: sql.Composable | None = None,
 ) -> AsyncIterator[list[Part]]:
-    """Yield the rows that only the later snapshot shows, summarized by transaction.
+    """Yield summaries, by transaction, of the rows committed between two snapshots.
 
-    ``write`` is a statement that runs with each query, and reads its rows as ``step``.
+    Each list comes from one query of about ``step_rows`` rows. ``write`` is an optional
+    statement that runs as part of each query, and can read its rows from the CTE
+    ``step``.
     """
     also = sql.SQL(", written AS ({})").format(write) if write else sql.SQL("")
     steps = Steps(step_rows or STEP_ROWS)
@@ -126,9 +128,11 @@ async def _read(
 
 
 def _ended_between(prev: Visibility, now: Visibility) -> list[Sequence[int]]:
-    """Return the ids that only the later snapshot shows: a list, and then ranges.
+    """Return the ids of the transactions that ended between two snapshots, in groups.
 
-    The ranges omit open transactions, which may have millions of invisible rows.
+    The first group lists those that were running in ``prev``; the others are ranges of
+    newer ids. The ranges omit open transactions, which may have millions of invisible
+    rows.
     """
     still_open = set(now.running)
     ends = sorted(txid for txid in still_open if txid >= prev.xmax)

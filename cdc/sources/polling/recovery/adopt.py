@@ -205,9 +205,10 @@ async def _require_mismatch(lease: PollLease) -> None:
 
 
 async def _continue_in_place(lease: PollLease) -> list[str]:
-    """Resume from the polls that are still in the poll table, in the same epoch.
+    """Repair the stored position so that polling resumes from the recorded polls.
 
-    Returns the lines to print, or an empty list if those polls do not match the stored
+    This avoids giving all waiting events new numbers. Returns the lines to print, or an
+    empty list, with nothing changed, if the poll table does not match the stored
     position.
     """
     state = lease.state
@@ -269,7 +270,7 @@ def _unused_number(state: PollState, above: int) -> int:
 
 
 async def _rebuild(state: PollState) -> tuple[Position, list[str]]:
-    """Replace the relay's polls with renumbered ones that start a new epoch.
+    """Rewrite the relay's rows in the poll table, giving waiting events new numbers.
 
     Runs in the caller's transaction. Returns the new position and the lines to print.
     """
@@ -303,12 +304,12 @@ async def _rebuild(state: PollState) -> tuple[Position, list[str]]:
 async def _still_covered(
     state: PollState, published: Visibility, max_seq: int, now: Visibility
 ) -> tuple[Covered, ...]:
-    """Return the restored tables whose published rows can still count as published.
+    """After a restore, return the tables whose polled rows still count as published.
 
-    The caller is about to reset ``txid``. That invalidates the receipts, which prove
-    that a poll has read a row, so a missed row could no longer be told from the others.
-    A table that has a missed row is therefore left out, and all its rows count as
-    possibly unpublished.
+    The caller is about to reset ``txid``. That invalidates the stored row hashes which
+    prove that polling has read a row, so a missed row could no longer be told from the
+    others. A table that has a missed row is therefore left out, and all its rows count
+    as possibly unpublished.
     """
     if state.stored is None:
         return ()
@@ -326,7 +327,7 @@ async def _still_covered(
 
 
 async def _with_all_rows(state: PollState, poll: Poll) -> Poll:
-    """Recount a poll for a new epoch, including partitions that were attached later."""
+    """Return ``poll`` with its rows recounted, including partitions attached since."""
     tables = state.outbox.of(poll)
     events, _ = await count_between(state.connection, tables, poll.prev, poll.now)
     return replace(poll, events=events)

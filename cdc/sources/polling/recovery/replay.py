@@ -48,7 +48,11 @@ SELECT DISTINCT txid::text::int8
 
 
 class _Plan(NamedTuple):
-    """Whether a replay must delay rows with a copied ``txid`` to keep events in order.
+    """The order in which a replay publishes the rows that polling may have missed.
+
+    A row has a copied ``txid`` if it was inserted with an earlier transaction's id, as
+    by ``INSERT ... SELECT *``. It may be newer than other waiting rows, and must then
+    follow them.
 
     Attributes:
         has_two_passes: those rows are published after all other unproven rows.
@@ -63,13 +67,13 @@ class _Plan(NamedTuple):
 async def replay_unproven(run: RowPublisher) -> Progress:
     """Publish the rows that polling may have missed, and record them as published.
 
-    There are two kinds. Rows in gaps (xid ranges that the relay may never have seen)
-    are older than the events in the relay's backlog, but a row with a copied ``txid``
-    may be newer. In that case the order is: the rows in gaps, the backlog, and then the
-    rows with a copied ``txid``.
+    Missed rows are of two kinds. Some lie in gaps, which are xid ranges that the relay
+    may never have seen; they are older than the relay's backlog. Others were inserted
+    with a ``txid`` copied from an earlier row, and may be newer than the backlog. In
+    that case the order is: the rows in gaps, the backlog, and then the copies.
 
-    Compacted topics are another reason for two passes. In a single pass, a record that
-    is newer than the gaps would also count as superseding a row with a copied ``txid``,
+    Compacted topics are another reason to publish the two kinds separately. In a single
+    pass, a record that is newer than the gaps would also count as superseding a copy,
     which may be newer still.
     """
     async with lead(run.config, run.sink.positions) as lease:
@@ -103,7 +107,11 @@ async def _publish(
     *,
     with_copies: bool = True,
 ) -> Progress:
-    """Publish the unproven rows that polling has passed, and store the position."""
+    """Publish the possibly missed rows behind ``position``; store the new position.
+
+    ``with_copies`` includes the rows that were inserted with an earlier transaction's
+    ``txid``, which polling never selects.
+    """
     state = lease.state
     receipts = position.polling.receipts
     if with_copies and not run.dry_run:
@@ -135,10 +143,11 @@ async def _publish(
 async def _with_copies_credited(
     state: PollState, position: Position, newest: Poll
 ) -> Position:
-    """Add the rows with a copied ``txid`` to the position's tally of polled rows.
+    """Return the position with rows that have a copied ``txid`` counted as polled.
 
-    The server has counted their inserts, but no poll has read them. They would
-    otherwise be reported as deleted before they were polled.
+    A row has a copied ``txid`` if it was inserted with an earlier transaction's id, as
+    by ``INSERT ... SELECT *``. No poll reads it, but Postgres's statistics count its
+    insert. It would otherwise be reported as deleted before it was polled.
     """
     if position.polling.tally is None:
         return position
@@ -153,11 +162,14 @@ async def _with_copies_credited(
 async def _with_gaps_receipted(
     state: PollState, position: Position, newest: Poll
 ) -> Position:
-    """Write receipts for the rows in gaps, before the first pass publishes them.
+    """Mark the rows in gaps as read, so that a two-pass replay sends them only once.
 
-    That pass closes the gaps. Without receipts, the second pass could then mistake
-    these rows for ones with a copied ``txid``, and replay them again. While the gaps
-    are open, the rows still count as possibly unpublished.
+    Gaps are xid ranges that the relay may have missed. The first pass publishes their
+    rows and removes the gaps. The second publishes rows that seem to have a copied
+    ``txid`` and lack a receipt (a stored row hash), so receipts are written here. Until
+    the gaps are removed, their rows still count as possibly unpublished.
+
+    Returns the position, updated by :func:`_with_copies_credited`.
     """
     position = await _with_copies_credited(state, position, newest)
     connection, config = state.connection, state.config
@@ -173,7 +185,12 @@ async def _with_gaps_receipted(
 
 
 async def _plan(state: PollState, position: Position, newest: Poll) -> _Plan:
-    """Find out whether rows with a copied ``txid`` must wait for older events."""
+    """Decide whether the replay must publish rows with a copied ``txid`` last.
+
+    A row has a copied ``txid`` if it was inserted with an earlier transaction's id, as
+    by ``INSERT ... SELECT *``. It may be newer than other unpublished rows, and must
+    not overtake them.
+    """
     waiting = [
         poll async for poll in state.polls.after(position.end_lsn) if poll.events
     ]
@@ -202,12 +219,15 @@ async def _plan(state: PollState, position: Position, newest: Poll) -> _Plan:
 async def _passed(
     state: PollState, number: int, newest: Poll, *, with_copies: bool = True
 ) -> Unproven:
-    """Return a filter for the transactions before event number ``number``.
+    """Return a filter for the transactions that polling will not read again.
+
+    Those are the transactions before event number ``number``; a replay looks among them
+    for missed rows.
 
     The filter also selects a later transaction if it has rows in a partition that was
-    attached after its poll, because the relay will never publish those rows. Such a
-    transaction is listed in ``queued`` too, as the relay has yet to publish its other
-    rows.
+    attached after it was polled, because the relay will never publish those rows. Such
+    a transaction is listed in the filter's ``queued`` too, as the relay has yet to
+    publish its other rows.
     """
     queued, omitted = set(newest.now.running), set[int]()
     async with statement_limit(state.connection, SCAN_LIMIT_S):
@@ -223,10 +243,11 @@ async def _passed(
 async def _left_to_relay(
     state: PollState, poll: Poll, done: int
 ) -> tuple[set[int], set[int]]:
-    """Return a poll's unpublished transactions, and those with rows that it missed.
+    """Return two sets of a poll's transaction ids: unfinished, and partly missed.
 
-    The first has the transactions that are not fully published after ``done`` events.
-    The second has those with rows in a partition that was attached after the poll.
+    The first has those that are not fully published after the poll's first ``done``
+    events. The second has those with rows in a partition that was attached after the
+    poll.
     """
     connection, whole = state.connection, state.outbox.of(poll)
     if not whole:

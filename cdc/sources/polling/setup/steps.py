@@ -59,7 +59,7 @@ _EARLIER_ROWS: Final = (
 
 
 class PollingSetup:
-    """The :class:`~cdc.relay.source_setup.SourceSetup` of polling."""
+    """Runs the parts of ``cdc check`` and ``cdc init`` that are specific to polling."""
 
     def __init__(self, config: RelayConfig) -> None:
         self._config = config
@@ -139,7 +139,7 @@ class PollingSetup:
         return [*done, *started]
 
     async def plan(self, catalog: Catalog | None, role: str, *, upgrade: bool) -> Plan:
-        """Return the steps for the tables, the first poll and the privileges."""
+        """Return the ``cdc init`` steps: tables, where polling starts, and grants."""
         del upgrade  # polling always needs txid and seq
         config = self._config
         plan = await _plan(catalog, config, role)
@@ -153,9 +153,10 @@ class PollingSetup:
 
 
 async def _has_polls(connection: PooledConnection, config: RelayConfig) -> bool:
-    """Return whether the poll table has polls of this relay.
+    """Return whether this relay has recorded any poll in the poll table.
 
-    If it has, rows restored from a dump are left for ``cdc adopt`` to repair.
+    If it has, ``cdc init`` does not refuse outbox rows that were restored from a dump,
+    because ``cdc adopt`` can repair them.
     """
     table = await poll_table.find(connection, config) or poll_table.default_name(config)
     return await poll_table.PollTable(connection, table, config.name).ends() is not None
@@ -200,7 +201,11 @@ async def prepare_tables(connection: Connection, config: RelayConfig) -> list[st
 async def _prepare(
     connection: Connection, config: RelayConfig, approved: Plan | None = None
 ) -> tuple[list[str], Sequence[Step]]:
-    """Run all steps but the first poll; return what was done, and the steps left."""
+    """Check the server, and create or upgrade the outbox tables and the poll table.
+
+    Returns lines that say what was done, and the steps not yet run, which record where
+    polling starts.
+    """
     await identify(connection)
     refuse_failures(common_requirements(await read_server(connection)))
     catalog = await read_catalog(connection, config.source)
@@ -233,7 +238,10 @@ async def unpolled_rows(
 
 
 def unused_slot(config: RelayConfig) -> tuple[str, str]:
-    """Return the text and the remedy for a slot that an interrupted switch has left."""
+    """Return the warning and the remedy for a slot that a polling relay does not read.
+
+    An interrupted ``cdc switch`` can leave such a slot behind.
+    """
     return (
         f"slot {config.source.slot} retains WAL, and a polling relay does not read it",
         (

@@ -64,10 +64,11 @@ async def publish_existing_rows(
 
 
 def _placeholder(start: Position) -> Position:
-    """Return a position that only serves to record why the relay has stopped.
+    """Return the position to store while the existing rows are being published.
 
-    Its leader term, PREPARED, means that the relay has never run; with any other, the
-    next start would skip the snapshot. It names no slot, because a relay with
-    CDC_SOURCE=slot would take that as a claim to the slot.
+    It exists only so that a failure can be recorded in it. Its ``term`` is PREPARED,
+    which means that the relay has never run; otherwise the next start would skip the
+    existing rows. It names no slot, because a relay with CDC_SOURCE=slot would take
+    that as a claim to the slot.
     """
     return replace(start, term=PREPARED).with_identity(slot="")

@@ -26,8 +26,9 @@ if TYPE_CHECKING:
 class MissedRows:
     """Keeps track of the rows that polling misses during one session.
 
-    The server's statistics reveal rows that were deleted before a poll saw them. A
-    missing receipt reveals a row with a copied ``txid``.
+    The server's statistics reveal rows that were deleted before a poll saw them.
+    Polling also misses a row that was inserted with an earlier transaction's ``txid``.
+    Such a row lacks a receipt, the hash that is stored for each row read.
     """
 
     statistics: StatisticsReader
@@ -39,7 +40,7 @@ class MissedRows:
 
     @classmethod
     async def resume(cls, state: PollState, position: Position, newest: Poll) -> Self:
-        """Continue from a stored position."""
+        """Create the tracker of missed rows from the state saved in ``position``."""
         statistics = StatisticsReader(state)
         reading = await statistics.read()
         deleted = await DeletionWatch.resume(state, position, newest, reading)
@@ -48,9 +49,10 @@ class MissedRows:
         return cls(statistics, deleted, receipts, state, position, reading.updated)
 
     async def compare(self, reading: WriteCounters, newest: Poll) -> bool:
-        """Compare the statistics with the polled rows; return True if rows were lost.
+        """Return True if Postgres's counters show rows deleted before they were polled.
 
-        The rows of all polls must have been read, so that they have their receipts.
+        Call this only after the rows of all polls have been read. Until then they lack
+        the stored hashes that tell them from rows that polling has missed.
         """
         # Scan for rows with a copied txid only until the first loss is recorded. An
         # application that keeps deleting rows would otherwise cause a scan each time.
@@ -59,22 +61,27 @@ class MissedRows:
         return self.deleted.compare(reading, newest)
 
     async def maintain(self, reading: WriteCounters) -> bool:
-        """Sweep and backfill some receipts; return True to have the position stored.
+        """Delete some obsolete receipts (hashes of read rows), and add missing ones.
 
-        That is needed when the backfill has finished, and after outbox rows were
-        updated. Retention deletes an updated row only once the stored horizon has
-        passed the updating transaction.
+        Returns True if the caller should store the position: when the last missing
+        receipt has been written, and after outbox rows were updated. Retention deletes
+        an updated row only once the stored position has passed the updating
+        transaction.
         """
         before, self._updated = self._updated, reading.updated
         await self.receipts.sweep(reading)
         return await self.receipts.backfill() or self._updated > before
 
     def annotate(self, position: Position) -> Position:
-        """Return the position with the state of loss detection and of the receipts."""
+        """Return ``position`` with this tracker's state added, for the next start."""
         return self.receipts.annotate(self.deleted.annotate(position))
 
     async def _account_for_copies(self, newest: Poll) -> None:
-        """Do not count rows with a copied ``txid`` as lost: no poll selects them."""
+        """Keep rows inserted with an earlier transaction's ``txid`` from seeming lost.
+
+        Postgres counts their inserts but no poll selects them, so they look like rows
+        that were deleted unread. Does nothing if the scan for them times out.
+        """
         try:
             copies = await count_copies(self._state, self._start, newest.now)
         except SlotError as exc:

@@ -105,7 +105,10 @@ Such a cast may give a different text than the type's output function.
 
 
 class PollReader:
-    """Reads polls on a separate connection, which it closes to abandon a COPY."""
+    """Reads polled outbox rows with COPY.
+
+    It has a connection of its own, so that it can abandon a COPY by closing that.
+    """
 
     def __init__(self, target: Target, receipts: ReceiptStore) -> None:
         self._receipts = receipts
@@ -117,9 +120,10 @@ class PollReader:
     async def rows(
         self, page: Page, done: int, *, is_slow: bool = False
     ) -> AsyncGenerator[Rows, None]:
-        """Yield a page's rows in chunks, resuming after ``done`` events of its poll.
+        """Yield a page's rows in chunks, skipping the first ``done`` rows of its poll.
 
-        The receipts for the page are committed before its rows are read.
+        A page is the part of a poll that one query reads. A hash of each row is
+        committed first, to record that polling has read it.
 
         Only whole transactions are skipped, and never the last one, so the caller must
         drop the remaining duplicates. The server holds a snapshot and table locks until

@@ -34,7 +34,11 @@ _ROWS: Final = Bounds(txid=REQUEUED_TXID)
 
 
 async def has_requeued(lease: PollLease, position: Position) -> bool:
-    """Return whether the next poll holds rows that ``cdc adopt`` has queued again."""
+    """Return whether the next rows to publish are those left over in a restored dump.
+
+    They were unacknowledged when the dump was taken, and ``cdc adopt`` has queued them
+    again.
+    """
     return await _pending_poll(lease, position) is not None
 
 
@@ -44,7 +48,10 @@ async def recover_requeued(
     position: Position,
     on_start: StartRecovery,
 ) -> Position:
-    """Publish the requeued rows; store and return the position to continue from."""
+    """Publish the unacknowledged rows that ``cdc adopt`` found in a restored dump.
+
+    Stores and returns the position to continue from.
+    """
     run = RowPublisher(
         config=lease.state.config,
         sink=sink,
@@ -70,7 +77,7 @@ async def recover_requeued(
 
 
 async def share_run_id(lease: PollLease, run: RowPublisher, position: Position) -> None:
-    """Give every attempt to publish the same requeued rows the same run id.
+    """Set ``run.run_id`` alike for every attempt to publish a restored dump's rows.
 
     A short event id, such as a serial number, may not be unique. A record in the sink
     with such an id is matched to its row only if it carries the current run id. With a
@@ -85,9 +92,10 @@ async def share_run_id(lease: PollLease, run: RowPublisher, position: Position) 
 async def publish_requeued(
     lease: PollLease, run: RowPublisher, position: Position
 ) -> tuple[Position, Progress]:
-    """Publish the requeued rows with an open publisher; return the position after them.
+    """Publish a restored dump's unacknowledged rows with the open publisher ``run``.
 
-    If neither the sink nor the parking store has event ids to compare them with, the
+    Returns the position after those rows, and their counts. Duplicates are detected by
+    event id. If neither the sink nor the parking store has ids to compare with, the
     rows are left to normal polling, which can resume halfway after a crash.
     """
     poll = await _pending_poll(lease, position)
@@ -103,7 +111,7 @@ async def publish_requeued(
 
 
 async def _has_outcomes(run: RowPublisher, snapshot: Snapshot) -> bool:
-    """Return whether a requeued row's event is already parked, skipped or discarded."""
+    """Return whether a row queued after a restore is parked, skipped or discarded."""
     ids = {entry.event_id for entry in Outcomes(None, run.store.log).entries}
     source, mapping = run.config.source, run.config.mapping
     return bool(ids and await snapshot.count(source, mapping, replace(_ROWS, ids=ids)))

@@ -123,7 +123,12 @@ class PollSession(Attempt):
     async def _rejected(
         self, exc: MappingError | RecordRefused, position: Position
     ) -> None:
-        """Apply the policy to a rejected event, or record where the relay stops."""
+        """Handle an event that cannot be mapped, or that the broker has rejected.
+
+        If the event is to be parked or skipped, raises EventRefused so that the next
+        session does that. Otherwise, if the error concerns one event, adds a remedy to
+        ``exc`` and stores the transaction at which the relay stops.
+        """
         if isinstance(exc, RecordRefused) and self._parking.learn(exc):
             raise EventRefused(str(exc)) from exc
         if exc.event_position and not isinstance(exc, ColumnMissing):

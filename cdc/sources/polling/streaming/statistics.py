@@ -48,7 +48,7 @@ _DIGEST_LENGTH: Final = 8
 
 
 class StatisticsReader:
-    """Reads the statistics of a relay's tables."""
+    """Reads Postgres's insert, update and delete counters for the outbox tables."""
 
     def __init__(self, state: PollState) -> None:
         self._connection = state.connection
@@ -96,7 +96,10 @@ class DeletionWatch:
     async def resume(
         cls, state: PollState, position: Position, newest: Poll, reading: WriteCounters
     ) -> Self:
-        """Continue from the position's tally, or start one at the counters given."""
+        """Create the watch from the insert and row counts saved in ``position``.
+
+        If it has no usable counts, start from Postgres's current counters, ``reading``.
+        """
         tally = position.polling.tally
         if tally is None or not 0 <= newest.end - tally.number < TIMELINE_STEP // 2:
             credit = await _count_rows(state)
@@ -108,17 +111,21 @@ class DeletionWatch:
         self._polled += poll.events
 
     def note_copies(self, rows: int) -> None:
-        """Note how many rows have a copied ``txid``, so that they do not seem lost."""
+        """Note how many rows were inserted with an earlier transaction's ``txid``.
+
+        No poll selects those rows, so they would otherwise seem to be deleted unread.
+        """
         self._tally = with_copies(self._tally, rows)
 
     def suspects_loss(self, reading: WriteCounters, newest: Poll) -> bool:
-        """Return whether :meth:`compare` would report a loss."""
+        """Return whether rows seem to be deleted unread, without recording the loss."""
         return self._tallied(reading, newest)[1] > 0
 
     def compare(self, reading: WriteCounters, newest: Poll) -> bool:
-        """Compare the counted inserts with the polled rows; return True on a new loss.
+        """Return True if further rows were deleted unread, and record that loss.
 
-        ``reading`` must have been taken before the latest poll.
+        The sign is that Postgres has counted more committed inserts than rows were
+        polled. ``reading``, its counters, must have been taken before the latest poll.
         """
         self._tally, lost = self._tallied(reading, newest)
         self._polled = 0
@@ -126,7 +133,7 @@ class DeletionWatch:
         return lost > 0
 
     def annotate(self, position: Position) -> Position:
-        """Return the position with the current tally and loss."""
+        """Return ``position`` with the counts of inserted, polled and lost rows."""
         position = position.with_polling(tally=self._tally)
         return position.with_losses(deleted_rows=self.rows)
 
@@ -141,9 +148,11 @@ class DeletionWatch:
 
 
 async def _count_rows(state: PollState) -> int:
-    """Count the existing rows, which the statistics may not include yet.
+    """Count the outbox rows, up to a limit, when the detection of lost rows starts.
 
-    Even rows that predate the ``txid`` column may be only seconds old.
+    Postgres's statistics may report their inserts late, which would look like rows
+    deleted unread. Rows that predate the ``txid`` column count too, as they may be only
+    seconds old.
     """
     rows = sql.SQL(" UNION ALL ").join(
         sql.SQL("SELECT FROM {}").format(table.source) for table in state.outbox.tables

@@ -64,7 +64,9 @@ _PROBE: Final = "SELECT EXISTS ({}), pg_snapshot_xmin(pg_current_snapshot()) >= 
 
 
 class PollStream:
-    """A :class:`cdc.relay.source.FrameStream`, fed by :meth:`run` in another task.
+    """Polls the outbox, and presents the rows as a stream of pgoutput messages.
+
+    It is a :class:`cdc.relay.source.FrameStream`, fed by :meth:`run` in another task.
 
     Args:
         lease: the leader's lease.
@@ -131,7 +133,10 @@ class PollStream:
         """Do nothing: this stream assigns its own positions."""
 
     def confirm(self, position: Lsn) -> None:
-        """Allow the polls before a stored position to be deleted."""
+        """Note that the events before ``position`` are acknowledged and checkpointed.
+
+        Their entries in the poll table are deleted later.
+        """
         self.confirmed = max(self.confirmed, position)
 
     def check_held(self) -> None:
@@ -242,7 +247,11 @@ class PollStream:
             self.on_partitions(await read_partition_trees(state.connection, roots))
 
     async def _poll(self) -> Poll | None:
-        """Record a poll if there are new rows; while idle, check read-only first."""
+        """Record the newly committed rows as a poll; return None if none is needed.
+
+        After an attempt that found no rows, a read-only query checks for new ones
+        first. An empty poll is recorded when the stored position has to advance.
+        """
         state, last, settles = self._state, self.newest, self._must_store
         if self._probe and not settles:
             has_rows, have_ended = await self._probed()
@@ -302,7 +311,10 @@ class PollStream:
     async def _emit_from(
         self, tables: Sequence[PolledTable], poll: Poll, framer: Framer
     ) -> None:
-        """Emit a poll's remaining events; raise PollMismatch if the count differs."""
+        """Read a poll's remaining rows from ``tables``; queue them for :meth:`read`.
+
+        Raises PollMismatch if the number of rows is not what the poll recorded.
+        """
         with closing(Pages(self._state.connection, poll, tables, self._order)) as pages:
             while framer.done < poll.events:
                 await self._taken.wait()
@@ -312,7 +324,11 @@ class PollStream:
                     raise_unless_locked(exc)
 
     async def _emit_page(self, poll: Poll, pages: Pages, framer: Framer) -> None:
-        """Emit the next page; if it times out before a new row, try a smaller one."""
+        """Read the next page of a poll's rows, and queue them for :meth:`read`.
+
+        If the query times out before it yields a new row, the next call gets a smaller
+        page. A page of one row is read again without the timeout.
+        """
         done = framer.done
         page = await pages.after(done)
         try:
@@ -332,7 +348,10 @@ class PollStream:
     async def _read_and_prepare(
         self, poll: Poll, pages: Pages, page: Page, framer: Framer
     ) -> None:
-        """Read a page, and meanwhile write the receipts of the following one."""
+        """Read a page of rows, and meanwhile write the next page's receipts.
+
+        A receipt is a stored hash that proves that polling has read a row.
+        """
         following = pages.following(page)
         if following is None or following.has_receipts:
             await self._read(poll, page, framer)
@@ -375,7 +394,11 @@ class PollStream:
     async def _stream_directly(
         self, pieces: AsyncIterator[Rows], framer: Framer
     ) -> bool:
-        """Pass rows on at the sink's pace; return False if ``QUERY_S`` runs out."""
+        """Queue rows as fast as the sink takes them; return True once all are queued.
+
+        Returns False after ``QUERY_S`` seconds, so that the caller can buffer the rest
+        on disk and end the query.
+        """
         deadline, done = None, framer.done
         async for rows in pieces:
             # Time counts from the first new row, so that every query makes progress.

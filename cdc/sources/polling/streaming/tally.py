@@ -45,7 +45,9 @@ def committed_inserts(before: WriteCounters, after: WriteCounters) -> int:
 def tallied(
     tally: Tally, counters: WriteCounters, *, polled: int, number: int, now_ms: int
 ) -> tuple[Tally, int]:
-    """Compare polled rows with counted inserts; return the tally and newly lost rows.
+    """Compare the number of polled rows with the inserts that Postgres has counted.
+
+    Returns the updated running counts, and how many more rows were deleted unread.
 
     Args:
         tally: the result of the previous comparison.
@@ -65,11 +67,12 @@ def tallied(
 
 
 def with_copies(tally: Tally, copies: int) -> Tally:
-    """Return a tally that counts rows with a copied ``txid`` as if they were polled.
+    """Return ``tally`` with the rows that have a copied ``txid`` counted as polled.
 
-    The server counts their inserts but no poll selects them, so they would look lost.
-    ``copies`` is how many the outbox has now. Only the increase since the last call is
-    added, so that no row counts twice.
+    A row has a copied ``txid`` if it was inserted with an earlier transaction's id, as
+    by ``INSERT ... SELECT *``. The server counts its insert but no poll selects it, so
+    it would look lost. ``copies`` is how many the outbox has now. Only the increase
+    since the last call is added, so that no row counts twice.
     """
     return tally._replace(
         credit=tally.credit + max(0, copies - tally.copies), copies=copies

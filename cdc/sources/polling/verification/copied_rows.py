@@ -47,8 +47,10 @@ SELECT min(id)::int8, max(id)::int8 + 1
 async def count_copies(state: PollState, position: Position, polled: Visibility) -> int:
     """Count the outbox rows that polling has missed because of a copied ``txid``.
 
-    They are recognized by their missing receipts, so the relay must have read all polls
-    up to the snapshot ``polled``.
+    A row has a copied ``txid`` if it was inserted with an earlier transaction's id, as
+    by ``INSERT ... SELECT *``. It is recognized by lacking the hash that the relay
+    stores for each row it reads. So the relay must have read all polls up to the
+    snapshot ``polled``.
     """
     copies = union_all(
         [_copies(table, position, polled) for table in state.outbox.tables]
@@ -61,10 +63,12 @@ async def count_copies(state: PollState, position: Position, polled: Visibility)
 async def with_copies_in_gaps(
     state: PollState, position: Position, polled: Visibility
 ) -> Position:
-    """Return the position with gaps that contain the rows with a copied ``txid``.
+    """Return the position with copied rows marked as possibly unpublished.
 
-    ``cdc switch slot`` deletes the receipts by which those rows are recognized. A gap,
-    which is a range of transaction ids, keeps them marked as possibly unpublished.
+    Polling misses rows that were inserted with an earlier transaction's ``txid``. They
+    are recognized by lacking a stored row hash, but ``cdc switch slot`` deletes all
+    those hashes. So their transaction ids are recorded as gaps: ranges that the relay
+    may have missed.
     """
     gaps = {}
     async with statement_limit(state.connection, SCAN_LIMIT_S):

@@ -60,7 +60,11 @@ class PollLease(LeaderLease):
 
     @property
     def history(self) -> str:
-        """A token that changes whenever event numbers may be reused."""
+        """A token that changes whenever an event number may come to mean another row.
+
+        That can happen after a server restart or failover, or when ``cdc adopt`` has
+        renumbered events because rows were deleted.
+        """
         server, stored = self.state.server, self.state.stored
         start = f"{server.system_id}.{server.timeline}.{server.started_us}"
         return f"polling {start} {stored.polling.recounts if stored else 0}"
@@ -93,7 +97,10 @@ class PollLease(LeaderLease):
         return oldest, newest
 
     async def next_position(self) -> tuple[Position, Poll]:
-        """Return the position to begin with, not yet stored, and the newest poll."""
+        """Verify the poll table; return a new leader's position and the newest poll.
+
+        The caller stores the position.
+        """
         state = self.state
         oldest, last = await self.verify()
         if state.stored is None:
@@ -182,9 +189,10 @@ async def locked(
     positions: PositionStore,
     stand_by: StandBy | None = None,
 ) -> AsyncIterator[tuple[PooledConnection, TransactionLock]]:
-    """Hold a relay's lock and open its store; the block ends if the lock is lost.
+    """Hold a relay's leader lock, and open its position store, during the block.
 
-    A relay passes ``stand_by`` and waits as a standby. A command gets SlotBusy.
+    The block is aborted if the lock is lost. If another process has the lock,
+    ``stand_by`` waits for it; without ``stand_by``, SlotBusy is raised.
     """
     async with (
         open_connection(config) as connection,

@@ -44,7 +44,10 @@ and its rounds must not cost a lookup for every block of receipts.
 
 
 class ReceiptUpkeep:
-    """Writes missing receipts and deletes obsolete ones during one session."""
+    """Writes missing receipts and deletes obsolete ones during one session.
+
+    A receipt is a stored hash that proves that polling has read a row.
+    """
 
     def __init__(self, state: PollState, position: Position, newest: Poll) -> None:
         self._state = state
@@ -58,11 +61,17 @@ class ReceiptUpkeep:
         self._swept_rows = tally.counters.deleted if tally else 0
 
     def annotate(self, position: Position) -> Position:
-        """Return the position with the current state of the backfill."""
+        """Return ``position``, noting whether all older rows have their receipts yet.
+
+        A receipt is a stored hash that proves that polling has read a row.
+        """
         return position.with_polling(receipts=self._receipts)
 
     async def backfill(self, rows: float = _ROWS_PER_TURN) -> bool:
-        """Write receipts for about ``rows`` rows; return True if that ends the job."""
+        """Mark about ``rows`` older rows as read, by storing a hash of each.
+
+        Returns True only from the call that finishes the last of the existing rows.
+        """
         state, receipts = self._state, self._receipts
         if receipts is None or receipts.is_backfilled:
             return False
@@ -84,7 +93,10 @@ class ReceiptUpkeep:
         return True
 
     async def sweep(self, counters: WriteCounters) -> None:
-        """Take one step of a sweep, if outbox rows may have been deleted."""
+        """Delete one batch of obsolete receipts, if outbox rows may have been deleted.
+
+        A receipt is a stored hash that proves that polling has read a row.
+        """
         state, deletes = self._state, (counters.scope, counters.deleted)
         if self._sweep is None:
             if deletes == self._swept_deletes and time.monotonic() < self._sweep_due:
@@ -108,9 +120,10 @@ class ReceiptUpkeep:
 async def backfilled(
     state: PollState, position: Position, newest: Poll, rows: float = math.inf
 ) -> Position:
-    """Write missing receipts for a CLI command; return the updated position.
+    """Write missing receipts (hashes that mark rows as read); return the new position.
 
-    This stops after about ``rows`` rows, and the relay does the rest when it runs.
+    This is for CLI commands. It stops after about ``rows`` rows, and the relay does the
+    rest when it runs.
     """
     upkeep = ReceiptUpkeep(state, position, newest)
     await upkeep.backfill(rows)

@@ -36,9 +36,11 @@ SELECT min(seq) FILTER (WHERE txid >= {change}) <= {max_seq}
 
 
 async def split_at_new_sequence(state: PollState, last: Poll) -> Poll:
-    """Record a separate poll for the rows from before a change of the sequence.
+    """Keep waiting rows in order if the ``seq`` sequence was restarted or replaced.
 
-    Returns the newest poll, which is ``last`` if no split was needed.
+    Rows are sorted by ``seq`` within a poll, so those from before the change are
+    recorded as a poll of their own. Returns the newest poll, which is ``last`` if no
+    split was needed.
     """
     connection, tables = state.connection, state.outbox.tables
     oids = [table.oid for table in tables]

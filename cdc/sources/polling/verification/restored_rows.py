@@ -51,8 +51,9 @@ async def refuse_restored_rows(
 ) -> None:
     """Raise RequirementMissing for rows whose txid this cluster has yet to assign.
 
-    Polling would select them once the cluster's xid counter reaches their txid, however
-    much later that is. Until then, neither a replay nor a gap can include them.
+    Such rows come from another cluster's dump. Polling would select them once this
+    cluster's xid counter reaches their txid, however much later that is. Until then,
+    they can be neither replayed nor marked as possibly unpublished.
     """
     for table in tables:
         name = identifier(table)

@@ -102,7 +102,7 @@ class PollState:
 
     @property
     def receipts(self) -> ReceiptStore:
-        """The relay's receipts."""
+        """The store of the row hashes that prove which rows this relay has read."""
         return ReceiptStore(self.polls.table, self.config.name)
 
     @property
@@ -240,9 +240,10 @@ class PollState:
             )
 
     async def renamed(self) -> list[str]:
-        """Return hints for resuming a relay whose default name has changed.
+        """Return a ``CDC_NAME`` hint for each other relay that polls these tables.
 
-        The default name changes when the database is renamed.
+        That relay may be this one under its former name, because the default name
+        changes when the database is renamed.
         """
         return [
             f"to continue relay {name} and its backlog, set"
@@ -296,7 +297,7 @@ class PollState:
         return poll.now.excluding(await transactions_after(self.connection, rows, done))
 
     async def recounted(self, poll: Poll) -> Poll:
-        """Return a poll with the number of its rows that the outbox has now."""
+        """Return ``poll`` with its event count set to the rows that it selects now."""
         _, events = await as_counted(self.connection, self.outbox.of(poll), poll)
         return replace(poll, events=events)
 
@@ -349,7 +350,10 @@ class PollState:
         return known._replace(since=min(known.since, xmax))
 
     def with_current_schema(self, position: Position) -> Position:
-        """Return the position with the poll table's schema, which may be renamed."""
+        """Return ``position`` with the current name of the poll table's schema.
+
+        The schema may have been renamed since the position was stored.
+        """
         receipts, schema = position.polling.receipts, self.polls.table.schema
         return position.with_polling(
             receipts=receipts and receipts._replace(schema=schema)
@@ -370,7 +374,11 @@ async def open_connection(config: RelayConfig) -> AsyncIterator[PooledConnection
 async def refuse_slot_relay(
     connection: Connection, config: RelayConfig, stored: Position | None
 ) -> None:
-    """Raise WrongSource if a slot holds this relay's events, even if it never ran."""
+    """Raise WrongSource if this relay was set up to read a slot, and not to poll.
+
+    The stored position shows that. If there is none, an existing slot with the
+    configured name does.
+    """
     if stored.polling.poll is None if stored else await has_slot(connection, config):
         error = WrongSource(config.name, stored="slot", configured="polling")
         if stored is None:  # only its name connects the slot with this relay

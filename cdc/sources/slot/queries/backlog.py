@@ -54,7 +54,7 @@ async def read_backlog(
     position: Position,
     backlog: DiskSet,
 ) -> None:
-    """Add each of the :func:`pending_rows` to a set."""
+    """Add the table, id and key of each row waiting in the slot to ``backlog``."""
     async with aclosing(pending_rows(connection, config, info, position)) as rows:
         async for row in rows:
             backlog.add([row])
@@ -81,7 +81,7 @@ async def pending_inserts(
     info: SourceInfo,
     position: Position | None,
 ) -> AsyncGenerator[tuple[Begin, RowMapper, Insert], None]:
-    """Yield each of the :func:`pending_rows` with its transaction and its mapper."""
+    """Yield each outbox insert still waiting in the slot, with its Begin and mapper."""
     former = await read_former_tables(connection, config, position)
     by_oid = {oid: table for table, oid in info.tables.items()}
     by_name = dict(former.replaced) | {

@@ -43,7 +43,9 @@ _RETRY_S: Final = 0.02
 
 @dataclass(frozen=True, slots=True)
 class FormerTables:
-    """The former tables that still exist, by the names that their rows have in the WAL.
+    """The tables that used to be this relay's outbox, and still exist.
+
+    They are keyed by the names that their rows have in the WAL.
 
     Attributes:
         replaced: maps each partition of a replaced table to the table that replaced it.
@@ -81,7 +83,7 @@ class FormerTables:
 async def read_former_tables(
     connection: Connection, config: RelayConfig, position: Position | None
 ) -> FormerTables:
-    """Look up the former tables of a position."""
+    """Look up the tables that ``position`` lists as this relay's earlier outboxes."""
     former = position.identity.former_tables if position else ()
     if not former:
         return FormerTables(config, position)

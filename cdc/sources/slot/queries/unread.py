@@ -98,13 +98,18 @@ class UnreadEvents:
 
     @property
     def lacks_slot(self) -> bool:
-        """Whether the last search had no copy of the slot, as when none is free."""
+        """Whether the last search could not get a temporary copy of the slot to decode.
+
+        That happens, for example, when too few replication slots are free.
+        """
         return not self._copy and self.oldest_at_s is None
 
     async def search(self, acknowledged: Lsn, *, even_active: bool = False) -> None:
-        """Search further, and update :attr:`oldest_at_s`. May raise SlotError.
+        """Decode more WAL to find the commit time of the oldest unacknowledged event.
 
-        ``acknowledged`` may be ahead of the slot, which lags when a stream breaks off.
+        The result goes to :attr:`oldest_at_s`. A slot that is in use is searched only
+        with ``even_active``. ``acknowledged`` may be ahead of the slot, which lags when
+        a stream breaks off. May raise SlotError.
         """
         if self._connection is None:
             self._connection = await connect(self._config.target)

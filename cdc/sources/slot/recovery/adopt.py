@@ -159,7 +159,13 @@ async def mismatch_of(state: SlotState, known: Position) -> SourceMismatch | Non
 async def _other_server(
     lease: Lease, known: Position, found: SourceMismatch | None
 ) -> tuple[Position, list[str]]:
-    """Start a new epoch on a server whose WAL history differs from the stored one."""
+    """Accept a server whose WAL history differs from that of the stored position.
+
+    Returns a position in a new epoch, and the lines to print. The epoch is a counter
+    that keeps event positions increasing when LSNs can recur.
+
+    If the server matches, this confirms a change of outbox tables, or else raises.
+    """
     names = {table.name for table in known.identity.tables}
     if found is None and any(t.name not in names for t in known.identity.former_tables):
         return confirmed_move(known)
@@ -227,7 +233,11 @@ async def _with_earlier_rows(
 
 
 def _new_epoch(lease: Lease, *, term: int, epoch: int) -> Position:
-    """Return a position that starts a new epoch at this server's slot."""
+    """Return a position at this server's slot, with the next ``term`` and ``epoch``.
+
+    The epoch is a counter that keeps event positions increasing when LSNs can recur.
+    The term counts leaders.
+    """
     source, slot = lease.config.source, lease.server.slot
     if slot is None or slot.is_lost:
         raise RequirementMissing(
@@ -248,7 +258,10 @@ def _new_epoch_lines(position: Position) -> list[str]:
 async def _gap(
     lease: Lease, known: Position, found: SourceMismatch | None, lsn: Lsn
 ) -> tuple[Position, list[str]]:
-    """Skip the events before ``lsn``, on a server with the same WAL history."""
+    """Skip the events before ``lsn``, on a server with the same WAL history.
+
+    Returns the position to store, and the lines to print.
+    """
     if found is not None and not found.is_same_history:
         raise found
     if found is None:
@@ -287,11 +300,11 @@ def _given_up(known: Position, found: SourceMismatch | None, begins: Lsn) -> lis
 
 
 def _named(position: Position, lsn: Lsn) -> tuple[Position, list[str]] | None:
-    """Handle an ``--accept-gap`` LSN that stands for an outage or for one transaction.
+    """Handle an ``--accept-gap`` LSN that needs no move of the slot.
 
-    If ``lsn`` is the end of the recorded period without a slot, that alarm is cleared.
-    If it identifies a transaction at which the relay failed, only that is skipped. The
-    slot is not moved.
+    If ``lsn`` is the end of a recorded period without a slot, the alarm for that period
+    is cleared. If it identifies a transaction at which the relay failed, only that
+    transaction is marked as skipped.
 
     Returns the new position and the lines to print, or None for any other LSN.
     """
@@ -314,10 +327,13 @@ def _named(position: Position, lsn: Lsn) -> tuple[Position, list[str]] | None:
 
 
 def _identified_commit(position: Position, lsn: Lsn) -> Lsn | None:
-    """Return the commit LSN of the single transaction that ``lsn`` identifies.
+    """Return the commit LSN of the one transaction that ``--accept-gap lsn`` skips.
 
-    The relay may have failed at another transaction since. A printed command must still
-    skip only the one it was printed for, however late or often it is run.
+    Returns None if ``lsn`` names no transaction that can be skipped by itself.
+
+    When the relay fails at a transaction, it prints that option with the commit LSN
+    plus one. The command must skip only that transaction, however late or often it is
+    run, even if the relay has failed at another one since.
     """
     failed = position.recovery.failed
     if failed is not None and _past_failed_commit(failed, lsn) == failed.commit_lsn + 1:

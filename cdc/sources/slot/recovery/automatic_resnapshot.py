@@ -30,6 +30,8 @@ _WITHHELD: Final = {
 def automatic_request(settings: Settings, exc: Exception) -> ResnapshotRequest | None:
     """Return the resnapshot that recovers from a failure, if the settings allow one.
 
+    A resnapshot replaces a lost slot, and publishes the missed rows from the table.
+
     A slot that is lost again for the same reason needs an operator, who has to raise a
     limit. After a manual resnapshot, the earlier losses are forgotten.
     """
@@ -96,7 +98,7 @@ def outage_lines(report: Report) -> list[str]:
 
 
 def withheld_lines(progress: Progress) -> list[str]:
-    """Return report lines that say how many rows were withheld, and why.
+    """Return report lines that say how many rows a recovery did not publish, and why.
 
     A last line warns if the published rows may be out of order.
     """

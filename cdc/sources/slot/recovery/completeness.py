@@ -102,9 +102,10 @@ def first_concurrent_xid(position: Position) -> int:
 
 
 async def tables_in_doubt(connection: Connection, full: FullSurvey) -> list[int]:
-    """Return the oids of the tables whose ``seq`` values do not rule out deleted rows.
+    """Return the oids of the tables that may have lost rows while there was no slot.
 
-    Call this in the resnapshot's snapshot. ``full`` must have been taken with
+    A table is ruled out only if its recent ``seq`` values have no holes. Call this in
+    the snapshot from which the recovery publishes. ``full`` must have been taken with
     :func:`first_concurrent_xid` as its ``recent_xid``.
     """
     return [

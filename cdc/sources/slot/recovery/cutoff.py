@@ -49,7 +49,7 @@ class CutoffAfter:
     def filter_for(
         self, lease: Lease, position: Position, info: SourceInfo
     ) -> UntilFilter:
-        """Return the filter that passes that transaction and the earlier ones."""
+        """Return a filter that passes the transactions up to and at ``commit_lsn``."""
         self.filter = UntilFilter(
             position,
             self._until,
@@ -62,7 +62,7 @@ class CutoffAfter:
 async def last_older_commit(
     run: RowPublisher, connection: Connection, info: SourceInfo, position: Position
 ) -> Lsn | None:
-    """Return how far the slot must be streamed before the rows in gaps are replayed.
+    """Return how far the slot must be streamed before missed rows are replayed.
 
     To keep each key in order, an event that is waiting in the slot must be published
     before any newer row with the same key is replayed. Returns the commit LSN of the

@@ -36,7 +36,7 @@ _log = structlog.get_logger("cdc.recovery")
 async def replay_unproven(run: RowPublisher) -> Progress:
     """Publish possibly missed rows under the relay's lock, and mark them published.
 
-    Pending events that have to precede them are streamed first.
+    Older events with the same keys that still wait in the slot are streamed first.
     """
     if not run.dry_run and (commit_lsn := await _older_backlog(run)):
         _log.info(
@@ -59,7 +59,11 @@ async def replay_unproven(run: RowPublisher) -> Progress:
 
 
 async def _older_backlog(run: RowPublisher) -> Lsn | None:
-    """Return the commit LSN up to which the slot has to be streamed first, if any."""
+    """Return the commit LSN up to which the slot must be streamed before a replay.
+
+    Replayed rows must not overtake older events with the same key. Returns None if no
+    such event waits in the slot, or if the parking store was lost.
+    """
     async with (
         _leading(run) as (lease, info, position),
         replace(run, dry_run=True) as reader,
@@ -75,7 +79,11 @@ async def _older_backlog(run: RowPublisher) -> Lsn | None:
 async def _leading(
     run: RowPublisher,
 ) -> AsyncIterator[tuple[Lease, SourceInfo, Position]]:
-    """Hold the relay's lock; yield the verified position, with all tables recorded."""
+    """Hold the relay's lock; yield the lease, the source's details and the position.
+
+    The position is verified against the server, and extended to any outbox table that
+    it does not track yet.
+    """
     async with lead(run.config, run.sink.positions) as lease:
         position = await _verified(lease)
         info = await require(lease.connection, run.config.source)

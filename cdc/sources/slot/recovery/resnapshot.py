@@ -85,7 +85,7 @@ _log = structlog.get_logger("cdc.recovery")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ResnapshotRequest:
-    """The options of a resnapshot.
+    """The options for replacing a slot and publishing the rows that it has missed.
 
     Attributes:
         bounds: ``since`` (a time, an id or an LSN) or ``all``; empty to start at the
@@ -144,13 +144,10 @@ class Report:
 
 
 class Resnapshot:
-    """One resnapshot, from acquiring the lock to storing the position.
+    """Replaces a lost slot, and publishes the missed rows from the outbox table.
 
-    It opens and closes the sink itself.
-
-    Attributes:
-        term: its leader term, once it has stored a position with it.
-
+    It takes the relay's lock, opens and closes the sink, and stores the new position.
+    ``term`` is the leader number under which it has stored a position; None until then.
     """
 
     def __init__(
@@ -238,11 +235,13 @@ class Resnapshot:
     async def _check_first(
         self, plan: Plan, lease: Lease, *, is_deleting: bool
     ) -> Slot | None:
-        """Run the checks that precede any change; return the slot to be dropped.
+        """Check that the slot can be replaced; return the old slot, or None if gone.
 
-        These checks must pass before the resnapshot is marked as unfinished, because an
-        unfinished one may drop a slot without confirmation. They include the bounds, so
-        that a typo in a bound does not cost the slot.
+        This must pass before the run is recorded as begun, because a resumed run may
+        drop a slot without confirmation. Options such as ``--since`` are checked too,
+        so that a typo in one does not cost the slot. ``is_deleting`` means that the
+        application seems to delete outbox rows; an automatic run then refuses to drop a
+        readable slot.
         """
         request = self._request
         may_drop = request.may_drop and not (request.is_automatic and is_deleting)

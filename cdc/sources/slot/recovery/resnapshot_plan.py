@@ -120,7 +120,10 @@ class Plan:
 async def plan_resnapshot(
     state: SlotState, bounds_given: Mapping[str, str], *, is_automatic: bool = False
 ) -> Plan:
-    """Plan a resnapshot. An automatic one needs proof of the same WAL history.
+    """Decide which rows to publish when replacing the slot, and where to resume.
+
+    If ``is_automatic``, the server must provably have the WAL history that the relay
+    has read.
 
     Raises:
         SourceMismatch: the stored position does not apply to this history, so
@@ -197,7 +200,7 @@ async def with_published_rows(
 def _on_another_history(
     state: SlotState, known: Position, bounds_given: Mapping[str, str], doubt: str
 ) -> Position:
-    """Return the first position of a new epoch, for a server with another WAL history.
+    """Return a fresh position for a server whose WAL history is not the stored one.
 
     Raises SourceMismatch if ``bounds_given`` is empty, because only an operator may
     move the relay to such a server.

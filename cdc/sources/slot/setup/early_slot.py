@@ -46,7 +46,9 @@ SELECT count(*) >= %(limit)s
 async def skip_undecodable(
     target: Target, config: SourceConfig, *, is_publication_new: bool
 ) -> list[str]:
-    """Advance an unused slot past a new publication; return what was done.
+    """Advance an unused slot past the changes that predate its new publication.
+
+    pgoutput cannot decode those changes. Returns lines that say what was done.
 
     Raises RequirementMissing if the slot cannot be decoded, but may hold the backlog of
     another publication, or events that were written since ours was created.
@@ -87,7 +89,10 @@ async def skip_undecodable(
 async def _may_hold_backlog(
     connection: Connection, config: SourceConfig, end: str
 ) -> bool:
-    """Return False only if no other publication has a change in the slot."""
+    """Return whether the slot may hold another publication's changes before ``end``.
+
+    Also returns True if the slot cannot be examined.
+    """
     ((others,),) = await connection.rows(_OTHER_PUBLICATIONS, [config.publication])
     if others is None:
         return False

@@ -96,7 +96,9 @@ async def init(
     approved: Plan | None = None,
     slot_timeout_s: float = SLOT_TIMEOUT_S,
 ) -> list[str]:
-    """Execute the plan; return what was done. A rerun resumes after a failure.
+    """Create the outbox tables, publication and slot; return what was done.
+
+    A rerun resumes after a failure.
 
     Raises RequirementMissing when a privilege, a setting or the user's own table is
     missing, or when an existing object does not fit.

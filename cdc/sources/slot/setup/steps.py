@@ -55,7 +55,7 @@ if TYPE_CHECKING:
 
 
 class ReplicationSetup:
-    """The :class:`~cdc.relay.source_setup.SourceSetup` of a replication slot."""
+    """Runs the parts of ``cdc check`` and ``cdc init`` that are specific to a slot."""
 
     def __init__(self, config: RelayConfig) -> None:
         self._config = config
@@ -102,10 +102,11 @@ class ReplicationSetup:
         return [judged if result is missing else result for result in results]
 
     async def init(self, positions: PositionStore, approved: Plan | None) -> list[str]:
-        """Create outbox tables, publication and slot.
+        """Create the outbox tables, publication and slot; return what was done.
 
         Raises SlotGone if the slot is missing while a position is stored: a new one
-        would skip events. The slot of a first snapshot is left to ``cdc run``.
+        would skip events. If the existing rows are to be published first, ``cdc run``
+        creates the slot instead, because it needs the slot's snapshot.
         """
         config = self._config
         source = config.source
@@ -179,7 +180,10 @@ def _check_failover(slot: Slot, standbys: Standbys) -> CheckResult:
 async def _with_position(
     config: RelayConfig, positions: PositionStore | None, found: CheckResult
 ) -> CheckResult:
-    """Adjust a result's remedy for a relay that may have run before."""
+    """Return a check result whose remedy takes the stored position into account.
+
+    For example, a missing slot calls for ``cdc init`` only if the relay has never run.
+    """
     if found == missing_slot(config.source):
         return await _missing_slot_failure(config, positions, found)
     if found.name == PUBLICATION_AGE and found.status is Status.FAILURE and positions:

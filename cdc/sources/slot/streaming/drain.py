@@ -22,11 +22,11 @@ if TYPE_CHECKING:
 
 
 class DrainCutoff(Cutoff, Protocol):
-    """A cutoff that keeps its filter, which shows how far the stream has come."""
+    """The point in the WAL at which to stop; ``filter`` shows if it was reached."""
 
     @property
     def filter(self) -> UntilFilter:
-        """The filter of the current session."""
+        """The session's transaction filter, which knows if the cutoff was reached."""
 
 
 class SlotDrain(Draining, Session):

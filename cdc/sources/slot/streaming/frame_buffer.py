@@ -89,10 +89,11 @@ class FrameBuffer:
             self._gap_at = len(self.frames)
 
     def skim_keepalives(self) -> bool:
-        """Read cheaply; return whether there was nothing but routine keepalives.
+        """Read past keepalives without parsing them; return True if nothing else came.
 
-        Only the last keepalive is kept, for the next timed read. After any other frame,
-        the caller must do a full read immediately.
+        Only the last routine keepalive is kept, for the next :meth:`fill`. On False,
+        which is also the result if nothing came at all, the caller must call
+        :meth:`fill` immediately.
         """
         pgconn, latest = self._pgconn, None
         # OpenSSL returns one record per read, and each keepalive is a record.

@@ -83,7 +83,8 @@ class PublicationMonitor:
     ) -> Publication:
         """Read and verify the publication, for all tables or ``only`` one.
 
-        Raises SourceMismatch if rows may have been omitted since the last sample.
+        Raises SourceMismatch if it has changed since the relay last recorded its state,
+        so that rows may be missing from the stream.
         """
         source = replace(self._source, tables=(only,)) if only else self._source
         now = await read_publication(connection, source)
@@ -97,7 +98,7 @@ class PublicationMonitor:
         return now
 
     async def poll(self, stream: ReplicationStream, walsender: Walsender) -> None:
-        """Check the publication and sample transactions until cancelled.
+        """Keep checking the publication and noting server snapshots, until cancelled.
 
         A check that cannot run proves nothing, so it is logged once and retried. The
         stream is notified if the server is unreachable or the walsender has exited.

@@ -102,7 +102,11 @@ class RelationCache:
         return self._remember(relation, known)
 
     async def _check(self, table: TableName) -> None:
-        """Verify that a table is published; check all at once if many are pending."""
+        """Verify that a table is still in the publication.
+
+        After enough single checks since the last read of the stream, all tables are
+        checked in one query, which is cheaper.
+        """
         self._single_checks += 1
         if self._single_checks * _TABLES_PER_QUERY < len(self._names):
             await self._covered(table)
@@ -190,5 +194,5 @@ def _key(relation: Relation) -> int | TableName:
 
 
 def _layout(relation: Relation) -> tuple[object, ...]:
-    """Return what a mapper depends on."""
+    """Return a relation's column layout; if that changes, it needs a new row mapper."""
     return relation.columns, relation.json_prefixes

@@ -68,7 +68,7 @@ class Cutoff(Protocol):
     """The point in the WAL at which the relay stops publishing."""
 
     async def choose(self, lease: Lease) -> None:
-        """Choose the cutoff, once the relay has the lock."""
+        """Decide at which LSN to stop; called once the relay has the leader lock."""
 
     def filter_for(
         self, lease: Lease, position: Position, info: SourceInfo
@@ -77,9 +77,10 @@ class Cutoff(Protocol):
 
 
 class _CheckedStream(ReplicationStream):
-    """Runs a check between receiving wal2json's rows and handing them on.
+    """A stream that awaits ``before_rows`` before it returns wal2json's inserts.
 
-    Unlike pgoutput, wal2json gives no sign that a name now refers to another table.
+    That callback checks whether an outbox table was replaced. Unlike pgoutput, wal2json
+    gives no sign that a name now refers to another table.
     """
 
     before_rows: Callable[[list[Frame]], Awaitable[None]] | None = None
@@ -138,7 +139,7 @@ class Session(Attempt):
 
     @property
     def trusted_position(self) -> Position | None:
-        """The position, once the stream has verified the server's WAL history."""
+        """The relay's position; None until the server's WAL history is verified."""
         if self._relay is None or not self._assembler.is_on_our_history:
             return None
         return self._relay.position

@@ -33,7 +33,10 @@ def tcp_buffer_bytes(descriptor: int) -> int:
 
 
 def limit_buffer(descriptor: int, size_bytes: int, *, within_s: float) -> None:
-    """Fix the receive buffer's size if the round trip is known to be this short."""
+    """Set the receive buffer's size if the round-trip time is at most ``within_s``.
+
+    Does nothing except for a TCP socket on Linux.
+    """
     if sys.platform == "linux":
         with _borrowed(descriptor) as sock, suppress(OSError):  # not a TCP socket
             info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _MIN_RTT.stop)

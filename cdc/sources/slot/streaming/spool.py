@@ -29,7 +29,7 @@ Exceeding that would kill the relay, and again after each restart.
 
 @dataclass(slots=True)
 class _Transaction:
-    """Its earlier messages are chunks in the file, and the later ones in memory."""
+    """An open transaction's messages: the earlier in a file, the later in memory."""
 
     messages: list[bytes] = field(default_factory=list)
     buffered_bytes: int = 0
@@ -38,14 +38,17 @@ class _Transaction:
 
 
 class Spool:
-    """Messages by transaction. After an OSError, it can only be closed."""
+    """Buffers the messages of open transactions, spilling to temporary files.
+
+    After an OSError, it can only be closed.
+    """
 
     def __init__(self) -> None:
         self._transactions: dict[int, _Transaction] = defaultdict(_Transaction)
         self._buffered_bytes = self._written_bytes = 0
 
     def append(self, xid: int, messages: list[bytes]) -> None:
-        """Add messages; if the buffer is then full, write out its largest share."""
+        """Buffer messages; if memory is full, spill the transaction that uses most."""
         transaction, size_bytes = self._transactions[xid], sum(map(len, messages))
         transaction.messages += messages
         transaction.buffered_bytes += size_bytes
@@ -99,7 +102,10 @@ class Spool:
 
 
 def _is_in_memory(file: IO[bytes]) -> bool:
-    """Return whether a file is in a Linux tmpfs; a file on a disk has no seals."""
+    """Return whether a file is in a Linux tmpfs.
+
+    The test is ``F_GET_SEALS``, which fails for a file on a disk.
+    """
     try:
         fcntl.fcntl(file, fcntl.F_GET_SEALS)
     except (OSError, AttributeError):

@@ -379,7 +379,11 @@ class ReplicationStream:
                 loop.remove_reader(self._descriptor)
 
     def _on_readable(self) -> None:
-        """Read at once, and wake the task only if its schedule has changed."""
+        """Read from the socket as soon as the event loop reports data.
+
+        The stream's background task is woken only if it has to act before its timer
+        fires, as after an error.
+        """
         self._is_readable = True
         if not (self._is_finishing or self.failure or self._read_error):
             try:
@@ -426,7 +430,11 @@ class ReplicationStream:
     def _account_for(
         self, new: list[Frame], size_bytes: int, *, is_large: bool
     ) -> bool:
-        """Update the read pacing; return whether the relay needs these frames now."""
+        """Add newly read frames to the counts that decide how often the socket is read.
+
+        Returns True if the relay should get the frames now: after a large read, or if
+        they include a commit.
+        """
         if is_large:
             self._count_idle_read(is_idle=False)
             self._pacing.count(len(new), size_bytes)
