@@ -249,7 +249,7 @@ def _process_problems(status: RelayStatus, *, can_start: bool) -> Iterator[Probl
     if status.is_paused:
         yield Problem(
             "a command, such as a recovery, has paused the relay",
-            "wait for it to finish; its output shows the progress",
+            "see its output, which shows the progress, and what to do if it is stuck",
         )
         return
     is_healthy = True

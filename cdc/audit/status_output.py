@@ -103,7 +103,11 @@ def _last_stop(status: RelayStatus) -> Iterator[str]:
     if record is None:
         yield field(label, UNKNOWN if status.parked is None else "none recorded")
         return
-    if status.state == State.STOPPED and status.current_stop is None:
+    if (
+        status.state == State.STOPPED
+        and status.current_stop is None
+        and not status.is_paused
+    ):
         yield field(
             label,
             f"after {iso_time(record.stored_at_ms)}, with no reason recorded: a"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 import time
-from contextlib import suppress
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
@@ -16,6 +16,7 @@ from cdc.errors import (
     SinkUnavailable,
     SinkUncertain,
 )
+from cdc.position import SourceMismatch
 from cdc.position.identity import Change, compare_tables, recorded_tables
 from cdc.relay.leadership import stored_position
 from cdc.relay.lock import lock_holder
@@ -23,7 +24,7 @@ from cdc.table.catalog.identity import read_catalog
 from slots.text import shell_command
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
+    from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 
     from cdc.position import Position
     from cdc.position.identity import Comparison
@@ -35,6 +36,9 @@ if TYPE_CHECKING:
 _MAX_IDENTIFIER: Final = 63
 _MISSED_HEARTBEATS: Final = 3
 _POLL_S: Final = 0.5
+_FAILOVER_S: Final = 15.0
+"""How long the previous leader may take to leave an old primary."""
+
 _SLOT_NAMES: Final = "SELECT slot_name::text FROM pg_catalog.pg_replication_slots"
 
 
@@ -44,14 +48,27 @@ class NameTaken(OperatorNeeded):
     section = "another-relay-has-this-name"
 
 
-async def require_original(sink: Sink) -> None:
+async def require_original(sink: Sink, *, wait_s: float = 0.0) -> None:
     """Raise OperatorNeeded if this database is a copy of the one that feeds the sink.
 
     The evidence comes from the sink. If that cannot be checked now, the relay finds out
     when it tries to become the leader.
     """
     with suppress(SinkUnavailable, SinkUncertain, SinkDenied, RequirementMissing):
-        await sink.check_takeover()
+        await sink.check_takeover(wait_s=wait_s)
+
+
+@asynccontextmanager
+async def reporting_copy(sink: Sink) -> AsyncIterator[None]:
+    """If the block fails because this database is a copy, raise an error that says so.
+
+    A copy lacks the original's slot, but the usual advice to recover would be wrong.
+    """
+    try:
+        yield
+    except SourceMismatch:
+        await require_original(sink, wait_s=_FAILOVER_S)
+        raise
 
 
 def name_taken(config: RelayConfig, found: Comparison, evidence: str = "") -> NameTaken:

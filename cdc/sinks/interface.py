@@ -330,14 +330,14 @@ class Sink(ABC):
         del constant_topics
         return []
 
-    async def check_takeover(self) -> None:
-        """Raise OperatorNeeded if a relay of our name is active on another database.
+    async def check_takeover(self, *, wait_s: float) -> None:
+        """Raise OperatorNeeded if this relay is publishing here from another database.
 
-        It is detected by its writes to this sink. That happens if our database is a
-        copy of the other one. The call changes nothing, uses separate connections, and
-        may take a few seconds.
+        That happens if our database is a copy of the other. It also happens briefly
+        during a failover, so wait up to ``wait_s`` for the other relay to stop. The
+        call changes nothing, and is made while the sink and its stores are closed.
         """
-        return
+        del wait_s
 
     async def make(self) -> list[str]:
         """Create the destination for ``cdc init``; return a line per created object."""

@@ -528,7 +528,8 @@ class _Session:
         queue, error = next(iter(delayed.items()))
         keys, event = counted(len(delayed), "key"), queue.events[0].event
         return DelayReason(
-            f"retrying {keys}; event {event.event_id} of topic {event.topic}: {error}",
+            f"retrying at least {keys}; event {event.event_id} of topic"
+            f" {event.topic}: {error}",
             "; ".join(filter(None, (error.hint, _way_past(self._sink, queue, error)))),
         )
 

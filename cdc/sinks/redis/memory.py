@@ -43,7 +43,7 @@ class Memory:
         self._measuring = asyncio.Lock()
         self._trimming = trimming
         self._allowance = 0.0
-        self.trouble = ""
+        self.trouble = self._last_remedy = ""
 
     def has_allowance(self, size: int) -> bool:
         """Return whether ``size`` bytes may be sent without measuring memory again."""
@@ -109,6 +109,10 @@ class Memory:
     async def _pause(self, reason: str, usage: Usage) -> None:
         async with self._measuring:
             cause, remedy = await self.meter.explain(usage)
+        # Memory may have been freed since it was measured, which changes the remedy.
+        is_confirmed, self._last_remedy = remedy == self._last_remedy, remedy
+        if self.trouble and not is_confirmed:
+            return
         is_new = remedy != getattr(self.trouble, "remedy", "")
         self.trouble = DelayReason(
             f"{self._connection.where} {reason}: {cause}", remedy

@@ -29,7 +29,9 @@ class LargestKey(NamedTuple):
     newest_ms: int
 
 
-def explain(key: LargestKey | None, *, trims: bool) -> tuple[str, str]:
+def explain(
+    key: LargestKey | None, *, trims: bool, database: int = 0
+) -> tuple[str, str]:
     """Return two texts for the operator: what fills Redis, and how to free memory.
 
     ``key`` is the relay's largest stream or queue; None if none is large. ``trims``
@@ -51,7 +53,8 @@ def explain(key: LargestKey | None, *, trims: bool) -> tuple[str, str]:
             f", and `HSET {TRIMMED} {name} {key.newest_ms}` so that the audit does not"
             " report them as missing"
         )
-    unneeded = f"if nobody needs its entries, delete them: {empty}"
+    select = f"`SELECT {database}`, " if database else ""
+    unneeded = f"if nobody needs its entries, delete them: {select}{empty}"
     if not trims:
         return (
             f"stream {holds}, and trimming is off",
@@ -66,7 +69,7 @@ def explain(key: LargestKey | None, *, trims: bool) -> tuple[str, str]:
     then = f"; then delete the entries: {empty}" if key.groups == 1 else ""
     remedy = (
         "let that group catch up, or raise maxmemory; if the group is unused:"
-        f" `XGROUP DESTROY {name} {group}`{then}"
+        f" {select}`XGROUP DESTROY {name} {group}`{then}"
     )
     return f"stream {holds}, and waits for consumer group {group}", remedy
 

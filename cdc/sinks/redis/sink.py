@@ -163,12 +163,16 @@ class RedisSink(Sink):
         found = await check_server(self._settings, keys, constant_topics)
         return [*found, *await self.positions.check()]
 
-    async def check_takeover(self) -> None:
+    async def check_takeover(self, *, wait_s: float) -> None:
         async with self._positions as positions:
             await positions.read(self._relay)
         async with connect(self._settings) as connection:
             await require_unused(
-                connection, positions.state_key, positions.origin, patience_s=EXPIRY_S
+                connection,
+                positions.state_key,
+                positions.origin,
+                self._last_owner,
+                patience_s=max(wait_s, EXPIRY_S),
             )
 
     def setup_sql(self, role: str) -> list[str]:

@@ -112,7 +112,8 @@ class Meter:
         is_large = size > _LARGE_SHARE * usage.used
         if is_large and (found := await ask("EVAL", scripts.CONSUMERS, 1, name)):
             largest = LargestKey(name, size, *found)
-        return explain(largest, trims=self._connection.settings.trim)
+        settings = self._connection.settings
+        return explain(largest, trims=settings.trim, database=settings.address.database)
 
     async def _unevictable(self, server: Server) -> int:
         own = await self._own_bytes()

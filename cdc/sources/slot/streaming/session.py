@@ -25,7 +25,7 @@ from cdc.relay.attempt import Attempt
 from cdc.relay.batching import ReplicationSource
 from cdc.relay.checkpoint import Checkpointer
 from cdc.relay.leadership import PREPARED, QUERY_TIMEOUT_S, parse_stored
-from cdc.relay.ownership import NameTaken
+from cdc.relay.ownership import NameTaken, reporting_copy
 from cdc.relay_states import State
 from cdc.sinks import remedies_of
 from cdc.sources.slot.queries.former_tables import (
@@ -159,6 +159,7 @@ class Session(Attempt):
         self.stream = None  # a drain runs the same session again
         async with (
             remedies_of(self._sink),
+            reporting_copy(self._sink),
             hold_leadership(
                 self._config, self._sink.positions, self._stand_by
             ) as lease,

@@ -68,6 +68,7 @@ async def test_commands_on_a_copy_advise_its_own_redis_and_no_recovery(
     status = json.loads(await copy.output("status", "--json", code=8))
     code, plan, error = await copy.cdc("recover", "--dry-run")
 
+    assert (await copy.stops(CDC_ON_SLOT_LOSS="stop"))[1] == StateInUse.hint
     assert [problem["remedy"] for problem in status["problems"]] == [StateInUse.hint]
     assert (code, plan) == (4, "")
     assert StateInUse.hint in error

@@ -33,3 +33,10 @@ def test_commands_fit_the_key(key, trims, commands):
     _, remedy = explain(key, trims=trims)
 
     assert re.findall(r"`(.*?)`", remedy) == commands
+
+
+@pytest.mark.parametrize("groups", [0, 1, 2])
+def test_commands_select_the_relays_database_first(groups):
+    _, remedy = explain(STREAM._replace(groups=groups), trims=True, database=3)
+
+    assert re.findall(r"`(.*?)`", remedy)[0] == "SELECT 3"
