@@ -57,8 +57,13 @@ class ParkedEvents:
         self._store = ParkingStore(sink, config.name)
         self._config = config
 
-    async def find(self, names: Collection[str] = ()) -> list[dict[str, Any]]:
-        """Return parked events in order, with payloads only if ``names`` is given."""
+    async def find(
+        self, names: Collection[str] = (), *, with_contents: bool = False
+    ) -> list[dict[str, Any]]:
+        """Return parked events in order, as JSON members.
+
+        Payloads and headers are included for named events, or with ``with_contents``.
+        """
         found = {}
         async with self._opened() as outcomes:
             wanted = {
@@ -72,7 +77,7 @@ class ParkedEvents:
                         found[position] = {
                             name: value
                             for name, value in members
-                            if names or name not in _LARGE
+                            if names or with_contents or name not in _LARGE
                         } | {
                             "type": entry.event_type or None,
                             "reason": entry.reason,

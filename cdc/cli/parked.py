@@ -114,7 +114,7 @@ def parked(
         case _ if skipped:
             _skipped(place, action, names, as_json=as_json)
         case Action.LIST | Action.SHOW:
-            found = run_to_end(place.find(names))
+            found = run_to_end(place.find(names, with_contents=action is Action.SHOW))
             if as_json:
                 print_json(found)
             elif action is Action.SHOW:

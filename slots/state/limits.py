@@ -276,7 +276,7 @@ def _read(name: str, text: str, limits: Limits) -> Any:
         if name == "no_wal_limit":
             return _switch(text)
         if name == "disk":
-            return None if text == OFF else round(parse_bytes(text))
+            return None if text == OFF else parse_bytes(text) or None
         return _threshold(text, _PARSERS[name], falls=getattr(limits, name).falls)
     except ValueError as exc:
         raise ValueError(f"{name}: {exc}") from None

@@ -57,6 +57,7 @@ async def test_current_reason_is_shown_and_a_long_payload_is_shortened(shop):
     assert len(show.text) < 5000
     whole = await shop.succeeds(*re.findall(r"cdc (.*)", remedy)[0].split())
     assert long in whole
+    assert long in await shop.succeeds("parked", "show", "--all")
     assert json.loads(await shop.succeeds("parked", "show", event_id)) == json.loads(
         whole
     )

@@ -80,6 +80,7 @@ def test_parsed_thresholds_override_defaults() -> None:
 def test_disabled_time_to_loss_is_still_a_falling_threshold() -> None:
     assert Limits.of({"time_to_loss": "off"}).time_to_loss == Threshold(falls=True)
     assert Limits.of({"disk": "off"}).disk is None
+    assert Limits.of({"disk": "0"}).disk is None
     assert Limits.of({"no_wal_limit": "on"}).no_wal_limit is True
 
 
