@@ -11,7 +11,7 @@ from cdc.outbox import Columns, EventMapping, Template, parse_tables
 from cdc.outbox.mapping import Encoding
 from cdc.relay.config import RelayConfig
 from cdc.relay.destination import Destination
-from cdc.relay.retry import RetryPolicy
+from cdc.relay.reconnect_backoff import RetryPolicy
 from cdc.retention import Retention
 from cdc.settings import column_names
 from cdc.settings.redacted import by_name

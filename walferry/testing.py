@@ -139,7 +139,7 @@ def assert_cancelled(connection: Any, event: Scheduled, *, table: str = TABLE) -
     """
     if not isinstance(event, Scheduled):
         raise TypeError("pass the event that assert_scheduled() has returned")
-    return _inspect(connection, _is_gone(event, table))
+    return _inspect(connection, _assert_gone(event, table))
 
 
 def make_due(
@@ -261,7 +261,7 @@ def _only(
     return fitting[0]
 
 
-def _is_gone(event: Scheduled, table: str) -> Steps[None]:
+def _assert_gone(event: Scheduled, table: str) -> Steps[None]:
     for waiting in (yield from _read_delayed(table)):
         if waiting.name == event.name:
             raise AssertionError(f"still scheduled: {waiting}")

@@ -6,12 +6,12 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from cdc.app.status import probe_of
-from cdc.audit.compare import Verdict
 from cdc.audit.ledger import open_ledger
 from cdc.audit.problems import losses_of
 from cdc.audit.reconcile import Reconciliation
 from cdc.audit.report import Report
 from cdc.audit.state import audited_horizon, next_state, read_state, save_state
+from cdc.audit.verdicts import Verdict
 from cdc.errors import OperatorNeeded, RequirementMissing
 from cdc.parking.load import load_outcomes
 from cdc.recovery.replay import horizon_since

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 import structlog
 
 from cdc.app.logs import is_console
-from cdc.app.operator_report import screen
+from cdc.app.mismatch_report import screen
 from cdc.app.primary_watch import PrimaryWatch
 from cdc.app.progress import Progress, RecentProgress
 from cdc.app.status_page import relay_page
@@ -30,7 +30,7 @@ from cdc.position.losses import lost_topics
 from cdc.relay.health import Activity, Evidence, Problem, assess, readiness
 from cdc.relay.last_stop import record_late_stop, stop_of
 from cdc.relay.monitoring import Monitoring, SourceWatch
-from cdc.relay.retry import RetryPolicy
+from cdc.relay.reconnect_backoff import RetryPolicy
 from cdc.relay.standby import Standby
 from cdc.relay.supervisor import Supervisor
 from cdc.relay_states import OPERATOR, State
@@ -38,7 +38,7 @@ from cdc.retention import Pruning
 from cdc.runtime_state import RuntimeState
 from cdc.settings.redacted import secrets_of
 from cdc.sources.registry import source_of
-from cdc.sources.slot.streaming.stream_errors import without_standby
+from cdc.sources.slot.streaming.stream_errors import standby_remedy
 from cdc.wiring import retention_of, sink_of
 from slots.endpoint import Endpoint
 from slots.errors import ServerRefused, ServerUnavailable
@@ -346,7 +346,7 @@ class Service:
     def _readiness(self) -> Readiness:
         supervisor, standby_wait = self.supervisor, None
         if self._session and (notice := self._session.standby_notice):
-            standby_wait = Problem(notice, without_standby(self._settings.slot.name))
+            standby_wait = Problem(notice, standby_remedy(self._settings.slot.name))
         runtime = self._runtime
         is_idle = runtime.window is not None and runtime.window.oldest is None
         activity = Activity(

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from cdc.app.console import show_precise_seconds
-from cdc.app.operator_report import facts
+from cdc.app.mismatch_report import facts
 from cdc.audit.layout import iso_time
 from cdc.parking.entry import label
 from cdc.relay.health import SERVER_KINDS, Readiness

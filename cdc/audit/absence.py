@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from itertools import accumulate
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from cdc.audit.compare import Verdict
+from cdc.audit.verdicts import Verdict
 from cdc.wal import xids
 
 if TYPE_CHECKING:

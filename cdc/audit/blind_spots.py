@@ -5,18 +5,18 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING, Final
 
-from cdc.audit.compare import (
+from cdc.audit.problems import Problem
+from cdc.audit.verdicts import (
     UNCHECKED,
     WITHHELD,
     Verdict,
 )
-from cdc.audit.problems import Problem
 from slots.text import counted
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from cdc.audit.compare import Row
+    from cdc.audit.verdicts import Row
 
 
 RECENT_MS: Final = 3_600_000

@@ -14,7 +14,7 @@ from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final
 
 from cdc.audit.absence import CLOCK_MARGIN_MS, LastOfKey
-from cdc.audit.compare import NO_HEADERS, Copy, Dating, Row
+from cdc.audit.verdicts import NO_HEADERS, Copy, Dating, Row
 from cdc.recovery.disk_set import temporary_database
 from cdc.wal import xids
 

@@ -18,7 +18,10 @@ from psycopg import sql
 
 from cdc.audit.absence import Absent, Explanation, Retention, Timeline
 from cdc.audit.blind_spots import BlindSpots, recent_since_ms
-from cdc.audit.compare import (
+from cdc.audit.files import replay_command
+from cdc.audit.report import Finding
+from cdc.audit.rows import RowReader
+from cdc.audit.verdicts import (
     FAULTS,
     Dating,
     Verdict,
@@ -27,9 +30,6 @@ from cdc.audit.compare import (
     judge,
     overtaken,
 )
-from cdc.audit.files import replay_command
-from cdc.audit.report import Finding
-from cdc.audit.rows import RowReader
 from cdc.outbox.event_position import transaction_of
 from cdc.position import read_back_from_ms
 from cdc.sinks.reader import Cleanup
@@ -40,9 +40,9 @@ from slots.postgres import connect
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from cdc.audit.compare import Copy, Row
     from cdc.audit.ledger import Ledger
     from cdc.audit.report import Report
+    from cdc.audit.verdicts import Copy, Row
     from cdc.parking.outcomes import Outcomes
     from cdc.position import TransactionSample
     from cdc.relay.config import RelayConfig

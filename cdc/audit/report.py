@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from prometheus_client import CollectorRegistry, Gauge, generate_latest
 
-from cdc.audit.compare import FAULTS, UNCHECKED, WITHHELD, Verdict
+from cdc.audit.verdicts import FAULTS, UNCHECKED, WITHHELD, Verdict
 from slots.text import counted
 
 if TYPE_CHECKING:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from psycopg import sql
 
-from cdc.audit.compare import Dating, Verdict
+from cdc.audit.verdicts import Dating, Verdict
 from cdc.errors import MappingError
 from cdc.parking.entry import Outcome
 from cdc.position import UNCHANGED, read_back_from_ms

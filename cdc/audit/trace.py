@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING, Final
 from psycopg import sql
 
 from cdc.audit.absence import Absent, LastOfKey, Retention
-from cdc.audit.compare import WITHHELD, Dating, Verdict
 from cdc.audit.inboxes import consumer_states
 from cdc.audit.ledger import xid_of
 from cdc.audit.problems import Problem, reporting
 from cdc.audit.report import MEANINGS
 from cdc.audit.rows import RowReader
 from cdc.audit.search import Search, Start
+from cdc.audit.verdicts import WITHHELD, Dating, Verdict
 from cdc.errors import SettingsError
 from cdc.outbox.times import time_text
 from cdc.parking.entry import Outcome
@@ -172,7 +172,7 @@ class Trace:
             position = await probe.position(sink.positions)
             self._outcomes = await load_outcomes(sink, self.config.name, position)
         await self._read_rows()
-        self._add_exceptions()
+        self._add_withheld()
         if (reader := sink.record_reader) is not None:
             async with (
                 reporting("the sink", problems, limit_s),
@@ -259,7 +259,7 @@ class Trace:
         order = sql.Identifier(counter) if counter else ROW_XID
         return newest.format(equals, order, ROW_XID, request.last)
 
-    def _add_exceptions(self) -> None:
+    def _add_withheld(self) -> None:
         """Mark the traced events that are parked, skipped or discarded, and say why.
 
         Such an event is added to the result even if its outbox row is gone.

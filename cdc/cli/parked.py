@@ -250,7 +250,7 @@ def _print_left(left: dict[str, str], not_compared: dict[str, str]) -> None:
 
     Events that only wait behind an earlier one are counted, not listed.
     """
-    from cdc.parking.release import WAITS_FOR_EARLIER
+    from cdc.parking.retry_and_discard import WAITS_FOR_EARLIER
 
     rejected = [
         position for position, reason in left.items() if reason != WAITS_FOR_EARLIER

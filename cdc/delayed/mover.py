@@ -20,7 +20,7 @@ from cdc.delayed.table_mover import BATCH_ROWS, TableMover
 from cdc.relay_states import State
 from slots.errors import ServerRefused, SlotError
 from slots.postgres.connecting import connect_pooled
-from slots.postgres.steps import SHORT_TRANSACTIONS
+from slots.postgres.short_transactions import SHORT_TRANSACTIONS
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

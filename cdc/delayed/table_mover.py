@@ -17,7 +17,7 @@ import structlog
 from cdc.delayed import statements
 from cdc.delayed.catalog import read_delayed_tables
 from slots.errors import ServerRefused
-from slots.postgres.steps import Steps
+from slots.postgres.short_transactions import Steps
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

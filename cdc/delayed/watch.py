@@ -16,7 +16,7 @@ from cdc.delayed.waiting import OVERDUE_S, read_waiting
 from cdc.relay_states import State
 from slots.errors import SlotError
 from slots.postgres import connect
-from slots.postgres.steps import SHORT_TRANSACTIONS
+from slots.postgres.short_transactions import SHORT_TRANSACTIONS
 from slots.state import Finding, Kind, Level
 
 if TYPE_CHECKING:

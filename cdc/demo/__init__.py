@@ -18,7 +18,7 @@ from rich.console import Console
 from cdc.app.audit import AuditRequest, audit_outbox
 from cdc.app.logs import set_up_logs
 from cdc.app.service import Service
-from cdc.demo.picture import Picture
+from cdc.demo.progress_display import Picture
 from cdc.demo.reader import Received
 from cdc.demo.servers import Servers, demo_servers
 from cdc.demo.writer import BUSINESS_TABLE, Written, total_events, write

@@ -23,7 +23,7 @@ from cdc.app.service import Service
 from cdc.embedded.first_start import set_up_once
 from cdc.embedded.logs import log_to_application, logger
 from cdc.errors import CdcError, ExitCode, SettingsError
-from cdc.relay.retry import delays
+from cdc.relay.reconnect_backoff import delays
 from cdc.relay_states import State
 from cdc.runtime_state import BEHIND_S, RuntimeState
 from cdc.settings.loading import read_raw_settings, validated

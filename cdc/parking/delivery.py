@@ -26,7 +26,7 @@ from cdc.parking.live import LiveRejections
 from cdc.parking.log import DETAILED, RejectedEvent
 from cdc.parking.policy import ASKED, Refusals
 from cdc.parking.rejections import Rejections
-from cdc.parking.release import Release
+from cdc.parking.retry_and_discard import Release
 from cdc.parking.store import MAX_PARKED, ParkingStore, required_parking_place
 
 if TYPE_CHECKING:

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from cdc.parking.log import RejectedEvent
     from cdc.parking.order import Scope
     from cdc.parking.policy import ParkingSettings
-    from cdc.parking.release import Release
+    from cdc.parking.retry_and_discard import Release
 
 
 class LiveRejections:

@@ -76,7 +76,7 @@ def gaps_of(
     return _joined([*covered.gaps, *brought]) if brought else covered.gaps
 
 
-def without_horizon(position: Position) -> Position:
+def with_infinite_horizon(position: Position) -> Position:
     """Return a copy of the position that counts every transaction as already read.
 
     Its horizon, the xid below which the relay has read everything, is infinite. A row

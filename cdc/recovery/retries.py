@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 import structlog
 
 from cdc.errors import CdcError, Disposition, SinkUncertain, disposition
-from cdc.relay.retry import delays
+from cdc.relay.reconnect_backoff import delays
 from cdc.relay.supervisor import log_fields_of
 from slots.errors import SlotBusy, SlotError
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator
 
     from cdc.recovery.progress import Progress
-    from cdc.relay.retry import RetryPolicy
+    from cdc.relay.reconnect_backoff import RetryPolicy
 
 T = TypeVar("T")
 

@@ -12,7 +12,7 @@ from itertools import filterfalse
 from typing import TYPE_CHECKING
 
 from cdc.parking.outcomes import Outcomes
-from cdc.recovery.compaction.copies import Copies
+from cdc.recovery.compaction.copied_txid import Copies
 from cdc.recovery.compaction.newer_values import NewerValues
 from cdc.recovery.compaction.transactions import Transactions
 from cdc.recovery.published_ids import PublishedIds

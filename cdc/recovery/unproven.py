@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 
 from cdc.parking.entry import Outcome
 from cdc.position import with_gaps_published
-from cdc.position.gaps import without_horizon
+from cdc.position.gaps import with_infinite_horizon
 from cdc.recovery.disk_set import DiskSet
 from cdc.recovery.triage import StreamState
-from cdc.table.catalog.history import is_written_to
+from cdc.table.catalog.server_state import is_written_to
 from cdc.table.published.rows import unpublished_in
 from cdc.table.snapshot.bounds import Bounds, Unproven
 from cdc.table.snapshot.reader import open_snapshot
@@ -63,7 +63,7 @@ async def publish_unproven(
         await polled() if polled else Unproven(),
         gaps=gaps,
         skipped={entry.event_id for entry in run.store.log.skipped.values()},
-        position=without_horizon(widened),
+        position=with_infinite_horizon(widened),
     )
     # Check before taking the snapshot: any later write is in the stream.
     written = [oid for oid in tables if await is_written_to(connection, oid)]

@@ -138,7 +138,7 @@ class Checkpointer:
         self._trees = trees
         self._stored = with_attachments(self._stored, trees)
 
-    def store_proof(self) -> None:
+    def schedule_proof(self) -> None:
         """Request an immediate checkpoint, to record that a new server is verified.
 
         Call this when the stream has shown that the server continues the WAL history of
@@ -244,7 +244,7 @@ class Checkpointer:
         return acknowledged(position, end_lsn)
 
     async def _write(self) -> None:
-        # A write for store_proof() may come before the stream has reached the stored
+        # A write for schedule_proof() may come before the stream has reached the stored
         # LSN again. Such a write must not confirm that LSN to the slot.
         is_only_proof = self._has_proof and self.is_up_to_date
         self._has_proof = False

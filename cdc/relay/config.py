@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from cdc.parking.policy import ParkingSettings
-from cdc.relay.retry import RetryPolicy
+from cdc.relay.reconnect_backoff import RetryPolicy
 from cdc.settings.polling import PollingSettings
 
 if TYPE_CHECKING:

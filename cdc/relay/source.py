@@ -2,18 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
-from typing import TYPE_CHECKING, Final
-
-from cdc.errors import (
-    CdcError,
-)
-from slots.lsn import Lsn
-
-if TYPE_CHECKING:
-    from cdc.wal.frames import Frame
-
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Final, Protocol
 
 if TYPE_CHECKING:
     import asyncio

@@ -33,7 +33,7 @@ from cdc.errors import (
     exit_code,
 )
 from cdc.position import SlotGone, SourceMismatch
-from cdc.relay.retry import RepeatedFailure, RetryPolicy, delays
+from cdc.relay.reconnect_backoff import RepeatedFailure, RetryPolicy, delays
 from cdc.relay_states import OPERATOR, State, transition
 from slots.errors import (
     ServerUnavailable,

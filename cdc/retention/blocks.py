@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from psycopg import sql
 
-from slots.postgres.steps import Steps
+from slots.postgres.short_transactions import Steps
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable

@@ -16,13 +16,13 @@ from psycopg import errors as pg_errors
 from psycopg import sql
 
 from cdc.retention.blocks import scan
-from cdc.retention.rows import HAS_UNPUBLISHED
+from cdc.retention.prunable_rows import HAS_UNPUBLISHED
 from cdc.table.catalog.statements import statement
 from cdc.table.catalog.time_zones import ANY_ZONE
 from slots.errors import QueryInterrupted, ServerRefused
 
 if TYPE_CHECKING:
-    from cdc.retention.rows import Rows
+    from cdc.retention.prunable_rows import Rows
     from slots.postgres import Connection
 
 LOCK_LIMIT_S: Final = 0.1

@@ -23,8 +23,7 @@ from cdc.retention.blocks import count_blocks, in_blocks, scan
 from cdc.retention.null_ids import changed_in, may_be_one_of, warning_for
 from cdc.retention.other_relays import OtherRelay, other_relays
 from cdc.retention.partitions import LOCK_LIMIT_S, drop_partition, may_be_dropped
-from cdc.retention.result import TablePruned
-from cdc.retention.rows import (
+from cdc.retention.prunable_rows import (
     COUNT_ALL,
     COUNT_BY_INDEX,
     DELETE_IN_BLOCKS,
@@ -32,8 +31,9 @@ from cdc.retention.rows import (
     Route,
     Rows,
 )
-from cdc.table.catalog.history import server_started
+from cdc.retention.result import TablePruned
 from cdc.table.catalog.partitions import read_partitions
+from cdc.table.catalog.server_state import server_started
 from cdc.table.catalog.statements import statement
 from cdc.table.catalog.tables import TIME_TYPES, read_tables, require_privileges
 from cdc.table.catalog.time_zones import read_zones
@@ -42,7 +42,7 @@ from cdc.table.published.rows import is_unproven
 from cdc.table.requirements.age_index import LARGE_ROWS
 from slots.errors import QueryInterrupted, ServerUnavailable
 from slots.postgres.connection import configured
-from slots.postgres.steps import SHORT_TRANSACTIONS, Steps, is_timeout
+from slots.postgres.short_transactions import SHORT_TRANSACTIONS, Steps, is_timeout
 from slots.text import counted
 
 if TYPE_CHECKING:

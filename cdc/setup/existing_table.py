@@ -15,7 +15,7 @@ from cdc.setup.unmapped_columns import Unmapped, unmapped_columns
 from cdc.sinks.registry import sink_kinds
 from cdc.table.catalog.discovery import read_event_tables, read_table_names
 from cdc.table.catalog.tables import read_tables
-from cdc.table.requirements.proposal import (
+from cdc.table.requirements.infer_columns import (
     REQUIRED,
     looks_like_outbox,
     propose,

@@ -7,7 +7,7 @@ import re
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from cdc.table.catalog.tables import TIME_TYPES
-from cdc.table.requirements.proposal import (
+from cdc.table.requirements.infer_columns import (
     HEADER_NAMES,
     JSON_TYPES,
     TEXT_TYPES,

@@ -1,4 +1,4 @@
-"""The ways in which a sender's request can fail; ``blame`` says which count."""
+"""How a sender's request can fail; ``rejection_rules`` says which failures count."""
 
 from cdc.errors import SinkUnavailable, SinkUncertain
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final, Generic, NamedTuple, TypeVar
 
 from cdc.sinks.concurrency import ConcurrencyLimit
 from cdc.sinks.failures import Busy, TimedOut
-from cdc.sinks.pace import BRIEF_BACKOFF_S, LONGEST_INTERVAL_S, Pace
+from cdc.sinks.rate_limit import BRIEF_BACKOFF_S, LONGEST_INTERVAL_S, Pace
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Hashable, Iterator

@@ -1,8 +1,8 @@
 """A base class for sinks that send each event in a request of its own.
 
 It provides order per key, backoff, and the rejection of single events while the others
-keep flowing. ``key_queues`` chooses what to send, ``pace`` how fast, and ``failures``
-when to give up on an event.
+keep flowing. ``key_queues`` chooses what to send, ``rate_limit`` how fast, and
+``rejection_rules`` when to give up on an event.
 """
 
 from __future__ import annotations
@@ -20,7 +20,6 @@ import structlog
 
 from cdc.errors import RecordRefused, SinkUnavailable, SinkUncertain
 from cdc.outbox.event import position_of, reference_of
-from cdc.sinks.blame import LASTING_S, counts_against_event, is_rejected, stays_parked
 from cdc.sinks.failures import Busy, Throttled, TimedOut
 from cdc.sinks.interface import (
     DelayReason,
@@ -30,6 +29,12 @@ from cdc.sinks.interface import (
     Withdrawn,
 )
 from cdc.sinks.key_queues import MAX_TOPICS, OUTAGE_KEYS, KeyQueue, KeyQueues, Topic
+from cdc.sinks.rejection_rules import (
+    LASTING_S,
+    counts_against_event,
+    is_rejected,
+    stays_parked,
+)
 from slots.text import counted
 
 if TYPE_CHECKING:

@@ -22,7 +22,6 @@ from cdc.relay.ownership import NameTaken, name_taken, other_tables, unused_name
 from cdc.sinks import remedies_of
 from cdc.sinks.stores.no_positions import NoPositions
 from cdc.source_names import SourceName
-from cdc.sources.cutoff import CutoffFilter
 from cdc.sources.polling.queries import poll_table
 from cdc.sources.polling.queries.poll_table import PollTable
 from cdc.sources.polling.setup.steps import NO_DELETES, prepare_tables
@@ -39,8 +38,9 @@ from cdc.sources.slot.streaming.drain import SlotDrain
 from cdc.sources.slot.verification.ownership import require_unclaimed_slot
 from cdc.sources.slot.verification.requirements import require
 from cdc.sources.slot.verification.state import slot_in_use
-from cdc.table.catalog.history import read_server_state
+from cdc.sources.switch_cutoff import CutoffFilter
 from cdc.table.catalog.open_transactions import await_open_transactions
+from cdc.table.catalog.server_state import read_server_state
 from cdc.table.catalog.slot_use import read_slot_use
 from cdc.table.catalog.tables import read_tables
 from cdc.wiring import sink_of

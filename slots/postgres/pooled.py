@@ -21,7 +21,7 @@ from psycopg.pq import TransactionStatus
 
 from slots.errors import ServerUnavailable
 from slots.postgres.connection import Connection
-from slots.postgres.steps import IDLE_LIMIT
+from slots.postgres.short_transactions import IDLE_LIMIT
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Mapping

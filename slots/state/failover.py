@@ -78,17 +78,17 @@ class Risk(NamedTuple):
 
 def failover_risk(slot: Slot, standbys: Standbys) -> Risk | None:
     """Return why a failover would lose a logical slot; None if no risk is seen."""
-    listing = list_in_patroni(slot.name, slot.database or "", slot.plugin or "")
+    listing = patroni_remedy(slot.name, slot.database or "", slot.plugin or "")
     if standbys.rely_on_patroni and slot.failover:
         return Risk(
             "Patroni does not copy a slot that has the failover flag, and"
             " sync_replication_slots is off",
-            f"{listing}; then {set_flag(slot.name, wanted=False)}",
+            f"{listing}; then {flag_remedy(slot.name, wanted=False)}",
         )
     if not standbys.exist:
         return None
     if standbys.wants_flag and not slot.failover:
-        return Risk("it is not a failover slot", set_flag(slot.name, wanted=True))
+        return Risk("it is not a failover slot", flag_remedy(slot.name, wanted=True))
     if standbys.hold_slots:
         return None
     remedy = "have a tool such as Patroni or pg_failover_slots copy it"
@@ -97,7 +97,7 @@ def failover_risk(slot: Slot, standbys: Standbys) -> Risk | None:
     return Risk("no standby reports a copy of it", remedy)
 
 
-def set_flag(slot: str, *, wanted: bool) -> str:
+def flag_remedy(slot: str, *, wanted: bool) -> str:
     """Return instructions for an operator to set or clear a slot's failover flag."""
     return (
         "stop its consumer, and run on a replication connection:"
@@ -105,7 +105,7 @@ def set_flag(slot: str, *, wanted: bool) -> str:
     )
 
 
-def list_in_patroni(slot: str, database: str, plugin: str) -> str:
+def patroni_remedy(slot: str, database: str, plugin: str) -> str:
     """Return instructions for an operator to add a permanent slot to Patroni."""
     entry = json.dumps({"type": "logical", "database": database, "plugin": plugin})
     command = shell_command("patronictl", "edit-config", "-s", f"slots.{slot}={entry}")

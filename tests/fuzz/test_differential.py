@@ -13,7 +13,7 @@ from aiokafka.record.memory_records import MemoryRecords
 
 from cdc.errors import MappingError
 from cdc.outbox import headers_column as headers
-from cdc.sinks.kafka import encoding
+from cdc.sinks.kafka import record_batch
 from cdc.sources.polling.queries.messages import Rows
 from tests.fuzz.inputs import JSONB, NOW_MS, TEXT, Inputs
 from tests.unit.cdc.outbox.plain_parts import (
@@ -133,7 +133,7 @@ def encoded(records, fill, events, limit, compression=0):
     for batch in batches.values():
         batch.encode(0, NOW_MS, None, b"first", [])
         batch.count = 1
-    clock = encoding.Clock(NOW_MS, NOW_MS - 100, NOW_MS - 200, NOW_MS + 200)
+    clock = record_batch.Clock(NOW_MS, NOW_MS - 100, NOW_MS - 200, NOW_MS + 200)
     rest = iter(events)
     left = list(iter(lambda: fill(rest, batches, 3, 1, clock), None))
     return left, [
@@ -148,8 +148,10 @@ def test_record_batches_equal_those_of_aiokafka():
         events = [inputs.event() for _ in range(inputs.choice([20] * 9 + [400]))]
         limit = inputs.choice([inputs.randint(1, 900), 1 << 20])
 
-        assert encoded(encoding.Records, encoding.fill, events, limit) == encoded(
-            encoding.LibraryRecords, encoding.python_fill, events, limit
+        assert encoded(
+            record_batch.Records, record_batch.fill, events, limit
+        ) == encoded(
+            record_batch.LibraryRecords, record_batch.python_fill, events, limit
         ), seed
 
 
@@ -159,7 +161,7 @@ def test_compressed_batches_hold_the_same_records(compression):
 
     def records(compression):
         for *_, data in encoded(
-            encoding.Records, encoding.fill, events, ROOM, compression
+            record_batch.Records, record_batch.fill, events, ROOM, compression
         )[1]:
             batch = MemoryRecords(data).next_batch()
             assert batch.validate_crc()
@@ -226,7 +228,7 @@ def test_accepted_and_rejected_rows_leak_no_objects(plugin):
         for mapper, row in work * rounds:
             events = mapper.plain.take(iter([row]), BEGUN, 0, ROOM, {})[0]
             if events:
-                encoded(encoding.Records, encoding.fill, events, 400)
+                encoded(record_batch.Records, record_batch.fill, events, 400)
         gc.collect()
         return sys.getallocatedblocks()
 

@@ -10,6 +10,7 @@ from walferry.connections import run
 from walferry.errors import UsageError
 from walferry.inbox import failures, tables, versions
 from walferry.inbox.aws import aws_message
+from walferry.inbox.deduplication import take, take_one
 from walferry.inbox.failures import ParkedMessage
 from walferry.inbox.message import (
     Arrival,
@@ -21,7 +22,6 @@ from walferry.inbox.message import (
 )
 from walferry.inbox.processing import Outcome, Processor
 from walferry.inbox.pruning import KEEP, prune
-from walferry.inbox.taking import take, take_one
 from walferry.transactions import complete, run_committed
 
 if TYPE_CHECKING:

@@ -227,7 +227,8 @@ class OffsetInbox:
             self._offered[place].stored(offset, rows[0][0])
             return True
         rows = yield Query(_LAST.format(**self._tables), (self._consumer, *place))
-        return _is_duplicate(message, rows, epoch, own_id, previous)
+        _require_redelivery(message, rows, epoch, own_id, previous)
+        return False
 
     def _place(self, message: Message) -> tuple[tuple[str, int], int]:
         """Return a Kafka record's ``((topic, partition), offset)``.
@@ -258,15 +259,13 @@ class OffsetInbox:
         yield Query(_FORGET.format(**self._tables), values, has_rows=False)
 
 
-def _is_duplicate(
+def _require_redelivery(
     message: Message, rows: Any, epoch: int, own_id: str, previous: int
-) -> bool:
+) -> None:
     """Check that a record whose offset could not be stored is only a redelivery.
 
-    ``rows`` holds the partition's stored state. If the record is the last one applied,
-    return False, which ``take()`` passes on to mean "not new". It never returns True:
-    it raises PartitionLost if another consumer owns the partition, and UsageError if
-    the record is out of order.
+    ``rows`` holds the partition's stored state. Raises PartitionLost if another
+    consumer owns the partition, and UsageError if the record is out of order.
     """
     last = _Last(*rows[0]) if rows else None
     if last is None or last.epoch != epoch:
@@ -284,4 +283,3 @@ def _is_duplicate(
             " partition's records in order, and seek only to the offsets that assign()"
             " returns"
         )
-    return False

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 from walferry.connections import Query, is_sqlite
 from walferry.errors import UsageError
 from walferry.inbox import failures
-from walferry.inbox.taking import is_taken, take_one
+from walferry.inbox.deduplication import is_taken, take_one
 from walferry.inbox.transient import causes, is_disconnect, is_transient
 from walferry.tracing import consumer_span
 from walferry.transactions import ask, committed, is_async, is_open, transaction

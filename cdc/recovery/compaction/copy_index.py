@@ -1,4 +1,4 @@
-"""Looks up the rows and records that ``copies`` compares.
+"""Looks up the rows and records that ``copied_txid`` compares.
 
 A table can have any number of them, so they are kept on disk.
 """

@@ -12,14 +12,14 @@ from contextlib import aclosing
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Final
 
-from cdc.recovery.compaction.copies import Origin
+from cdc.recovery.compaction.copied_txid import Origin
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Callable, Iterable
 
     from cdc.outbox import Event
     from cdc.recovery.candidate import Candidate
-    from cdc.recovery.compaction.copies import Comparison, Copies
+    from cdc.recovery.compaction.copied_txid import Comparison, Copies
     from cdc.recovery.compaction.transactions import Transactions
     from cdc.recovery.disk_set import DiskSet, Member
     from cdc.sinks import Record

@@ -13,7 +13,7 @@ import javaproperties
 import yaml
 
 from cdc.errors import SettingsError
-from cdc.setup.debezium import embedded
+from cdc.setup.debezium import script_json
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -97,10 +97,12 @@ def _documents(text: str, what: str) -> list[Any]:
 
 
 def _parse(text: str) -> list[Any]:
-    if _QUOTED_CLASS.search(text) and (found := list(embedded.embedded_objects(text))):
+    if _QUOTED_CLASS.search(text) and (
+        found := list(script_json.embedded_objects(text))
+    ):
         return found
     if _JSON.match(text):
-        return [embedded.loads(text)]
+        return [script_json.loads(text)]
     if _YAML.search(text):
         # BaseLoader constructs only strings, lists and dicts, so `no` stays text.
         return list(yaml.load_all(_quote_templates(text), yaml.BaseLoader))

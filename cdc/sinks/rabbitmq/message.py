@@ -120,7 +120,7 @@ class MessageEncoder:
                 properties = self._properties(event)
             except _IsPrebuilt:
                 return self._prebuilt(event, delivery)
-            mark = mark_of(mark)
+            mark = message_id_of(mark)
             frames = self._framed(event, method, properties, event.value or b"")
         aggregate = None if key is None else (self._scope_of(topic, headers), key)
         return Message(route, mark, frames, delivery, aggregate, headers)
@@ -326,7 +326,7 @@ def body_size(frames: bytes) -> int:
     return int(size)
 
 
-def mark_of(event_id: str) -> str:
+def message_id_of(event_id: str) -> str:
     """Return the event id as an AMQP ``message_id``; empty if it is over 255 bytes."""
     return event_id if len(event_id.encode()) <= MAX_SHORT else ""
 

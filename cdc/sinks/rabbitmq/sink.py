@@ -14,8 +14,8 @@ from cdc.errors import RecordRefused, SettingsError
 from cdc.outbox.event import reference_of, without_detected_headers
 from cdc.sinks.rabbitmq.broker_sink import BrokerSink, without_headers
 from cdc.sinks.rabbitmq.checks import check_broker
-from cdc.sinks.rabbitmq.dry_run import first_rejected
 from cdc.sinks.rabbitmq.fence import Fence, queue_of
+from cdc.sinks.rabbitmq.find_rejected import first_rejected
 from cdc.sinks.rabbitmq.losses import RabbitmqPositions, Watermark
 from cdc.sinks.rabbitmq.message import MessageEncoder
 from cdc.sinks.rabbitmq.names import MAX_SHORT

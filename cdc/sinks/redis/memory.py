@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 import structlog
 
 from cdc.sinks.interface import DelayReason
-from cdc.sinks.redis.remedies import MIB
+from cdc.sinks.redis.memory_remedies import MIB
 from cdc.sinks.redis.usage import Meter
 
 if TYPE_CHECKING:

@@ -15,7 +15,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from cdc.sinks.redis import scripts
-from cdc.sinks.redis.remedies import LargestKey, explain
+from cdc.sinks.redis.memory_remedies import LargestKey, explain
 from cdc.sinks.redis.replies import MEASURING_RULE
 
 if TYPE_CHECKING:

@@ -17,7 +17,7 @@ from cdc.check_result import failure, ok
 from cdc.errors import RequirementMissing
 from slots.errors import PermissionDenied, ServerUnavailable, SlotError
 from slots.postgres import address, connect
-from slots.postgres.steps import IDLE_LIMIT
+from slots.postgres.short_transactions import IDLE_LIMIT
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence

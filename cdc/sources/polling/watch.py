@@ -23,7 +23,7 @@ from slots.errors import SlotError
 from slots.metrics import SlotMetrics
 from slots.page import Figure, Section
 from slots.postgres import address
-from slots.postgres.steps import SHORT_TRANSACTIONS
+from slots.postgres.short_transactions import SHORT_TRANSACTIONS
 from slots.state import Finding, History, Kind, Level, Limits
 from slots.state.limits import show_seconds
 from slots.text import counted

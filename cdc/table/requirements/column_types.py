@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from cdc.check_result import failure, ok, warning
-from cdc.table.requirements.proposal import JSON_TYPES, PAYLOAD_TYPES, TEXT_TYPES
+from cdc.table.requirements.infer_columns import JSON_TYPES, PAYLOAD_TYPES, TEXT_TYPES
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence

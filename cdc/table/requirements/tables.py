@@ -10,7 +10,7 @@ from cdc.outbox import Columns
 from cdc.table.catalog.statements import (
     fits_default_columns,
 )
-from cdc.table.requirements.proposal import REQUIRED, candidates, normalized_name
+from cdc.table.requirements.infer_columns import REQUIRED, candidates, normalized_name
 from slots.text import shell_command
 
 if TYPE_CHECKING:

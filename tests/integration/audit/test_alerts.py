@@ -2,9 +2,9 @@
 
 from collections import Counter
 
-from cdc.audit.compare import Verdict
 from cdc.audit.problems import Problem
 from cdc.audit.report import Report
+from cdc.audit.verdicts import Verdict
 from tests.integration.slots.test_alert_rules import run_promtool
 
 

@@ -6,7 +6,7 @@ import psycopg
 import pytest
 from pydantic import SecretStr
 
-from cdc.table.catalog.history import sample
+from cdc.table.catalog.server_state import sample
 from slots.postgres import Target, connect
 from tests.integration.audit.stage import insert, listed
 from tests.relays.to_file import FileRelay

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 from prometheus_client import generate_latest
 
-from cdc.audit.compare import Verdict
 from cdc.audit.report import Report
+from cdc.audit.verdicts import Verdict
 from cdc.metrics import RelayMetrics
 from cdc.runtime_state import RuntimeState
 from tests.integration.slots.test_alert_rules import run_promtool

@@ -6,7 +6,7 @@ from pydantic import SecretStr
 from slots.errors import SlotError
 from slots.postgres import Target
 from slots.postgres.connecting import connect_pooled
-from slots.postgres.steps import IDLE_LIMIT
+from slots.postgres.short_transactions import IDLE_LIMIT
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.postgres

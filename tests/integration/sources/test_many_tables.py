@@ -14,9 +14,9 @@ from pydantic import SecretStr
 from cdc.outbox import TableName
 from cdc.position import Identity, Position
 from cdc.retention.other_relays import other_relays
-from cdc.table.catalog.history import read_publication
 from cdc.table.catalog.identity import read_catalog
 from cdc.table.catalog.partitions import read_partitions
+from cdc.table.catalog.server_state import read_publication
 from cdc.table.catalog.source_config import SourceConfig
 from cdc.table.catalog.tables import read_tables
 from cdc.table.requirements.upgrade import pending_upgrade

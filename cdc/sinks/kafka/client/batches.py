@@ -14,8 +14,8 @@ from aiokafka.structs import TopicPartition
 
 from cdc.errors import RecordRefused, RecordTooLarge
 from cdc.outbox.event import reference_of, without_detected_headers
-from cdc.sinks.kafka.encoding import Clock, Records, fill_with, size_alone
 from cdc.sinks.kafka.partitioner import partition_of
+from cdc.sinks.kafka.record_batch import Clock, Records, fill_with, size_alone
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Generator, Iterator, Sequence

@@ -32,12 +32,12 @@ from cdc.sinks.kafka.client.errors import (
     is_login_throttled,
     named,
 )
-from cdc.sinks.kafka.client.produce import send_batches, throttle_of
+from cdc.sinks.kafka.client.produce_request import send_batches, throttle_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
 
-    from cdc.sinks.kafka.client.produce import Topics
+    from cdc.sinks.kafka.client.produce_request import Topics
 
 Result = TypeVar("Result")
 

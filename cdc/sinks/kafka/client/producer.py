@@ -28,7 +28,7 @@ from cdc.sinks.kafka.client.batches import RecordBatch, now_ms
 from cdc.sinks.kafka.client.cluster import KafkaClient
 from cdc.sinks.kafka.client.errors import THROTTLED, AppendUnverified, named
 from cdc.sinks.kafka.client.options import codec_of
-from cdc.sinks.kafka.client.produce import throttle_of
+from cdc.sinks.kafka.client.produce_request import throttle_of
 from cdc.sinks.kafka.client.quota import Quota
 
 if TYPE_CHECKING:

@@ -10,7 +10,7 @@ from psycopg import sql
 from cdc.sources.polling.queries.transactions import STEP_ROWS, list_transactions
 from cdc.table.catalog.sequences import read_sequences
 from slots.errors import SlotError
-from slots.postgres.steps import is_timeout
+from slots.postgres.short_transactions import is_timeout
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence

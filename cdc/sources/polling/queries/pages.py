@@ -24,7 +24,7 @@ from cdc.sources.polling.queries.outbox import (
     union_all,
 )
 from cdc.sources.polling.queries.transactions import STEP_ROWS, written_by
-from slots.postgres.steps import Steps
+from slots.postgres.short_transactions import Steps
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

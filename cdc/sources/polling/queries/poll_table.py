@@ -35,7 +35,7 @@ from cdc.table.published.receipts import NAME_PREFIX, POLL_TABLE, relay_names
 from slots.errors import SlotError
 from slots.postgres import SCAN_LIMIT_S, Connection, statement_limit
 from slots.postgres.connection import client_limit
-from slots.postgres.steps import is_timeout
+from slots.postgres.short_transactions import is_timeout
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence

@@ -18,7 +18,7 @@ from cdc.sources.polling.queries.transactions import list_transactions
 from cdc.table.published.receipts import BLOCK, NAME_PREFIX, predates, receipt
 from cdc.table.snapshot.query import Selection, selected_rows
 from slots.postgres.connection import configured
-from slots.postgres.steps import Steps
+from slots.postgres.short_transactions import Steps
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Sequence

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 from psycopg import sql
 
 from slots.postgres.connection import configured
-from slots.postgres.steps import Steps
+from slots.postgres.short_transactions import Steps
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterable, Sequence

@@ -14,7 +14,7 @@ from psycopg import sql
 
 from cdc.errors import OperatorNeeded, PollMismatch, SettingsError
 from cdc.position import Position, interrupted
-from cdc.position.gaps import carried_over, without_horizon
+from cdc.position.gaps import carried_over, with_infinite_horizon
 from cdc.position.identity import Change
 from cdc.position.record import TIMELINE_STEP, Receipts
 from cdc.relay.leadership import UnreadablePosition, store_position, stored_position
@@ -34,8 +34,8 @@ from cdc.sources.polling.verification.state import (
     read_state,
     refuse_slot_relay,
 )
-from cdc.table.catalog.history import next_transaction
-from cdc.table.published.coverage import cover
+from cdc.table.catalog.server_state import next_transaction
+from cdc.table.published.preexisting_rows import cover
 from cdc.table.published.receipts import is_unpolled
 from slots.errors import PermissionDenied
 from slots.postgres import SCAN_LIMIT_S, statement_limit
@@ -319,7 +319,7 @@ async def _still_covered(
             table=table.source,
             max_seq=max_seq,
             published=snapshot(published),
-            is_unpolled=is_unpolled(without_horizon(stored), table.id_column),
+            is_unpolled=is_unpolled(with_infinite_horizon(stored), table.id_column),
         )
         if await state.connection.row(query) == (False,):
             tables[str(table.name)] = table.oid

@@ -10,7 +10,7 @@ import structlog
 from psycopg import sql
 
 from cdc.parking.entry import Outcome
-from cdc.position.gaps import without_horizon
+from cdc.position.gaps import with_infinite_horizon
 from cdc.recovery.unproven import publish_unproven
 from cdc.sources.polling.queries.outbox import (
     count_between,
@@ -20,7 +20,7 @@ from cdc.sources.polling.queries.outbox import (
 )
 from cdc.sources.polling.queries.partitions import as_counted
 from cdc.sources.polling.queries.poll import Poll, Visibility
-from cdc.sources.polling.streaming import tally
+from cdc.sources.polling.streaming import insert_counts
 from cdc.sources.polling.streaming.drain import drain
 from cdc.sources.polling.streaming.requeued import publish_requeued, share_run_id
 from cdc.sources.polling.verification.copied_rows import count_copies
@@ -155,7 +155,7 @@ async def _with_copies_credited(
     async with statement_limit(state.connection, SCAN_LIMIT_S):
         copies = await count_copies(state, position, Visibility.parse(passed))
     return position.with_polling(
-        tally=tally.with_copies(position.polling.tally, copies)
+        tally=insert_counts.with_copies(position.polling.tally, copies)
     )
 
 
@@ -175,7 +175,7 @@ async def _with_gaps_receipted(
     connection, config = state.connection, state.config
     if gaps := await unpublished_in(connection, position, state.outbox.oids.values()):
         passed = await _passed(state, position.end_lsn, newest, with_copies=False)
-        rows = replace(passed, gaps=gaps, position=without_horizon(position))
+        rows = replace(passed, gaps=gaps, position=with_infinite_horizon(position))
         bounds = Bounds(unproven=rows)
         async with open_snapshot(connection, None) as view:
             selection = await view.select(config.source, config.mapping, bounds)
@@ -204,7 +204,7 @@ async def _plan(state: PollState, position: Position, newest: Poll) -> _Plan:
             return _Plan()
         count = partial(view.count, config.source, config.mapping)
         rows = Unproven(
-            gaps=gaps, position=without_horizon(position), polled=str(since)
+            gaps=gaps, position=with_infinite_horizon(position), polled=str(since)
         )
 
         async def has_copies(horizon: int | None) -> bool:

@@ -25,8 +25,8 @@ from cdc.sources.polling.verification.state import (
     open_connection,
     refuse_slot_relay,
 )
-from cdc.table.catalog.history import is_empty
 from cdc.table.catalog.server import ServerInfo, read_server
+from cdc.table.catalog.server_state import is_empty
 from cdc.table.catalog.tables import read_tables
 from cdc.table.requirements.init import (
     creation_step,

@@ -13,7 +13,7 @@ from cdc.sources.polling.streaming.statistics import DeletionWatch, StatisticsRe
 from cdc.sources.polling.verification.copied_rows import count_copies
 from cdc.sources.polling.verification.receipt_upkeep import ROWS_AT_START, ReceiptUpkeep
 from slots.errors import SlotError
-from slots.postgres.steps import is_timeout
+from slots.postgres.short_transactions import is_timeout
 
 if TYPE_CHECKING:
     from cdc.position import Position

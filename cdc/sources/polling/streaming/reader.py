@@ -18,7 +18,11 @@ from cdc.sources.polling.queries.outbox import (
 from cdc.sources.polling.streaming.copy_data import PIECE_BYTES, copy_out
 from slots.postgres import SCAN_LIMIT_S, Target, translated
 from slots.postgres.connecting import connect_pooled
-from slots.postgres.steps import LONG_STATEMENTS, SHORT_S, SHORT_TRANSACTIONS
+from slots.postgres.short_transactions import (
+    LONG_STATEMENTS,
+    SHORT_S,
+    SHORT_TRANSACTIONS,
+)
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Sequence

@@ -1,7 +1,7 @@
 """Reads the server's statistics for the outbox, to detect what polling cannot see.
 
 They reveal rows that were deleted before they were polled (see
-:mod:`cdc.sources.polling.streaming.tally`).
+:mod:`cdc.sources.polling.streaming.insert_counts`).
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final, Self
 from psycopg import sql
 
 from cdc.position.record import TIMELINE_STEP, Tally, WriteCounters
-from cdc.sources.polling.streaming.tally import tallied, with_copies, with_loss
+from cdc.sources.polling.streaming.insert_counts import tallied, with_copies, with_loss
 
 if TYPE_CHECKING:
     from cdc.position import DeletedRows, Position

@@ -31,7 +31,7 @@ from cdc.table.catalog.partition_trees import read_partition_trees
 from cdc.wal.frames import Frame, Keepalive
 from slots.errors import SlotError
 from slots.postgres.connection import SCAN_LIMIT_S, client_limit, configured
-from slots.postgres.steps import SHORT_TRANSACTIONS, is_timeout
+from slots.postgres.short_transactions import SHORT_TRANSACTIONS, is_timeout
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Sequence

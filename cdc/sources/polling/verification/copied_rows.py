@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from psycopg import sql
 
-from cdc.position.gaps import MAX_GAPS, with_gaps, without_horizon
+from cdc.position.gaps import MAX_GAPS, with_gaps, with_infinite_horizon
 from cdc.position.record import Gap
 from cdc.position.record.coverage import COPIED
 from cdc.sources.polling.queries.outbox import snapshot, union_all
@@ -87,6 +87,6 @@ def _copies(table: PolledTable, position: Position, polled: Visibility) -> sql.C
         xid=ROW_XID,
         txid=TXID,
         table=table.source,
-        is_unpolled=is_unpolled(without_horizon(position), table.id_column),
+        is_unpolled=is_unpolled(with_infinite_horizon(position), table.id_column),
         polled=snapshot(polled),
     )

@@ -31,7 +31,7 @@ from cdc.sources.polling.verification.state import (
     load_state,
     open_connection,
 )
-from cdc.table.published.coverage import cover
+from cdc.table.published.preexisting_rows import cover
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator

@@ -21,7 +21,7 @@ from cdc.errors import StreamLost
 from cdc.relay.liveness import HeldSlot
 from cdc.relay.lock import key_of, wanted_condition
 from slots.errors import ServerUnavailable, SlotError
-from slots.postgres.steps import SHORT_TRANSACTIONS
+from slots.postgres.short_transactions import SHORT_TRANSACTIONS
 
 if TYPE_CHECKING:
     from cdc.relay.destination import Destination

@@ -10,8 +10,8 @@ from cdc.check_result import CheckResult, failure, ok
 from cdc.errors import RequirementMissing
 from cdc.sources.polling.queries import poll_table
 from cdc.sources.polling.queries.outbox import identifier
-from cdc.table.catalog.history import server_started
 from cdc.table.catalog.lookup import NAMED_TABLES, names_of
+from cdc.table.catalog.server_state import server_started
 from cdc.table.requirements.upgrade import pending_upgrade
 from slots.errors import ServerRefused, ServerUnavailable
 

@@ -10,7 +10,7 @@ from cdc.position.diagnosis import RecoveryDiagnosis
 from cdc.recovery.assessment import RecoveryAssessment
 from cdc.recovery.other_server import has_last_row
 from cdc.sources.slot.recovery.adopt import mismatch_of
-from cdc.sources.slot.recovery.completeness import deletes_rows, had_deletes
+from cdc.sources.slot.recovery.deleted_rows import deletes_rows, had_deletes
 from cdc.sources.slot.recovery.resnapshot_plan import plan_resnapshot
 from cdc.sources.slot.verification.history_check import check_history
 from cdc.sources.slot.verification.requirements import require

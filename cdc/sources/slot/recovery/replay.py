@@ -14,7 +14,7 @@ from cdc.parking.store import ParkingLost
 from cdc.position import verify
 from cdc.recovery.unproven import publish_unproven
 from cdc.sources.slot.queries.backlog import read_backlog
-from cdc.sources.slot.recovery.cutoff import CutoffAfter, last_older_commit
+from cdc.sources.slot.recovery.replay_order import CutoffAfter, last_older_commit
 from cdc.sources.slot.streaming.drain import SlotDrain
 from cdc.sources.slot.verification.history_check import START_TO_VERIFY, check_history
 from cdc.sources.slot.verification.lease import lead

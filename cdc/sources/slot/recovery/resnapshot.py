@@ -32,7 +32,7 @@ from cdc.recovery.compaction.transactions import followed_by
 from cdc.recovery.publisher import RowPublisher, suggesting_park
 from cdc.recovery.triage import StreamState
 from cdc.relay.leadership import LOCK_WAIT_S
-from cdc.sources.slot.recovery.completeness import (
+from cdc.sources.slot.recovery.deleted_rows import (
     deletes_rows,
     first_concurrent_xid,
     is_foreign_deletion,
@@ -45,8 +45,8 @@ from cdc.sources.slot.recovery.new_slot import (
 )
 from cdc.sources.slot.recovery.resnapshot_plan import Plan, plan_resnapshot
 from cdc.sources.slot.verification.lease import lead
-from cdc.table.catalog.history import read_server_state
 from cdc.table.catalog.partition_trees import read_partition_trees
+from cdc.table.catalog.server_state import read_server_state
 from cdc.table.published.rows import unpublished_in
 from cdc.table.snapshot.reader import open_snapshot
 from slots.catalog import (
@@ -291,7 +291,7 @@ class Resnapshot:
                 trees = await read_partition_trees(lease.connection, plan.tables)
                 past = await _with_this_run(run, plan, lease, snapshot, full)
                 left_out, doubts = full.left_out, list(full.tables)
-                if _has_all_numbers(lease, plan, position):
+                if _can_prove_by_seq(lease, plan, position):
                     doubts = await tables_in_doubt(lease.connection, full)
         shown_until = begins_at if overlap is None else overlap.until
         taken = TransactionSample(
@@ -453,7 +453,7 @@ async def _with_this_run(
     return (*position.coverage.resnapshots, this)[-_MAX_PAST_RESNAPSHOTS:]
 
 
-def _has_all_numbers(lease: Lease, plan: Plan, position: Position) -> bool:
+def _can_prove_by_seq(lease: Lease, plan: Plan, position: Position) -> bool:
     """Return whether ``seq`` can prove that no row was deleted while there was no slot.
 
     It can only if the server is still on the same timeline, and the period without a

@@ -18,8 +18,8 @@ from cdc.sources.slot.verification.server_checks import (
     OR_POLLING,
     capacity,
     decoding_requirements,
+    limit_remedy,
     plugin_not_allowed,
-    raise_limit,
     slot_in_use,
     slot_requirements,
     warnings,
@@ -160,7 +160,7 @@ async def _replication_privilege(target: Target, server: ServerInfo) -> CheckRes
             await connection.run("IDENTIFY_SYSTEM")
     except SlotError as exc:
         if exc.sqlstate == pg_errors.TooManyConnections.sqlstate:
-            remedy = raise_limit("max_wal_senders", server.max_wal_senders)
+            remedy = limit_remedy("max_wal_senders", server.max_wal_senders)
             return failure(name, f"no walsender is free: {exc}", remedy)
         if exc.hint and not isinstance(exc, PermissionDenied):
             detail = f"no replication connection for role {server.role}: {exc}"

@@ -14,9 +14,9 @@ from cdc.errors import RequirementMissing
 from cdc.sources.slot.setup.checks import (
     publication_age,
 )
-from cdc.table.catalog.history import has_rows
 from cdc.table.catalog.open_transactions import await_open_transactions
 from cdc.table.catalog.server import read_server
+from cdc.table.catalog.server_state import has_rows
 from cdc.table.catalog.statements import statement
 from slots.catalog import advance_slot, get_slot
 from slots.errors import ServerRefused, SlotMissing

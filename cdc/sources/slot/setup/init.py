@@ -13,12 +13,12 @@ from cdc.errors import RequirementMissing
 from cdc.sources.slot.setup.checks import plugin_refused, replication_grant
 from cdc.sources.slot.verification.publication_coverage import coverage
 from cdc.sources.slot.verification.server_checks import (
-    raise_limit,
+    limit_remedy,
     requirements,
     slot_requirements,
 )
-from cdc.table.catalog.history import has_rows
 from cdc.table.catalog.server import read_server
+from cdc.table.catalog.server_state import has_rows
 from cdc.table.catalog.statements import (
     add_to_publication,
     create_publication,
@@ -36,7 +36,7 @@ from slots.catalog import create_slot, get_slot, read, read_standbys
 from slots.errors import PermissionDenied, SlotError, SlotNotReady
 from slots.postgres import connect
 from slots.state.causes import describe_blocker
-from slots.state.failover import list_in_patroni
+from slots.state.failover import patroni_remedy
 from slots.text import counted
 
 if TYPE_CHECKING:
@@ -207,7 +207,7 @@ async def _slot_step(
         await _create_slot(connection, config, server, timeout_s)
         created = f"slot {config.slot} created ({config.plugin})"
         if (await read_standbys(connection)).rely_on_patroni:
-            listing = list_in_patroni(config.slot, server.database, config.plugin)
+            listing = patroni_remedy(config.slot, server.database, config.plugin)
             created += f"; Patroni drops a slot that it does not know, so {listing}"
         return [
             created,
@@ -255,7 +255,7 @@ async def _create_slot(
         if exc.sqlstate == pg_errors.ConfigurationLimitExceeded.sqlstate:
             raise RequirementMissing(
                 f"no replication slot is free: {exc}",
-                hint=raise_limit("max_replication_slots", server.max_slots),
+                hint=limit_remedy("max_replication_slots", server.max_slots),
             ) from exc
         refuse_failures([plugin_refused(exc, config.plugin, server.version)])
         if isinstance(exc, PermissionDenied):

@@ -20,9 +20,9 @@ from cdc.position import SourceMismatch, verify_publication
 from cdc.relay.lock import is_wanted
 from cdc.sources.slot.queries.former_tables import require_same_tables
 from cdc.sources.slot.verification.requirements import still_covered
-from cdc.table.catalog.history import read_publication, sample
 from cdc.table.catalog.partition_trees import read_partition_trees
 from cdc.table.catalog.server import has_walsender
+from cdc.table.catalog.server_state import read_publication, sample
 from slots.errors import SlotError
 from slots.postgres import connect
 

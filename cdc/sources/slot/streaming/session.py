@@ -260,7 +260,7 @@ class Session(Attempt):
                 lease.positions, position, batches, self._runtime
             )
             if lease.is_server_new:
-                assembler.when_verified(checkpointer.store_proof)
+                assembler.when_verified(checkpointer.schedule_proof)
             monitor = PublicationMonitor(
                 config.target,
                 source,

@@ -52,7 +52,7 @@ from cdc.sources.slot.streaming.stream_errors import (
     awaits_standby,
     one_line,
     skipped_publication,
-    without_standby,
+    standby_remedy,
 )
 from cdc.wal import frames
 from cdc.wal.frames import Keepalive, StatusSchedule
@@ -519,7 +519,7 @@ class ReplicationStream:
         self.server_notice = text
         if awaits_standby(text):
             if not self.standby_notice:
-                remedy = without_standby(self._slot)
+                remedy = standby_remedy(self._slot)
                 _log.warning("standby_awaited", reason=text, remedy=remedy)
             self._standby_notice = (text, time.monotonic())
         if failure := skipped_publication(notice.sqlstate, text, self._publication):

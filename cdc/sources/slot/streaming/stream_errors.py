@@ -78,7 +78,7 @@ def skipped_publication(
     )
 
 
-def without_standby(slot: str) -> str:
+def standby_remedy(slot: str) -> str:
     """Return advice for a stream that is stalled because Postgres awaits a standby."""
     return f"start that standby; `slots why {slot}` shows how to stop waiting for it"
 

@@ -17,7 +17,7 @@ from cdc.position import gaps_of
 from cdc.relay.leadership import PREPARED, parse_stored, store_position
 from cdc.retention import REMEDY
 from cdc.sources.slot.verification.requirements import require_tables
-from cdc.table.published.coverage import cover
+from cdc.table.published.preexisting_rows import cover
 from slots.postgres import connect
 
 if TYPE_CHECKING:

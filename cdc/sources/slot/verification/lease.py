@@ -43,7 +43,7 @@ from cdc.sources.slot.verification.state import (
     slot_in_use,
 )
 from cdc.table.catalog.identity import read_catalog
-from cdc.table.published.coverage import take_over
+from cdc.table.published.preexisting_rows import take_over
 from slots.catalog import get_slot
 from slots.errors import SlotBusy
 from slots.lsn import ZERO, Lsn

@@ -18,7 +18,7 @@ import structlog
 
 from cdc.errors import CdcError
 from cdc.sources.slot.verification.reused_xids import RowCheck, check_rows
-from cdc.table.catalog.history import oldest_catalog
+from cdc.table.catalog.server_state import slot_catalog_xmin
 from cdc.wal import xids
 from slots.errors import QueryInterrupted, ServerRefused
 from slots.lsn import ZERO, Lsn
@@ -55,7 +55,7 @@ async def recreated_because(
     slot_at, slot = server.slot_at, config.source.slot
     if slot_at is None or not _is_unverifiable(slot_at, known, server):
         return ""
-    xmin = await oldest_catalog(connection, slot)
+    xmin = await slot_catalog_xmin(connection, slot)
     later = [sample.xmax for sample in known.coverage.samples if sample.lsn >= slot_at]
     if xmin and later and xids.precedes(max(later), xmin):
         return f"it begins at transaction {xmin}, which the relay had not reached"

@@ -162,12 +162,12 @@ def capacity(
         detail = f"{used} of {setting} = {limit} in use"
         if is_needed and used >= limit:
             detail = f"{detail}, none is left for this relay"
-            yield failure(name, detail, raise_limit(setting, limit))
+            yield failure(name, detail, limit_remedy(setting, limit))
         else:
             yield ok(name, detail)
 
 
-def raise_limit(setting: str, limit: int) -> str:
+def limit_remedy(setting: str, limit: int) -> str:
     """Return the remedy for running out of slots or walsenders."""
     return (
         f"ALTER SYSTEM SET {setting} = {limit + 10}; then restart Postgres,"

@@ -32,12 +32,12 @@ from cdc.sources.slot.verification.ownership import require_own_slot
 from cdc.sources.slot.verification.recreated_slot import recreated_because
 from cdc.sources.slot.verification.requirements import require
 from cdc.sources.slot.verification.server_checks import second_slot
-from cdc.table.catalog.history import (
-    oldest_catalog,
+from cdc.table.catalog.server_state import (
     read_server_state,
     sample,
+    slot_catalog_xmin,
 )
-from cdc.table.published.coverage import cover
+from cdc.table.published.preexisting_rows import cover
 from slots.catalog import get_slot
 from slots.errors import ServerUnavailable, SlotBusy
 from slots.lsn import Lsn
@@ -169,7 +169,7 @@ class SlotState:
                 f"{' and '.join(renamed)}: changed since slot {slot} was created; rows"
                 " committed under another name are not in the stream"
             )
-        xmin = await oldest_catalog(self.connection, slot)
+        xmin = await slot_catalog_xmin(self.connection, slot)
         changed = xmin and changed_since(self.server.publication, xmin)
         if not changed:
             return ""

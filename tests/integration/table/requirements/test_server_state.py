@@ -12,7 +12,7 @@ from psycopg.conninfo import make_conninfo
 from cdc.check_result import Status
 from cdc.errors import RequirementMissing
 from cdc.sources.slot.setup.init import init
-from cdc.table.catalog.history import read_server_state
+from cdc.table.catalog.server_state import read_server_state
 from cdc.table.requirements import check as checking
 from slots.errors import SlotLost
 from slots.lsn import Lsn

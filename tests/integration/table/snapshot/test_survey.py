@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from cdc.position import Latest, LeftOut
-from cdc.sources.slot.recovery.completeness import tables_in_doubt
+from cdc.sources.slot.recovery.deleted_rows import tables_in_doubt
 from cdc.table.snapshot.bounds import Bounds
 from cdc.table.snapshot.reader import open_snapshot
 from slots.postgres import connect

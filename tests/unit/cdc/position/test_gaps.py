@@ -22,7 +22,13 @@ from cdc.position import (
     uncovered_tables,
     with_gaps_published,
 )
-from cdc.position.gaps import EVERYTHING, MAX_GAPS, NO_END, with_gaps, without_horizon
+from cdc.position.gaps import (
+    EVERYTHING,
+    MAX_GAPS,
+    NO_END,
+    with_gaps,
+    with_infinite_horizon,
+)
 from cdc.position.record import TableIdentity
 from cdc.position.record.coverage import COPIED
 from tests.unit.cdc.position.positions import position
@@ -225,7 +231,7 @@ def test_added_gaps_are_merged_and_apply_only_to_their_table():
 
 
 def test_without_horizon_makes_every_transaction_count_as_passed():
-    assert without_horizon(position()).coverage.horizon == NO_END
+    assert with_infinite_horizon(position()).coverage.horizon == NO_END
 
 
 def test_position_with_the_maximum_number_of_tables_fits_in_a_kafka_record() -> None:

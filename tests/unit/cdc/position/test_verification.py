@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from cdc.app.operator_report import screen
+from cdc.app.mismatch_report import screen
 from cdc.errors import ExitCode, exit_code
 from cdc.position import (
     LastTransaction,

@@ -12,7 +12,7 @@ from cdc.outbox.event_position import EventPosition
 from cdc.position import Gap, PastResnapshot
 from cdc.position.gaps import NO_END
 from cdc.recovery.candidate import Candidate
-from cdc.recovery.compaction.copies import Copies
+from cdc.recovery.compaction.copied_txid import Copies
 from cdc.recovery.compaction.newer_values import Decision, NewerValues
 from cdc.recovery.compaction.transactions import Transactions
 from cdc.recovery.disk_set import DiskSet

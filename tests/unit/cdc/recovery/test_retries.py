@@ -12,7 +12,7 @@ from cdc.recovery.retries import (
     DeliveryStalled,
     with_restarts,
 )
-from cdc.relay.retry import RetryPolicy
+from cdc.relay.reconnect_backoff import RetryPolicy
 from slots.errors import ServerUnavailable, SlotBusy
 
 pytestmark = pytest.mark.usefixtures("virtual_time")

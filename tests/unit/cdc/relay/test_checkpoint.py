@@ -383,7 +383,7 @@ async def test_verifying_a_new_server_writes_the_position_at_once_but_confirms_n
     seen = Watched(MemoryPositions(never), samples=(sample,))
     async with seen.running():
         await others_run()
-        seen.subject.store_proof()
+        seen.subject.schedule_proof()
         await others_run()
         assert (seen.stored, seen.confirmations) == ([100], [])
 

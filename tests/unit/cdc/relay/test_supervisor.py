@@ -28,7 +28,7 @@ from cdc.errors import (
     Undelivered,
 )
 from cdc.metrics import RelayMetrics
-from cdc.relay.retry import RetryPolicy
+from cdc.relay.reconnect_backoff import RetryPolicy
 from cdc.relay.supervisor import Supervisor, log_fields_of
 from cdc.relay_states import State
 from cdc.runtime_state import RuntimeState

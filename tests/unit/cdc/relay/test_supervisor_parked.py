@@ -18,7 +18,7 @@ from cdc.errors import (
 )
 from cdc.metrics import RelayMetrics
 from cdc.position import MismatchCause, SlotGone, SourceMismatch
-from cdc.relay.retry import RetryPolicy
+from cdc.relay.reconnect_backoff import RetryPolicy
 from cdc.relay.supervisor import Supervisor
 from cdc.relay_states import OPERATOR, State
 from cdc.runtime_state import RuntimeState

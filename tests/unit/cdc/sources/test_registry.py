@@ -14,7 +14,7 @@ ROOT = Path(cdc.__file__).parent
 MAY_IMPORT = {
     # The switch between two particular sources.
     "sources/switch.py": {"slot", "polling"},
-    "sources/cutoff.py": {"polling"},
+    "sources/switch_cutoff.py": {"polling"},
     # Polling's connection and lock work for every role, and through a pooler.
     "sources/destroy.py": {"polling"},
     "sources/pause.py": {"polling"},

@@ -4,7 +4,7 @@ import shlex
 
 import pytest
 
-from slots.state.failover import Standbys, failover_risk, list_in_patroni
+from slots.state.failover import Standbys, failover_risk, patroni_remedy
 from tests.unit.slots.readings import slot
 
 
@@ -34,7 +34,7 @@ def test_risk_and_remedy_depend_on_who_copies_slots(facts, is_flagged, remedy):
 
 
 def test_database_name_stays_one_value_in_the_patroni_command():
-    command = list_in_patroni("walferry", "o'shop, eu", "pgoutput").partition(": ")[2]
+    command = patroni_remedy("walferry", "o'shop, eu", "pgoutput").partition(": ")[2]
 
     assert shlex.split(command)[-1] == (
         'slots.walferry={"type": "logical", "database": "o\'shop, eu",'

@@ -14,7 +14,7 @@ from pamqp import frame
 from cdc.errors import RecordRefused, RecordTooLarge
 from cdc.outbox import Event
 from cdc.sinks.rabbitmq import message
-from cdc.sinks.rabbitmq.message import MessageEncoder, mark_of
+from cdc.sinks.rabbitmq.message import MessageEncoder, message_id_of
 
 pytestmark = pytest.mark.usefixtures("either_way")
 
@@ -104,7 +104,7 @@ def test_value_too_long_for_a_property_is_only_a_header(kind: Any) -> None:
 def test_returned_messages_are_identified_by_their_message_id() -> None:
     for event_id in ("e1", "e" * 255, "e" * 256):
         _, header, _ = frames(event(event_id=event_id), frame_max=1000)
-        assert (header.properties.message_id or "") == mark_of(event_id)
+        assert (header.properties.message_id or "") == message_id_of(event_id)
 
 
 def test_routing_key_cache_is_bounded(

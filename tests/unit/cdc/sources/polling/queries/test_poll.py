@@ -13,7 +13,6 @@ from cdc.errors import PollMismatch
 from cdc.outbox import TableName
 from cdc.position import parse
 from cdc.position.record import Overlap
-from cdc.sources.cutoff import CutoffFilter
 from cdc.sources.polling.queries.messages import (
     ROW_HEAD,
     Framer,
@@ -23,6 +22,7 @@ from cdc.sources.polling.queries.messages import (
     relation_message,
 )
 from cdc.sources.polling.queries.poll import Poll, Visibility
+from cdc.sources.switch_cutoff import CutoffFilter
 from cdc.wal import pgoutput
 from cdc.wal.changes import Begin, Commit
 from slots.lsn import Lsn

@@ -5,7 +5,7 @@ from itertools import islice
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cdc.relay.retry import RepeatedFailure, delays
+from cdc.relay.reconnect_backoff import RepeatedFailure, delays
 
 
 @given(

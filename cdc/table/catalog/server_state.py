@@ -312,7 +312,7 @@ async def next_transaction(connection: Connection) -> int:
     return int(xid)
 
 
-async def oldest_catalog(connection: Connection, slot: str) -> int | None:
+async def slot_catalog_xmin(connection: Connection, slot: str) -> int | None:
     """Return the slot's 32-bit ``catalog_xmin``; None for a lost slot.
 
     All older transactions had ended before the point at which the slot starts decoding.

@@ -3,7 +3,7 @@
 import pytest
 
 from cdc.position.record import DeletedRows, Tally, WriteCounters
-from cdc.sources.polling.streaming.tally import (
+from cdc.sources.polling.streaming.insert_counts import (
     CREDIT_PERIOD_MS,
     tallied,
     with_copies,

@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from cdc.sinks.redis.remedies import LargestKey, explain
+from cdc.sinks.redis.memory_remedies import LargestKey, explain
 
 STREAM = LargestKey(
     b"visits", 5 << 20, is_stream=True, groups=1, slowest=b"old", newest_ms=17

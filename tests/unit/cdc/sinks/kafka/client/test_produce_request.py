@@ -5,7 +5,7 @@ from io import BytesIO
 import pytest
 from aiokafka.protocol import produce as library
 
-from cdc.sinks.kafka.client.produce import Response, encode
+from cdc.sinks.kafka.client.produce_request import Response, encode
 
 
 @pytest.mark.parametrize("version", range(3, 9))

@@ -2,7 +2,7 @@
 
 import pytest
 
-from cdc.table.requirements.proposal import looks_like_outbox, propose
+from cdc.table.requirements.infer_columns import looks_like_outbox, propose
 
 TIME = "timestamp with time zone"
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from cdc.audit.compare import (
+from cdc.audit.verdicts import (
     Copy,
     Row,
     Verdict,

@@ -6,13 +6,13 @@ from typing import TYPE_CHECKING
 
 from cdc.position import Position, covering, uncovered_tables, with_attachments
 from cdc.position.record.coverage import SlotTakeover
-from cdc.table.catalog.history import (
+from cdc.table.catalog.partition_trees import read_partition_trees
+from cdc.table.catalog.server_state import (
     is_empty,
     is_written_to,
     latest_of,
     next_transaction,
 )
-from cdc.table.catalog.partition_trees import read_partition_trees
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping

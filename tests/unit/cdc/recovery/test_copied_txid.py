@@ -3,7 +3,7 @@
 import pytest
 
 from cdc.outbox import Event
-from cdc.recovery.compaction.copies import Copies
+from cdc.recovery.compaction.copied_txid import Copies
 from cdc.recovery.disk_set import DiskSet
 from cdc.table.snapshot.inserts import Insert
 
