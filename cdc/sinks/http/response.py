@@ -1,6 +1,7 @@
 """Turns an HTTP response into the error that the sender acts on. Does no I/O.
 
-Whether a failure is the event's fault is not decided here: see ``cdc.sinks.rejection_rules``.
+Whether a failure is the event's fault is not decided here: see
+``cdc.sinks.rejection_rules``.
 """
 
 from __future__ import annotations
