@@ -206,7 +206,8 @@ class RecordTooLarge(RecordRefused):
 
     Attributes:
         topic: the record's topic.
-        limit_bytes: the topic rejects every value of this size; 0 if unknown.
+        limit_bytes: a payload size that is certain to be too large for the topic; 0 if
+            unknown.
         size_bytes: the record's size.
 
     """

@@ -97,11 +97,12 @@ class RejectedEvent(Event):
     It is recognized by its empty topic, which no real event can have.
 
     Attributes:
-        reason: why it is withheld; empty if it is already parked.
+        reason: why the event is withheld; empty if the event was parked earlier.
         event: the original event; None for a row that cannot be mapped.
         row: the original row if it cannot be mapped; otherwise None.
-        is_behind: it is only blocked by an earlier parked event with its key.
-        is_skipped: it is skipped rather than parked.
+        is_behind: whether the event is withheld only because an earlier event with the
+            same key is parked.
+        is_skipped: whether the event is skipped rather than parked.
 
     """
 
@@ -117,9 +118,10 @@ class RejectedEvent(Event):
         return None if self.event is None else self.event.topic
 
     def head(self, scope: Scope) -> ParkedHead:
-        """Return the key whose later events this one blocks while it is parked.
+        """Return the facts that decide which later events this parked event blocks.
 
-        ``scope`` gives the group, usually the topic, within which the key is ordered.
+        A parked event blocks later events with the same key in the same scope. The
+        function ``scope`` returns an event's scope, which is usually its topic.
         """
         topic = self.wanted_topic
         return ParkedHead(
@@ -181,7 +183,8 @@ class ParkedLog:
     Args:
         relay: the relay's name.
         detailed: the maximum number of parked events with details in ``entries``.
-        scope: maps a topic and headers to the scope in which the sink orders events.
+        scope: a function that returns the group, usually the topic, within which the
+            sink keeps a key's events in order.
 
     Attributes:
         events: the parked events by position, in order.
@@ -191,12 +194,14 @@ class ParkedLog:
         began_ms: when the current retry began, in Unix time; None if there is no retry.
         unlisted: the xid range of the parked events that did not fit in ``entries``.
         skipped: the skipped events, by position.
-        settled: discarded events, and those published from a corrected row.
+        settled: the formerly parked events that were discarded, or published from a
+            corrected row.
         held: the xid range of all parked and skipped events; None if there are none.
         corrections: corrected JSON documents that replace parked events, by position.
         failures: why the latest retry of a parked event failed, by position.
         unreadable: an error message for each record in an unsupported format, by name.
-        forgotten: the xid range of the discarded events whose records were trimmed.
+        forgotten: the xid range of old discarded events whose individual records have
+            been deleted from the store.
 
     """
 
@@ -226,7 +231,7 @@ class ParkedLog:
         return f"{self.relay}{_SEPARATOR}{name}"
 
     def name_of(self, key: str) -> str | None:
-        """Return the position or request name in a key; None for another relay's."""
+        """Reverse :meth:`key_of`; return None if the key belongs to another relay."""
         relay, _, name = key.rpartition(_SEPARATOR)
         return name if relay == self.relay else None
 
@@ -251,19 +256,25 @@ class ParkedLog:
             self.held = None
 
     def take_commands(self, records: Iterable[tuple[str, bytes | None]]) -> None:
-        """Apply only the records that an operator's command may have written."""
+        """Apply the parking store's records that a ``cdc`` command may have written.
+
+        These are operators' requests, corrections of parked events, and records of an
+        event's final outcome. All other records are ignored.
+        """
         for key, document in records:
             if (self.name_of(key) or "").startswith((REQUEST, SETTLED, CORRECTION)):
                 self.take(key, document)
 
     def accounts_for(self, position: str) -> bool:
-        """Return whether the store explains what became of the event at ``position``.
+        """Return False if the parking store has lost the event at ``position``.
 
-        It does if the event is parked or skipped, or may have been removed on purpose.
-        Otherwise the store has lost it.
+        An event is not lost if the store lists it as parked or skipped. If the store
+        has a marker of a deliberate removal, an absent event is not considered lost
+        either.
 
-        ``position`` is empty if version 0.1 wrote the checkpoint. That version neither
-        named an event nor marked removals, so any parked event or tombstone counts too.
+        ``position`` is empty if walferry 0.1 wrote the relay's checkpoint. That version
+        recorded neither the event's position nor removal markers. So in that case, any
+        parked event or tombstone in the store also makes the result True.
         """
         if not position:
             return bool(self.events) or self._has_tombstones or self.has_removed
@@ -361,13 +372,15 @@ class ParkedLog:
     def due(
         self, left: Collection[str] = (), *, parks_key: bool = True
     ) -> dict[str, ParkedHead]:
-        """Return the events to retry now, by position, in order.
+        """Return the parked events to retry now, keyed and sorted by position.
 
-        These are the events that an operator has requested, the others of their keys,
-        and those that are no longer blocked.
+        When an operator requests the retry of an event, the other parked events with
+        the same key are retried too. An event that was parked only to wait for an
+        earlier event is retried once nothing blocks it.
 
         Args:
-            left: positions that stay parked, and block later events of their keys.
+            left: the positions of events that must stay parked. Each of these events
+                blocks later events with the same key.
             parks_key: whether the events of a key stay in order.
 
         """

@@ -34,13 +34,17 @@ if TYPE_CHECKING:
 class PartitionEvidence(NamedTuple):
     """What one snapshot shows about the transactions that added partitions.
 
+    A partition is either created empty or attached. An attached table may already have
+    rows that the relay never saw. The command ids in Postgres's catalog rows help to
+    tell the two cases apart.
+
     Attributes:
-        xmax: no transaction from this one on had ended.
+        xmax: the snapshot's xmax. No transaction with this or a higher xid had ended.
         at_ms: when the snapshot was taken, in Unix milliseconds.
         restarted_us: when the server last started or lost its statistics.
         attached_by: the transactions that have attached an existing table.
-        overwritten: the transactions whose catalog rows may have lost their original
-            command ids, which show whether a table was created or attached.
+        overwritten: the transactions whose command ids may have been overwritten in the
+            catalog. They may have either created or attached their partitions.
         empty: the transactions in ``overwritten`` whose partitions are all known to be
             empty.
 

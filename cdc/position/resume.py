@@ -137,18 +137,20 @@ def after_lossy_failover(position: Position, server: ServerState) -> Position:
 
 
 class ResumeFilter:
-    """Skips transactions that are already published, and verifies the last one.
+    """Skips the transactions that a slot resends although they are already published.
 
-    It also drops transactions that an overlapping resnapshot has published, and those
-    that an operator has skipped.
+    The filter checks that the last acknowledged transaction is resent as the relay
+    remembers it. It also drops transactions that an operator has skipped, or that a
+    recovery has already published from the outbox table.
 
     Args:
         position: the stored position.
         start: the slot's own position, where the stream begins.
-        end_lsn: the stored position, or the server's timeline switch if that is
-            earlier.
-        has_new_tables: tables were added to the configuration. Their rows may appear
-            before ``end_lsn``, where the relay had seen no events, and are published.
+        end_lsn: the LSN of the stored position, or of the server's timeline switch if
+            the switch is earlier.
+        has_new_tables: whether tables were added to the configuration. If so,
+            unexpected rows before ``end_lsn`` are published instead of raising
+            SourceMismatch.
 
     Attributes:
         is_open: filtering has ended, because every further transaction is new.
@@ -187,10 +189,10 @@ class ResumeFilter:
         self.passed(transaction.commit_lsn)
 
     def earlier_epoch(self, transaction: Begin) -> int | None:
-        """Return the epoch for a transaction from before a failover; otherwise None.
+        """Return a transaction's epoch, or None if it is in the current epoch.
 
         The epoch is the first part of ``cdc.position``. A failover that loses events
-        increments it, but earlier transactions keep the old value.
+        starts a new epoch. Transactions from before the failover keep the old epoch.
         """
         epoch = self._position.epoch_at(transaction.commit_lsn)
         return None if epoch == self._position.epoch else epoch
@@ -223,12 +225,12 @@ class ResumeFilter:
         )
 
     def commit(self, commit: Commit) -> None:
-        """Handle a commit in the stream; check if it is the last acknowledged one.
+        """Check whether a commit ends the last transaction that was acknowledged.
 
-        After a restart, the slot may resend transactions up to the last one that the
-        relay had published. Once that one has arrived, the duplicates are over. It is
-        recognized by its LSN, xid and commit time, not by its rows: it may arrive
-        without any, if its table is no longer configured.
+        After a restart, the slot may resend transactions that the relay has already
+        published. The last acknowledged transaction marks the end of these duplicates.
+        That transaction is recognized by its LSN, xid and commit time. Its rows are not
+        compared, because they are absent if their table is no longer configured.
         """
         last_transaction, begun = self._last_transaction, self._transaction
         if (
@@ -275,15 +277,16 @@ class ResumeFilter:
 
 
 class UntilFilter(ResumeFilter):
-    """Lets through the transactions that commit before an LSN, and no later one.
+    """Lets through only the transactions that commit before the LSN ``until``.
 
-    Filtering never ends (``is_open`` stays False). The slot therefore only advances to
-    published transactions, and the next session continues with the others.
+    Unlike its base class, this filter stays active for the whole session: ``is_open``
+    remains False. As a result, the slot advances only to published transactions. The
+    next session receives the transactions that commit from ``until`` on.
 
     Attributes:
         is_reached: every transaction before ``until`` has been read.
-        last_commit: the commit LSN of the last transaction with events; 0 if there was
-            none.
+        last_commit: the commit LSN of the last transaction whose events were let
+            through; 0 before the first such transaction.
 
     """
 
@@ -306,7 +309,11 @@ class UntilFilter(ResumeFilter):
         self._commit_lsn = transaction.commit_lsn
 
     def is_already_published(self) -> bool:
-        """Return whether to omit a row: a duplicate, or one after the cutoff."""
+        """Return whether to omit the current row.
+
+        Duplicates are omitted. So are all rows that commit at or after ``until``, which
+        are left for the next session to publish.
+        """
         if self.is_reached or super().is_already_published():
             return True
         self.last_commit = self._commit_lsn

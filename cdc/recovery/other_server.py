@@ -22,10 +22,11 @@ if TYPE_CHECKING:
 
 
 def can_carry_over(known: Position) -> bool:
-    """Return whether a position can identify published rows after a server move.
+    """Return whether a position can tell which rows on a new server are published.
 
-    It must have a horizon (the xid below which every transaction is acknowledged), and
-    no recovery from the table may be unfinished.
+    There are two conditions. The position records an xid below which every transaction
+    is acknowledged. And the relay is not in the middle of recovering missed events from
+    the outbox table.
     """
     return known.coverage.horizon is not None and known.recovery.unfinished is None
 
@@ -38,12 +39,13 @@ async def carry_over(
     *,
     diverged_at: Lsn | None = None,
 ) -> tuple[Position, Bounds]:
-    """Work out which rows on a new server were already published from the old one.
+    """Work out which rows on a new server were already published from the old server.
 
-    ``known`` is the stored position, and ``fresh`` the first one on this server.
-    ``diverged_at`` is where this server's timeline left the relay's, if it has.
+    ``known`` is the stored position from the old server. ``fresh`` is the relay's first
+    position on the new server. If the servers' timelines have diverged, ``diverged_at``
+    is the LSN at which they diverged.
 
-    Returns the updated ``fresh``, and the bounds of the rows that may be unpublished.
+    Returns the updated ``fresh``, and a filter for the rows that may be unpublished.
     """
     before, now = known.identity, fresh.identity
     is_same_database = (before.system_id, before.database_oid) == (

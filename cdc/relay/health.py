@@ -78,9 +78,11 @@ class Activity:
     Attributes:
         reason: why the process is not streaming; ``remedy`` says what to do about it.
         troubles: what the sink is waiting for.
-        is_stalled: whether that holds back all events, not just some keys or topics.
+        is_stalled: whether the ``troubles`` delay all events, not just some keys or
+            topics.
         unacknowledged_s: how long the sink has had events without acknowledging any.
-        unsent_s: the age of the oldest waiting event, if the sink has none.
+        unsent_s: the age of the oldest event that has yet to be sent; 0 while the sink
+            is busy with other events.
         standby_wait: set while Postgres withholds events until a standby has them.
 
     """
@@ -97,9 +99,11 @@ class Activity:
 
 
 class Readiness(NamedTuple):
-    """Whether a process delivers events or could take over, and otherwise why not.
+    """Whether a relay process is ready, and what hinders it.
 
-    A leader that delivers only some events is ready, and gives the reason too.
+    A process is ready if it delivers events or could take over as the leader. A leader
+    that can deliver only some events is still ready. Its ``reason`` says what delays
+    the other events.
     """
 
     state: str
@@ -188,9 +192,9 @@ class Evidence:
 
     Attributes:
         obstacles: why events are not being delivered, the direct cause first.
-        is_blocked: a recovery is waiting for the sink, instead of making progress.
-        postgres_fails: Postgres is unreachable or refuses the relay, as an obstacle
-            already says.
+        is_blocked: whether a recovery of missed events is stuck waiting for the sink.
+        postgres_fails: whether one of the ``obstacles`` is that Postgres is unreachable
+            or refuses the relay.
         parked_reason: why the oldest parked event was rejected, if known.
         alarms: the alarms of the slot or the backlog.
         retention: set while pruning is stalled.

@@ -65,12 +65,14 @@ class Pump:
 
     Args:
         source: provides the batches.
-        sink: already open.
+        sink: the destination, which must already be open.
         window: tracks the batches in flight.
-        acknowledged: called with the position up to which everything is acknowledged,
-            the last transaction before it, and the batch that was just acknowledged
-            (None if the position advanced without events).
-        orders_across_topics: see :class:`cdc.sinks.Sink`.
+        acknowledged: a callback with three arguments. The first is the LSN up to which
+            everything is acknowledged. The second is the last transaction before that
+            LSN. The third is the batch that was just acknowledged, or None if the LSN
+            advanced without events.
+        orders_across_topics: whether the sink keeps events in order across topics. If
+            so, batches are never split by topic.
 
     """
 

@@ -19,10 +19,13 @@ class StoppedRelay(NamedTuple):
 
     Attributes:
         source: the value of ``CDC_SOURCE``.
-        position: None unless the stored position describes this database.
+        position: the stored position; None if it is missing or describes another
+            database.
         positions: the open position store.
-        connection: works for every role, and through a pooler.
-        resources: stays open until the removals have run.
+        connection: an ordinary SQL connection, which needs no replication privilege and
+            works through a pooler.
+        resources: an exit stack for whatever must stay open until the objects have been
+            removed.
 
     """
 
@@ -45,9 +48,9 @@ class Teardown:
     """What removing a relay involves.
 
     Attributes:
-        removals: in the order of execution. The position comes last, because a rerun
-            needs it to recognize the rest as this relay's.
-        kept: what stays although the settings name it, each with the reason.
+        removals: the steps, in the order of execution. The stored position is removed
+            last, because a rerun needs it to recognize the relay's other objects.
+        kept: a message for each configured object that is not removed, with the reason.
         obstacles: why the relay may only be removed with ``--force``.
 
     """

@@ -128,21 +128,23 @@ class Rows:
 
     Attributes:
         partition: the partition, or an unpartitioned table.
-        route: None if the role may use the partition directly.
-        time_column: the age column; None to use the commit time, which is unknown for
-            very old transactions and for those from before it was tracked.
-        time_type: the age column's type.
-        zones: the time zones that its values may be in; empty for ``timestamptz``.
-        keep_s: rows that are younger stay.
+        route: how to query the partition through its root table; None if the database
+            role may query the partition directly.
+        time_column: the column that gives a row's age. If None, the commit time is
+            used. Postgres has no commit time for a transaction that is very old, or
+            that ran before ``track_commit_timestamp`` was turned on.
+        time_type: the SQL type of ``time_column``.
+        zones: the time zones that ``time_column`` may be in; empty for ``timestamptz``.
+        keep_s: the age that a row must reach before it may be deleted.
         horizon: an xid; every relay that reads the table has processed all older
             transactions.
         is_unproven: the condition for a row that the relay may never have read.
-        held: rows of parked and skipped events.
+        held: the rows that are kept because their events are parked or skipped.
         was_without_id: the condition for a row that may have been parked or skipped
             with a NULL id, and been given an id since.
         id_column: the column with the event id; None if the table lacks it.
         row_filter: the publication's row filter, as SQL; None when it sends every row.
-        limit: rows deleted in one transaction.
+        limit: the maximum number of rows to delete in one transaction.
 
     """
 

@@ -19,7 +19,8 @@ class Busy(SinkUnavailable):
 class Throttled(SinkUnavailable):
     """The destination asks for no requests for ``seconds``.
 
-    That pauses every key, or with ``topic_only`` those of the event's topic.
+    The relay pauses all deliveries. With ``topic_only``, it pauses only the deliveries
+    to the refused event's topic.
     """
 
     def __init__(

@@ -29,8 +29,10 @@ class Location(NamedTuple):
     """Where a sink is, without credentials.
 
     Attributes:
-        address: how it is reached. Relays that share a sink may differ in this.
-        target: the place within it, such as an exchange. They never differ in this.
+        address: how the sink is reached. Two relays may reach the same sink at
+            different addresses.
+        target: the place within the sink, such as an exchange. Relays that share a sink
+            always have the same target.
 
     """
 
@@ -46,19 +48,21 @@ class SinkKind(Generic[GroupT]):
     import a broker's client library, which may not be installed.
 
     Attributes:
-        group: the name of its settings group; ``kafka`` gives ``CDC_KAFKA__...``.
+        group: the name of the sink's settings group; ``kafka`` gives
+            ``CDC_KAFKA__...``.
         settings: the model of that group.
-        naming: returns how a row's destination is named.
-        location: returns what tells this sink from another of its kind. Relays of
-            different releases compare it, so it must not change.
+        naming: a function that returns the rules for naming a row's destination.
+        location: a function that returns where the configured sink is. Its result must
+            stay the same across releases, because relays compare their locations.
         topic_setting: the setting that holds the destination's template.
         check_topic: raises ValueError for a ``CDC_OUTBOX__TOPIC`` that can never give
             a legal name.
         address_setting: the setting that locates the broker, if it is not a secret.
         table_defaults: settings that ``cdc init --table`` proposes for any table.
-        topic_without_type: the template that it proposes for a table without a type
-            column, if the default template needs one.
-        needs_unique_ids: its receivers deduplicate by the event id alone.
+        topic_without_type: the topic template that ``cdc init --table`` proposes if the
+            default template needs a type column and the table lacks that column.
+        needs_unique_ids: whether the sink's receivers deduplicate by the event id
+            alone.
         sentences: the console message template for each of the sink's log events.
 
     """

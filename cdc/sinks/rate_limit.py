@@ -51,7 +51,8 @@ class Pace:
     def refused(self, *, is_down: bool) -> None:
         """Note that the destination was too busy for a request.
 
-        A topic that ``is_down`` resumes slowly, or its next burst would be refused too.
+        ``is_down`` means that the whole topic is unavailable. In that case sending
+        resumes slowly, because a burst of requests would be refused again.
         """
         self._refusals = min(self._refusals + 1, _MOST_REFUSALS)
         if is_down:
@@ -59,11 +60,12 @@ class Pace:
             self._set(max(self._exact_s, _AFTER_OUTAGE_S))
 
     def delivered(self, *, was_just_refused: bool) -> None:
-        """Adjust the interval between requests after a successful one.
+        """Adjust the interval between requests after a successful delivery.
 
-        ``was_just_refused`` means that the destination was too busy for the same event
-        a moment ago, which suggests a rate limiter. The interval then follows the
-        number of refusals since the last success; otherwise it shrinks.
+        Normally the interval shrinks. ``was_just_refused`` means that the destination
+        was too busy for the same event a moment ago, which suggests a rate limiter. In
+        that case the interval grows if several requests were refused since the last
+        success. More refusals make it grow more.
         """
         if was_just_refused:
             excess = self._refusals - _REFUSALS_PER_DELIVERY
@@ -78,9 +80,11 @@ class Pace:
         ``previous_s`` is the event's last backoff, or 0. ``keys`` is the number of keys
         with queued events in the topic.
 
-        Behind a rate limiter the backoff grows slowly, so that no unlucky key falls far
-        behind. It stays short if there are few keys: they cause little load, and the
-        limiter would be idle while all of them wait.
+        The backoff normally doubles. If the destination seems to have a rate limiter,
+        the backoff grows more slowly, so that no key falls far behind the others.
+
+        The maximum backoff is lower when there are few keys. A few keys cause little
+        load, and the destination would be idle if all of them were waiting.
         """
         factor = _LIMITED_BACKOFF_FACTOR if self._is_limited and self.interval_s else 2
         # Even if jitter halves it, each key gets a turn at the slowest pace.

@@ -34,9 +34,9 @@ if TYPE_CHECKING:
 class Kind(enum.StrEnum):
     """The kinds of problem, which also name metric labels and runbook sections.
 
-    A kind that is raised by a threshold has the same name as that threshold. Only
-    ``slots check --failover`` reports ``failover``. A relay reports ``consumer``,
-    ``outage``, ``parked`` and those up to ``retention_stalled`` about itself.
+    If a problem is an exceeded threshold, its kind is named after the threshold. Only
+    ``slots check --failover`` reports ``FAILOVER``. The members from ``CONSUMER`` to
+    ``RETENTION_STALLED`` are problems that a relay reports about itself.
     """
 
     LOST = "lost"

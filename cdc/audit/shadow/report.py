@@ -48,12 +48,16 @@ _EXAMPLES: Final = 3
 
 @dataclass(slots=True, kw_only=True)
 class ShadowReport:
-    """How many rows got each verdict, and the first findings of each kind.
+    """The result of comparing outbox rows with the records in the broker.
+
+    Each row gets a verdict, such as ``equal`` or ``different``. Differences and missing
+    records are called findings.
 
     Attributes:
-        limit: the number of findings that are listed per kind.
-        kinds: the number of findings by (part, header name), where the part is what
-            differs, such as ``key``. For a row without a record, it is the verdict.
+        limit: the maximum number of findings that are listed for each key of ``kinds``.
+        kinds: the number of findings for each pair of differing part and header name.
+            For example, ``("key", None)`` counts the differing keys. A row without a
+            record has its verdict in place of the part.
 
     """
 

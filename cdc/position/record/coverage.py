@@ -25,10 +25,12 @@ class Savepoints(NamedTuple):
 class TransactionSample(NamedTuple):
     """The server's snapshot bounds, and its WAL insert position right afterwards.
 
-    Every transaction below ``xmin`` committed before ``lsn``. No transaction at or
-    above ``xmax`` had ended at ``at_ms`` (Unix milliseconds). ``running`` lists the
-    open transactions between the two in ascending order, if they are known. Neither it
-    nor ``savepoints`` is stored with the sample.
+    Every transaction below ``xmin`` ended before ``lsn``. No transaction at or above
+    ``xmax`` had ended at ``at_ms`` (Unix milliseconds).
+
+    ``running`` lists the open transactions between ``xmin`` and ``xmax`` in ascending
+    order, if they are known. ``running`` and ``savepoints`` are omitted when this tuple
+    is written to the position store.
     """
 
     xmin: int
@@ -40,7 +42,10 @@ class TransactionSample(NamedTuple):
 
 
 class Running(NamedTuple):
-    """The oldest transactions that were open in the snapshot recorded at ``lsn``."""
+    """The oldest transactions that were open in one snapshot of the server.
+
+    ``lsn`` is the server's WAL position right after the snapshot was taken.
+    """
 
     lsn: Lsn
     xids: tuple[int, ...]
@@ -50,9 +55,11 @@ class Running(NamedTuple):
 class Latest(NamedTuple):
     """The newest timestamp among a range of rows that may be unpublished.
 
-    ``time`` is in UTC, as Postgres prints it, and ``column`` is the column that it came
-    from. ``column`` is empty if the time may have come from the clock instead. The time
-    must then be converted for a column that holds local times.
+    ``time`` is in UTC, as Postgres prints it. ``column`` names the column from which
+    the timestamp was read.
+
+    An empty ``column`` means that the timestamp may have been read from a clock. Such a
+    timestamp must be converted before it is compared with a column of local times.
     """
 
     column: str
@@ -73,9 +80,12 @@ COPIED: Final = Latest("txid", "")
 class Gap(NamedTuple):
     """A range of transactions whose rows may never have been published.
 
-    It includes the full xids from ``first`` up to, but excluding, ``end``. An UPDATE
-    gives a row a new xid, so a row with a higher xid is outside the gap only if it is
-    newer than ``latest``, which is None if the table has no time column.
+    The range includes the 64-bit xids from ``first`` up to, but excluding, ``end``.
+
+    An UPDATE gives a row a new xid, which may be above the range. So ``latest`` holds
+    the newest timestamp of the rows in the range. A row with a higher xid is still
+    treated as possibly unpublished, unless it is newer than ``latest``. If the table
+    has no time column, ``latest`` is None.
     """
 
     first: int
@@ -87,9 +97,9 @@ class Covered(NamedTuple):
     """An outbox table that the relay publishes, and which rows it may have missed.
 
     Attributes:
-        table: its oid.
-        since: a partition attached by this transaction or a later one may contain rows
-            that were never streamed as this table's.
+        table: the table's oid.
+        since: an xid. If a transaction with this or a higher xid attached a partition,
+            the partition may have brought rows that the relay never streamed.
         gaps: the xid ranges whose rows may be unpublished, sorted and disjoint.
 
     """
@@ -100,11 +110,13 @@ class Covered(NamedTuple):
 
 
 class Attachment(NamedTuple):
-    """A transaction that attached an existing table as a partition, or may have.
+    """A transaction that may have attached an existing table as a partition.
 
-    The rows that the table had at that point have xids below ``end``, and were written
-    before ``at_ms`` (Unix milliseconds), which is 0 if it is unknown. ``end`` is 0 if
-    the table was empty.
+    The rows that the table already had all have xids below ``end``. If the table was
+    empty, ``end`` is 0.
+
+    Those rows were written before ``at_ms``, in Unix milliseconds. If no such time is
+    known, ``at_ms`` is 0.
     """
 
     xid: int
@@ -119,7 +131,8 @@ class PartitionCheck(NamedTuple):
         restarted_us: when the server had last started or lost its statistics.
         restarted_before: transactions with this xid or a higher one began after that
             restart; 0 if the relay has seen no restart.
-        xmin: the relay has seen the partitions of all older transactions.
+        xmin: the check saw every partition that was added by a transaction below this
+            xid.
         created: the transactions from ``xmin`` on that are known to have created new,
             empty partitions rather than attached existing tables.
 
@@ -144,9 +157,9 @@ class HistoryStart(NamedTuple):
 class PastResnapshot(NamedTuple):
     """A finished recovery of missed events from the outbox table (a resnapshot).
 
-    Its events are newer than every row whose transaction id is below ``follows``. It is
-    remembered so that a later replay of such a row does not overwrite the newer value
-    of the same key in a compacted topic.
+    The recovered events are newer than every row with an xid below ``follows``. If such
+    an old row is replayed later, it could overwrite a recovered event with the same key
+    in a compacted topic. The relay remembers the resnapshot to prevent this.
     """
 
     run_id: str
@@ -157,8 +170,8 @@ class PastResnapshot(NamedTuple):
 class SlotTakeover(NamedTuple):
     """Records that the relay took over another publisher's slot, such as Debezium's.
 
-    That publisher may have delivered the rows with an xid below ``end``, on the server
-    with this system identifier.
+    The other publisher may have delivered the rows with an xid below ``end``. This xid
+    is meaningful only on the Postgres cluster that ``system_id`` identifies.
     """
 
     system_id: str
@@ -181,29 +194,30 @@ class Coverage:
             transactions are acknowledged. None until a first value is known.
         covered: the tables whose rows are published, with their gaps. Nothing is proven
             about any other table.
-        attachments: the transactions that may have run ATTACH PARTITION on those
-            tables, from each one's ``Covered.since`` on. The rows that such a partition
-            already had were never streamed. None if the relay has never recorded these
-            transactions.
+        attachments: the transactions that may have attached a partition to a table in
+            ``covered``. The rows that such a partition already had were never streamed.
+            Transactions before the table's ``Covered.since`` are not listed. The value
+            is None if the relay has never recorded attachments.
         partition_check: the relay's latest check for newly attached partitions.
         samples: recent snapshots of the server, each with the LSN at that time, newest
             last. Once that LSN is acknowledged, the snapshot's xmin becomes the
             horizon.
         running: the transactions that were open in the newest snapshot whose LSN is
-            acknowledged, if there were any.
-        additions_at_ms: ``cdc init`` may not write the relay's position, so it lists
-            the tables that it adds in a separate record. This is the timestamp of the
-            last such record that the relay has merged into ``covered``.
-        switch_epochs: the latest consecutive epochs (the first part of
-            ``cdc.position``) that only ``cdc switch`` separates. Unlike a restore, a
-            switch between slot and polling leaves their xids comparable.
+            acknowledged; None if no transaction was open.
+        additions_at_ms: the timestamp of the last list of new tables that the relay has
+            merged into ``covered``. ``cdc init`` stores such lists separately, because
+            it is not allowed to write the relay's position.
+        switch_epochs: the latest epochs whose xids can be compared with each other. The
+            epoch is the first part of ``cdc.position``. ``cdc switch`` starts a new
+            epoch, but unlike a restore, it leaves the earlier xids valid.
         history_at_switch: the first event known to come from this server, as of the
             last ``cdc switch``; see ``Position.history_start``.
-        resnapshots: the latest resnapshots that left skipped or possibly unpublished
-            rows behind. A replay of those rows must not overwrite their newer events.
-        restored_seq: rows up to this ``seq`` were restored with the ``txid`` of another
-            cluster, which this one may assign again; 0 if a recovery has found no such
-            row.
+        resnapshots: the latest recoveries from the outbox table that left out some
+            skipped or possibly unpublished rows. A later replay of those rows must not
+            overwrite the newer events that the recovery published.
+        restored_seq: the highest ``seq`` of the rows that were restored from another
+            cluster; 0 if no recovery has found such a row. The current cluster may
+            assign the ``txid`` values of those rows again.
         slot_takeover: set if the relay took its slot over from another publisher, such
             as Debezium. The earlier rows count as published, although this relay never
             sent them.

@@ -48,15 +48,17 @@ def forget_old_tasks(sent: str) -> Command:
 class ReadBack:
     """Finds out which events Redis already has, by reading the ends of its streams.
 
-    This is needed after a Postgres restart, when a position may have been reused for
-    another event. Each stream is read once, on demand.
+    After a Postgres restart, a new event may have the same ``cdc.position`` as an old
+    event. The position alone then does not prove that an event is a duplicate. Each
+    stream is read once, on demand.
 
     Args:
-        last: the position of the last event that was appended in the earlier history.
-        sent: the key of the list of recent tasks.
+        last: the position of the last event that was appended before the restart.
+        sent: the key of the Redis list with the digests of recently sent Celery tasks.
 
     Attributes:
-        is_done: the relay has passed that position.
+        is_done: whether the relay has passed ``last``, so that all further events are
+            new.
 
     """
 

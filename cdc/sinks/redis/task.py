@@ -56,9 +56,10 @@ class Task:
     The constructor raises ValueError, which says what is wrong with the row.
 
     Args:
-        event: an event with the header of a prebuilt message.
+        event: the row's event, whose headers describe the message that Celery built.
         database: the number of the Redis database that the relay writes to.
-        prefix: the key prefix to use if the row was written for another broker.
+        prefix: the Redis key prefix to use if the sender's broker was not Redis.
+            Otherwise the row supplies the prefix.
 
     """
 

@@ -55,10 +55,12 @@ class Zones(NamedTuple):
     """The time zones that a column's values may be in.
 
     Attributes:
-        possible: every zone that cannot be ruled out; empty for a column with a time
-            zone.
-        likely: UTC, and the defaults of the server, the database and its roles.
-        ambiguity: says that the zone is unknown and how to set it; empty if known.
+        possible: every zone that cannot be ruled out; empty for a ``timestamptz``
+            column.
+        likely: the column's zone, if it is known. Otherwise this lists UTC and the
+            default zones of the server, the database and its roles.
+        ambiguity: a message that asks the user to configure the column's zone; empty if
+            the zone is known.
 
     """
 

@@ -170,12 +170,13 @@ class Selection:
     Attributes:
         tables: the tables to read.
         bounds: the filter on their rows.
-        time_column: the configured name, whether or not a table has that column.
+        time_column: the configured name of the time column, which a table may lack.
         tracks_commits: whether ``track_commit_timestamp`` is on.
-        since: the place of the first event; None unless the lower bound is an event.
-        until: the place of the last event; None unless the upper bound is an event.
-        extents: by table oid, a condition that every selected row is known to meet,
-            and with which the server finds them without a scan.
+        since: if the lower bound is an event id, where that event's row is in the sort
+            order; otherwise None.
+        until: like ``since``, but for the upper bound.
+        extents: extra SQL conditions by table oid, which let the server avoid a full
+            scan. They do not change which rows are selected.
         restored_seq: rows up to this ``seq`` are known to come from another cluster.
 
     """
@@ -244,8 +245,9 @@ def rows_query(
 def _inserted_by(table: OutboxTable, rows: Unproven | None) -> sql.Composable:
     """Return SQL for the id of the transaction that inserted a row.
 
-    A row that is older than the ``txid`` column, and looks unpublished only because it
-    was updated since, gets BEFORE_POLLING, an id below all others.
+    A row that existed before the ``txid`` column was added does not store this id. An
+    UPDATE can make such a row look new and unpublished. In that case the SQL yields
+    ``BEFORE_POLLING``, which sorts below all real ids.
     """
     if rows is None or rows.position is None or not table.traits.is_sequenced:
         return table.traits.inserted_by
@@ -262,10 +264,11 @@ def _inserted_by(table: OutboxTable, rows: Unproven | None) -> sql.Composable:
 def ages_query(
     table: OutboxTable, selection: Selection, *, horizon: int, limit_ms: int
 ) -> sql.Composed:
-    """Return a query counting rows below xid ``horizon`` written after ``limit_ms``.
+    """Return a query for two counts of the rows with an xid below ``horizon``.
 
-    A second count gives the rows whose time is unknown. That includes values without a
-    time zone, which may be off by up to a day.
+    The first count is of the rows that were written after ``limit_ms``. The second is
+    of the rows whose time of writing is unknown. A time column without a time zone is
+    ignored, because its values may be off by up to a day.
     """
     times: list[sql.Composable] = [sql.SQL("NULL::timestamptz")]
     if selection.tracks_commits:

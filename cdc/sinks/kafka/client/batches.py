@@ -192,10 +192,10 @@ def pack(  # noqa: PLR0913 - the limits are keywords
         topic: the destination topic. An event that is too old for the topic is
             timestamped with ``now_ms`` instead.
         new_batch: creates an empty batch for a partition.
-        batches: each partition's open batch, which is filled first. A new batch is
-            added here after it is yielded. During a yield, the caller may remove any
-            other.
-        max_record_bytes: an event is rejected if a batch of it alone would be larger.
+        batches: the open batch of each partition, which is filled before a new batch is
+            begun. A new batch is added to this dict after it has been yielded. While
+            the generator is suspended, the caller may remove batches from the dict.
+        max_record_bytes: the size limit for a batch that holds a single event.
         now_ms: the time of publishing.
         clock_limit_ms: an event whose timestamp differs from ``now_ms`` by more than
             this is also timestamped with ``now_ms``.

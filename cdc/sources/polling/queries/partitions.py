@@ -57,11 +57,12 @@ def partitions_digest(tables: Iterable[PolledTable]) -> sql.Composable:
 async def selections(
     connection: Connection, tables: Sequence[PolledTable], poll: Poll
 ) -> AsyncGenerator[Sequence[PolledTable], None]:
-    """Yield each guess at the tables and partitions that a poll has counted.
+    """Yield candidates for the partitions that ``tables`` had when ``poll`` ran.
 
-    The first guess is ``tables`` with all their partitions. Later ones omit partitions
-    that may have been attached after the poll. The catalog is read again for each
-    guess, as more partitions may have been attached meanwhile.
+    A poll does not record which partitions it saw. The first candidate is ``tables``
+    with all current partitions. Later candidates omit partitions that may have been
+    attached after the poll. The catalog is read again for each candidate, because more
+    partitions may have been attached meanwhile.
     """
     tried: list[Sequence[PolledTable]] = []
     untried = [tables]
@@ -79,12 +80,15 @@ async def selections(
 async def as_counted(
     connection: Connection, tables: Sequence[PolledTable], poll: Poll
 ) -> tuple[Sequence[PolledTable], int]:
-    """Return ``tables`` without partitions attached after ``poll``, and the row count.
+    """Return the tables as ``poll`` saw them, and the number of the poll's rows.
 
-    A poll records how many rows committed between its two snapshots, but not which
-    partitions existed. So each guess from :func:`selections` is tried until one gives
-    the recorded count. If none does, the result is ``tables`` with all partitions, and
-    the number of rows that the poll selects from them now.
+    A poll records how many rows committed between two snapshots. A partition that is
+    attached later can add rows to that range, but the poll does not record which
+    partitions existed. So the rows are counted again for each candidate set of
+    partitions from :func:`selections`. The first set that matches the recorded count is
+    returned.
+
+    If no set matches, ``tables`` is returned unchanged, with its current count.
     """
     counts = []
     async with aclosing(selections(connection, tables, poll)) as candidates:

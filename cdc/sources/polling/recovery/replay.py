@@ -50,13 +50,13 @@ SELECT DISTINCT txid::text::int8
 class _Plan(NamedTuple):
     """The order in which a replay publishes the rows that polling may have missed.
 
-    A row has a copied ``txid`` if it was inserted with an earlier transaction's id, as
-    by ``INSERT ... SELECT *``. It may be newer than other waiting rows, and must then
-    follow them.
+    A *copy* is a row that was inserted with an earlier transaction's ``txid``, as by
+    ``INSERT ... SELECT *``. A copy looks older than it is, and must not overtake rows
+    that were written before it.
 
     Attributes:
-        has_two_passes: those rows are published after all other unproven rows.
-        drains: the relay's own backlog is also published before those rows.
+        has_two_passes: whether the copies are published after all other missed rows.
+        drains: whether the relay's backlog is also published before the copies.
 
     """
 
@@ -65,16 +65,19 @@ class _Plan(NamedTuple):
 
 
 async def replay_unproven(run: RowPublisher) -> Progress:
-    """Publish the rows that polling may have missed, and record them as published.
+    """Publish the rows that polling may have missed, and mark them as published.
 
-    Missed rows are of two kinds. Some lie in gaps, which are xid ranges that the relay
-    may never have seen; they are older than the relay's backlog. Others were inserted
-    with a ``txid`` copied from an earlier row, and may be newer than the backlog. In
-    that case the order is: the rows in gaps, the backlog, and then the copies.
+    Missed rows are of two kinds. Some lie in *gaps*, which are xid ranges that the
+    relay may never have seen. Others are *copies*, which were inserted with the
+    ``txid`` of an earlier row.
 
-    Compacted topics are another reason to publish the two kinds separately. In a single
-    pass, a record that is newer than the gaps would also count as superseding a copy,
-    which may be newer still.
+    Rows in gaps are older than the relay's backlog, but copies may be newer. If there
+    may be such newer copies, the rows in gaps are published first, then the backlog,
+    and the copies last.
+
+    Compacted topics also need a separate pass for each kind. A row in a gap is omitted
+    if the topic has a record with the same key from after the gap. A single pass would
+    apply this rule to copies too, although a copy may be newer than that record.
     """
     async with lead(run.config, run.sink.positions) as lease:
         position, newest = await lease.next_position()
@@ -107,10 +110,12 @@ async def _publish(
     *,
     with_copies: bool = True,
 ) -> Progress:
-    """Publish the possibly missed rows behind ``position``; store the new position.
+    """Publish the rows that polling may have missed, and store the new position.
 
-    ``with_copies`` includes the rows that were inserted with an earlier transaction's
-    ``txid``, which polling never selects.
+    The rows are sought among the transactions that polling has already passed.
+
+    Polling never selects a row that was inserted with an earlier transaction's
+    ``txid``. ``with_copies`` says whether to publish such rows too.
     """
     state = lease.state
     receipts = position.polling.receipts
@@ -143,11 +148,12 @@ async def _publish(
 async def _with_copies_credited(
     state: PollState, position: Position, newest: Poll
 ) -> Position:
-    """Return the position with rows that have a copied ``txid`` counted as polled.
+    """Return the position with an updated count of rows that have a copied ``txid``.
 
     A row has a copied ``txid`` if it was inserted with an earlier transaction's id, as
-    by ``INSERT ... SELECT *``. No poll reads it, but Postgres's statistics count its
-    insert. It would otherwise be reported as deleted before it was polled.
+    by ``INSERT ... SELECT *``. Postgres's statistics count the insert, but no poll
+    reads the row. Unless such rows are counted separately, the relay reports them as
+    deleted before they were polled.
     """
     if position.polling.tally is None:
         return position
@@ -164,10 +170,13 @@ async def _with_gaps_receipted(
 ) -> Position:
     """Mark the rows in gaps as read, so that a two-pass replay sends them only once.
 
-    Gaps are xid ranges that the relay may have missed. The first pass publishes their
-    rows and removes the gaps. The second publishes rows that seem to have a copied
-    ``txid`` and lack a receipt (a stored row hash), so receipts are written here. Until
-    the gaps are removed, their rows still count as possibly unpublished.
+    Gaps are xid ranges that the relay may have missed. The first pass publishes the
+    rows in gaps, and then removes the gaps from the position.
+
+    The second pass looks for rows that were inserted with an earlier transaction's
+    ``txid``. It skips rows that have a receipt, the stored hash that marks a row as
+    read. So this function writes receipts for the rows in gaps. Writing them early is
+    safe: a row counts as possibly unpublished for as long as its gap exists.
 
     Returns the position, updated by :func:`_with_copies_credited`.
     """
@@ -185,11 +194,11 @@ async def _with_gaps_receipted(
 
 
 async def _plan(state: PollState, position: Position, newest: Poll) -> _Plan:
-    """Decide whether the replay must publish rows with a copied ``txid`` last.
+    """Decide whether rows with a copied ``txid`` must come last in the replay.
 
     A row has a copied ``txid`` if it was inserted with an earlier transaction's id, as
-    by ``INSERT ... SELECT *``. It may be newer than other unpublished rows, and must
-    not overtake them.
+    by ``INSERT ... SELECT *``. Such a row looks older than it is. If all rows were
+    published in ``txid`` order, it could overtake rows that were written before it.
     """
     waiting = [
         poll async for poll in state.polls.after(position.end_lsn) if poll.events
@@ -221,13 +230,14 @@ async def _passed(
 ) -> Unproven:
     """Return a filter for the transactions that polling will not read again.
 
-    Those are the transactions before event number ``number``; a replay looks among them
-    for missed rows.
+    Polling numbers its events consecutively, and resumes at event ``number``. The
+    filter selects the transactions before that event. A replay searches these
+    transactions for missed rows.
 
-    The filter also selects a later transaction if it has rows in a partition that was
-    attached after it was polled, because the relay will never publish those rows. Such
-    a transaction is listed in the filter's ``queued`` too, as the relay has yet to
-    publish its other rows.
+    A later transaction may have rows in a partition that was attached after the
+    transaction was polled. The relay will never publish those rows, so the filter
+    selects that transaction too. The relay has yet to publish the transaction's other
+    rows, so the filter also lists the transaction in ``queued``.
     """
     queued, omitted = set(newest.now.running), set[int]()
     async with statement_limit(state.connection, SCAN_LIMIT_S):
@@ -243,11 +253,13 @@ async def _passed(
 async def _left_to_relay(
     state: PollState, poll: Poll, done: int
 ) -> tuple[set[int], set[int]]:
-    """Return two sets of a poll's transaction ids: unfinished, and partly missed.
+    """Return the ids of a poll's unfinished and of its partly missed transactions.
 
-    The first has those that are not fully published after the poll's first ``done``
-    events. The second has those with rows in a partition that was attached after the
-    poll.
+    The first ``done`` events of the poll are published. A transaction is unfinished if
+    it has events beyond that point.
+
+    A transaction is partly missed if it has rows in a partition that was attached after
+    the poll. A transaction can be in both sets.
     """
     connection, whole = state.connection, state.outbox.of(poll)
     if not whole:

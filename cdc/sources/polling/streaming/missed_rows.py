@@ -26,9 +26,11 @@ if TYPE_CHECKING:
 class MissedRows:
     """Keeps track of the rows that polling misses during one session.
 
-    The server's statistics reveal rows that were deleted before a poll saw them.
-    Polling also misses a row that was inserted with an earlier transaction's ``txid``.
-    Such a row lacks a receipt, the hash that is stored for each row read.
+    Polling can miss a row in two ways. First, the row may be deleted before a poll sees
+    it. The server's statistics reveal such deletions.
+
+    Second, the row may be inserted with an earlier transaction's ``txid``. The relay
+    stores a hash of each row that it reads, so a missing hash reveals such a row.
     """
 
     statistics: StatisticsReader
@@ -51,8 +53,9 @@ class MissedRows:
     async def compare(self, reading: WriteCounters, newest: Poll) -> bool:
         """Return True if Postgres's counters show rows deleted before they were polled.
 
-        Call this only after the rows of all polls have been read. Until then they lack
-        the stored hashes that tell them from rows that polling has missed.
+        Call this only after the rows of all polls have been read. The relay stores a
+        hash of each row that it reads. A row that still waits to be read has no hash
+        yet, and would be mistaken for a row that polling has missed.
         """
         # Scan for rows with a copied txid only until the first loss is recorded. An
         # application that keeps deleting rows would otherwise cause a scan each time.
@@ -61,12 +64,14 @@ class MissedRows:
         return self.deleted.compare(reading, newest)
 
     async def maintain(self, reading: WriteCounters) -> bool:
-        """Delete some obsolete receipts (hashes of read rows), and add missing ones.
+        """Update the receipts, and return whether the position should be stored.
 
-        Returns True if the caller should store the position: when the last missing
-        receipt has been written, and after outbox rows were updated. Retention deletes
-        an updated row only once the stored position has passed the updating
-        transaction.
+        A receipt is a stored hash which proves that the relay has read a row. Each call
+        deletes some obsolete receipts and writes some missing receipts.
+
+        The result is True when the last missing receipt has been written. It is also
+        True after outbox rows were updated, because retention cannot delete an updated
+        row until the stored position has passed the updating transaction.
         """
         before, self._updated = self._updated, reading.updated
         await self.receipts.sweep(reading)

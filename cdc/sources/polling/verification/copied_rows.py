@@ -65,10 +65,11 @@ async def with_copies_in_gaps(
 ) -> Position:
     """Return the position with copied rows marked as possibly unpublished.
 
-    Polling misses rows that were inserted with an earlier transaction's ``txid``. They
-    are recognized by lacking a stored row hash, but ``cdc switch slot`` deletes all
-    those hashes. So their transaction ids are recorded as gaps: ranges that the relay
-    may have missed.
+    A copied row was inserted with an earlier transaction's ``txid``, so polling misses
+    it. The relay stores a hash of each row that it reads, and recognizes a copied row
+    by the missing hash. But ``cdc switch slot`` deletes all hashes. So the ``txid``
+    values of the copied rows are added to the position's gaps, the xid ranges that the
+    relay may have missed.
     """
     gaps = {}
     async with statement_limit(state.connection, SCAN_LIMIT_S):

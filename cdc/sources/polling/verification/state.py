@@ -128,14 +128,16 @@ class PollState:
             raise PollMismatch(reason, hint=OLDER_TIMELINE_REMEDY)
 
     async def ends(self) -> tuple[Poll, Poll] | None:
-        """Return the oldest and the newest poll; None if there is none.
+        """Return the oldest and the newest poll; None if no poll is recorded.
 
         The newest poll's ``is_restored`` says whether the database was restored from a
-        dump. The poll's own row normally shows that, by an ``xmin`` other than its
-        ``txid``. If the restoring transaction happens to have the same id, the restore
-        looks like a ``pg_upgrade``. Polling can then continue, unless the new cluster
-        may assign the ``txid`` of a waiting row again, so the outbox is checked for
-        such rows.
+        dump. Normally the poll's row reveals a restore, because its ``xmin`` no longer
+        equals its ``txid``.
+
+        The two ids can match by chance, which makes a restore look like a
+        ``pg_upgrade``. So on a new cluster, the outbox is checked too. ``is_restored``
+        is also set if an unpublished row has a ``txid`` that the new cluster may assign
+        again.
         """
         ends = await self.polls.ends()
         if ends and self.comparison.change is Change.OTHER_CLUSTER:
@@ -276,9 +278,12 @@ class PollState:
         """Return a snapshot that shows only the transactions known to be published.
 
         ``poll`` is the first poll that is not fully acknowledged. The snapshot shows
-        all transactions of earlier polls, and the acknowledged ones of ``poll``. If the
-        number of rows in ``poll`` has changed, event numbers no longer identify its
-        transactions, so none of them is included.
+        all transactions of earlier polls, and the acknowledged transactions of
+        ``poll``.
+
+        The relay knows only how many of the poll's rows are acknowledged. If the poll's
+        total number of rows has changed, the relay cannot tell which rows those were.
+        The snapshot then shows no transaction of ``poll``.
         """
         number, stored = oldest.confirmed, self.stored
         if stored and stored.polling.poll and poll.at_us <= stored.polling.poll.at_us:
@@ -302,7 +307,11 @@ class PollState:
         return replace(poll, events=events)
 
     async def present(self) -> Poll:
-        """Return an empty poll at the current snapshot, from which to start polling."""
+        """Return a starting point for polling that skips all rows committed so far.
+
+        The result is a poll without events, which begins and ends at the current
+        snapshot.
+        """
         tables = self.outbox.tables
         highest = sql.SQL(", (SELECT max(seq) FROM {})")
         query = sql.SQL("SELECT pg_current_snapshot()::text, greatest(0{})").format(
@@ -322,7 +331,11 @@ class PollState:
         )
 
     def position_at(self, number: int, newest: Poll) -> Position:
-        """Return the position for a new leader that starts at an event number."""
+        """Return the position for a new leader that starts at event ``number``.
+
+        A polling relay numbers its events consecutively, and stores such a number in
+        place of an LSN.
+        """
         server, stored = self.server, self.stored
         identity = Identity(
             system_id=server.system_id,
@@ -374,10 +387,10 @@ async def open_connection(config: RelayConfig) -> AsyncIterator[PooledConnection
 async def refuse_slot_relay(
     connection: Connection, config: RelayConfig, stored: Position | None
 ) -> None:
-    """Raise WrongSource if this relay was set up to read a slot, and not to poll.
+    """Raise WrongSource if this relay was set up for a slot rather than for polling.
 
-    The stored position shows that. If there is none, an existing slot with the
-    configured name does.
+    The stored position records which source was used. Without a stored position, assume
+    that the relay used a slot if one with the configured name exists.
     """
     if stored.polling.poll is None if stored else await has_slot(connection, config):
         error = WrongSource(config.name, stored="slot", configured="polling")

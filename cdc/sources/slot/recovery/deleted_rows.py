@@ -75,10 +75,10 @@ async def is_foreign_deletion(state: SlotState, planned: Position) -> bool:
     """Return whether something other than walferry deleted the last published row.
 
     Call this once :func:`deletes_rows` has found the row missing. The result is False
-    if retention may have pruned it, or a restore or failover may have lost it.
+    if retention may have pruned the row, or a restore or failover may have lost it.
 
-    ``planned`` is the position that the recovery starts from. It has a new epoch if the
-    server's history is not the one that the relay has read.
+    ``planned`` is the position that the recovery starts from. If its ``epoch`` differs
+    from the stored position's, such a restore or failover is assumed.
     """
     known = state.position()
     if known is None or known.epoch != planned.epoch:
@@ -89,10 +89,10 @@ async def is_foreign_deletion(state: SlotState, planned: Position) -> bool:
 
 
 def first_concurrent_xid(position: Position) -> int:
-    """Return the lowest xid that may have run concurrently with an unpublished one.
+    """Return the lowest xid that may have overlapped with an unpublished transaction.
 
-    Every transaction with a lower id had ended before any unpublished one began.
-    Returns 0 if that is not known of any transaction.
+    Every transaction with a lower xid had ended before the first unpublished
+    transaction began. Returns 0 if the position gives no such bound.
     """
     horizon = position.coverage.horizon or 0
     ended = (
@@ -104,9 +104,12 @@ def first_concurrent_xid(position: Position) -> int:
 async def tables_in_doubt(connection: Connection, full: FullSurvey) -> list[int]:
     """Return the oids of the tables that may have lost rows while there was no slot.
 
-    A table is ruled out only if its recent ``seq`` values have no holes. Call this in
-    the snapshot from which the recovery publishes. ``full`` must have been taken with
-    :func:`first_concurrent_xid` as its ``recent_xid``.
+    A deleted row leaves a hole in the table's ``seq`` values. So every table is
+    returned unless its recent ``seq`` values are known to be consecutive.
+
+    Call this in the snapshot from which the recovery publishes. ``full`` summarizes the
+    tables' rows. The caller must build that summary with ``recent_xid`` set to the
+    result of :func:`first_concurrent_xid`.
     """
     return [
         oid

@@ -83,9 +83,9 @@ async def _check_since_start(
 ) -> RowCheck:
     """Look for evidence that the server was restored before its last start.
 
-    If it started with WAL recovery, the evidence is that recovery ended before the
-    slot's LSN. After a clean start, the outbox rows are checked for reused xids, unless
-    the slot has already been read.
+    If the server replayed WAL at startup, a replay that ended before the slot's LSN is
+    such evidence. If the server started cleanly, the outbox rows are checked for reused
+    xids instead. The rows are not checked if a consumer has already read the slot.
     """
     slot, slot_at = config.source.slot, server.slot_at or ZERO
     ((recovered_to, was_read),) = await connection.rows(_SINCE_START, [slot])
@@ -97,12 +97,14 @@ async def _check_since_start(
 
 
 def _is_unverifiable(slot_at: Lsn, known: Position, server: ServerState) -> bool:
-    """Return whether a restore from a backup could have escaped the other checks.
+    """Return whether a restore from a backup could have gone undetected.
 
-    That is so if the server has restarted on the same timeline, and the slot lies
-    between the last published event and the stored position. A slot further back
-    streams that event again, which shows whether the server still has the same WAL.
-    After a promotion, the LSN of the timeline switch is checked instead.
+    The result is True if the server has restarted on the same timeline, and the slot's
+    LSN lies between the last published event and the stored position.
+
+    Other checks cover the other cases. A slot with an earlier LSN resends the last
+    published event, which shows whether the server still has the same WAL. After a
+    promotion, the relay checks the LSN of the timeline switch.
     """
     identity, last = known.identity, known.last_transaction
     return (
