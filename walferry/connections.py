@@ -30,11 +30,15 @@ SQLITE: Final = "sqlite"
 class Query(NamedTuple):
     """An SQL statement with ``$1``, ``$2`` placeholders, and its parameters.
 
-    ``has_rows`` is explicit because a psycopg pipeline would have to wait for the
-    result to find out, and a plain INSERT need not wait. ``is_cached`` is for catalog
-    lookups: once the query has returned rows, the connection reuses them. Django's
-    query log omits those and any query without ``is_logged``, so that the count in
-    ``assertNumQueries`` does not depend on the order of tests.
+    Attributes:
+        has_rows: whether the statement returns rows. Knowing this in advance lets a
+            psycopg pipeline send a plain INSERT without waiting for the result.
+        is_cached: whether to reuse the first non-empty result on the same connection.
+            This is meant for catalog lookups.
+        is_logged: whether the statement appears in Django's query log. Cached queries
+            are never logged, so that the count in ``assertNumQueries`` does not depend
+            on the order of tests.
+
     """
 
     sql: str
@@ -145,10 +149,12 @@ def driver_in_transaction(connection: Any) -> bool:
 
 
 def _cached(steps: Steps[T], owner: Any, dialect: str = POSTGRES) -> Steps[T]:
-    """Wrap a query generator, and answer what needs no round trip to the database.
+    """Wrap a generator of queries, and answer some queries without the database.
 
-    That is the check for SQLite, and any ``is_cached`` query that has already returned
-    rows on ``owner``, a connection or engine. Other queries are yielded unchanged.
+    The query that asks whether the database is SQLite is answered from ``dialect``. An
+    ``is_cached`` query is answered from a cache once it has returned rows. Each
+    ``owner``, a connection or engine, has its own cache. All other queries are yielded
+    unchanged.
     """
     try:
         query = next(steps)

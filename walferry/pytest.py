@@ -27,11 +27,11 @@ _TEST_START: Final = pytest.StashKey[Moment]()
 class Outbox:
     """The outbox as one test's connection sees it.
 
-    Attributes:
-        events: :func:`walferry.testing.emitted`, bound to that connection.
-        assert_emitted: :func:`walferry.testing.assert_emitted`, bound likewise. So are
-            ``scheduled``, ``assert_scheduled``, ``assert_cancelled`` and ``make_due``.
+    ``events`` calls :func:`walferry.testing.emitted` with the test's connection.
 
+    ``assert_emitted``, ``scheduled``, ``assert_scheduled``, ``assert_cancelled`` and
+    ``make_due`` call the functions of the same names in :mod:`walferry.testing`, also
+    with the test's connection.
     """
 
     def __init__(self, connection: Any, since: Moment | None = None) -> None:
@@ -43,7 +43,10 @@ class Outbox:
         self.make_due = partial(make_due, connection, since=since)
 
     def clear(self) -> None:
-        """Hide the events emitted so far. No row is deleted, and none is cancelled."""
+        """Make ``events`` and ``assert_emitted`` ignore the events emitted so far.
+
+        This does not delete any rows or cancel any scheduled events.
+        """
         self._show_events(Moment())
 
     def _show_events(self, since: Moment | None) -> None:
@@ -58,10 +61,11 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    """Make the tests that use the outbox request ``db``, under pytest-django.
+    """Add pytest-django's ``db`` fixture to each test that uses the outbox.
 
-    It creates the test database only for tests that it recognizes during collection.
-    A fixture that asked for ``db`` later would get the development database.
+    pytest-django creates the test database only if a collected test is known to need
+    it. A fixture that asked for ``db`` after collection would get the development
+    database.
     """
     plugin, django = map(sys.modules.get, ("pytest_django.plugin", "django.conf"))
     if not (plugin and item.config.pluginmanager.is_registered(plugin)):

@@ -51,7 +51,9 @@ def recent_since_ms(newest_ms: int | None, now_ms: int) -> int:
 class BlindSpots:
     """Counts the rows that the audit could not check, to tell if it is inconclusive.
 
-    ``recent`` is the number of rows written since ``since_ms`` or at an unknown time.
+    For example, an audit is inconclusive if it could not check any recent row. A row is
+    recent if it was written at or after ``since_ms``, or if its time is unknown.
+    ``recent`` is the total number of recent rows.
     """
 
     def __init__(self, *, recent: int, since_ms: int, now_ms: int) -> None:
@@ -63,10 +65,12 @@ class BlindSpots:
         self._overdue = 0
 
     def add(self, verdict: Verdict, row: Row, *, is_in_doubt: bool) -> None:
-        """Count a row if its verdict leaves open whether its event was delivered.
+        """Count a row if the audit could not tell whether its event was delivered.
 
-        ``is_in_doubt`` means that the row's event is lost, unless the row is old and
-        only looks new because it was updated.
+        An UPDATE or a table rewrite can make an old row look new. ``is_in_doubt`` is
+        true if the verdict depends on the row's real age. If the row is old, retention
+        or compaction explains why the sink lacks its event. If the row is new, the
+        event is lost.
         """
         if row.time_ms is None or row.time_ms >= self._since_ms:
             self._recent -= verdict in WITHHELD

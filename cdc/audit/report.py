@@ -52,14 +52,19 @@ class Finding:
 
 @dataclass(slots=True, kw_only=True)
 class Report:
-    """How many rows got each verdict, and the first findings of each kind.
+    """The result of an audit, which compares outbox rows with the sink's records.
+
+    The report counts the rows for each verdict, such as verified or missing. It lists
+    only the first faulty events of each kind.
 
     Attributes:
-        scope: which rows were audited, in words.
+        scope: a description of the rows that were audited.
         tolerated: the faults that the relay's delivery guarantee permits, and why.
-        blind_spots: why the rows that were not checked may hide a loss.
-        in_doubt: how many of those rows may be lost or merely old.
-        losses: what the relay knows to be lost, whether or not the rows remain.
+        blind_spots: the reasons why the audit may have overlooked a lost event.
+        in_doubt: the number of rows that have no record in the sink and an unknown age.
+            Their events may be lost, or just too old to still be in the sink.
+        losses: the event losses that the relay itself has recorded. Their rows may no
+            longer be in the outbox.
         replay: the commands that publish exactly the missing events.
         replayed_copies: the number of verified rows that have an extra record in the
             sink, from a replay or resnapshot.

@@ -50,13 +50,15 @@ class RelayStatus:
     """What is known about a relay.
 
     Attributes:
-        processes: None if Postgres could not be queried.
-        holder: the Postgres session with the leader lock.
-        is_paused: a command such as ``cdc recover`` has paused the relays.
-        last_run: what the last leader stored. That is its position, or a placeholder if
-            a polling relay has not finished its first snapshot.
-        parked: None if the sink could not be queried.
-        delayed: None if delayed events are not in use, or could not be queried.
+        processes: the heartbeats of the relay's processes; None if Postgres could not
+            be queried.
+        holder: the Postgres session that holds the leader lock.
+        is_paused: whether a command such as ``cdc recover`` has paused the relay.
+        last_run: the position that the last leader stored. It is only a placeholder
+            until a polling relay has finished its first snapshot.
+        parked: the number of parked events; None if the sink could not be queried.
+        delayed: statistics about the delayed events that are waiting; None if delayed
+            events are not in use, or could not be queried.
 
     """
 

@@ -24,8 +24,10 @@ class EventPosition(NamedTuple):
     """An event's place in the relay's total order.
 
     Attributes:
-        epoch: increases whenever ``number`` may start over.
-        number: identifies the transaction; its commit LSN with a replication slot.
+        epoch: a counter that increases whenever ``number`` may start over, so that new
+            events still sort after old events.
+        number: identifies the event's transaction. If the relay reads a replication
+            slot, this is the transaction's commit LSN.
         ordinal: the event's index within its transaction, from 0.
 
     """
@@ -56,7 +58,10 @@ def transaction_prefix(epoch: int, number: int) -> bytes:
 
 
 def transaction_of(epoch: int, number: int) -> str:
-    """Return the prefix of a transaction's positions, which sorts just before them."""
+    """Return ``EPOCH-NUMBER``, the start of every ``cdc.position`` in a transaction.
+
+    This string sorts just before the position of the transaction's first event.
+    """
     return transaction_prefix(epoch, number)[:-1].decode()
 
 

@@ -40,12 +40,12 @@ def is_unique(event_id: str) -> bool:
 
 
 class NullIds(NamedTuple):
-    """The rows without an id that one transaction wrote to one table.
+    """The rows without an event id that one transaction wrote to one table.
 
     Attributes:
-        first: the first of their events that is parked or skipped.
-        rows: how many there are, including discarded ones.
-        since: none of them has a lower full transaction id.
+        first: the earliest parked or skipped event among these rows.
+        rows: the number of these rows, including any whose events were discarded.
+        since: a lower bound on the 64-bit transaction id of these rows.
 
     """
 
@@ -58,10 +58,11 @@ class HeldRows(NamedTuple):
     """The rows of parked and skipped events, which retention must keep.
 
     Attributes:
-        ids: their event ids; an empty string stands for rows without an id.
-        since_xid: if there are too many ids, every row from this xid on is kept too.
-        null_ids: the rows without an id, grouped by transaction, so that they can still
-            be found if an operator gives them an id.
+        ids: the event ids of the rows. An empty string stands for rows without an id.
+        since_xid: set if there are too many events to list in ``ids``. Every row whose
+            xid is at least ``since_xid`` must be kept as well.
+        null_ids: the rows without an id, grouped by transaction. The transaction still
+            identifies such a row after an operator has given the row an id.
 
     """
 
@@ -73,11 +74,12 @@ class HeldRows(NamedTuple):
 class Outcomes:
     """Looks up what became of a relay's events, such as published or parked.
 
-    It reflects the stored position and the parking store at one moment.
+    The answers come from the relay's stored position and its log of parked events, as
+    both were when this object was created.
 
     Attributes:
-        position: None for a relay that has never started.
-        entries: parked, skipped and discarded events, in order.
+        position: the stored position; None if the relay has never started.
+        entries: the parked, skipped and discarded events, sorted by ``cdc.position``.
 
     """
 
@@ -110,14 +112,15 @@ class Outcomes:
         is_in_gap: bool,
         is_passed: bool = False,
     ) -> Outcome:
-        """Return whether a row's event is published, pending, parked and so on.
+        """Return what became of a row's event, such as published, pending or parked.
 
-        ``xid`` is the row's 64-bit transaction id. ``is_in_gap`` means that it is in an
-        xid range that the relay may have missed.
+        ``xid`` is the row's 64-bit transaction id. ``is_in_gap`` is true if ``xid``
+        lies in a range of transactions that the relay may have missed.
 
-        The stored horizon is the xid below which the relay has handled every
-        transaction. A row at or above it is pending, unless the caller sets
-        ``is_passed`` because it knows that the relay has moved past the row.
+        The relay stores the xid below which it has handled every transaction. A row
+        with that xid or a higher xid normally counts as pending. A caller that knows
+        that the relay has already moved past the row can override this with
+        ``is_passed``.
         """
         if entry := self.entry_of(event_id, key):
             return entry.outcome
@@ -144,12 +147,13 @@ class Outcomes:
         return next(iter(self._candidates(event_id, key)), None)
 
     def claim(self, event: Event, table: str, xid: int) -> Entry | None:
-        """Find an outbox row's event among the parked, skipped and discarded ones.
+        """Return the log entry for a row whose event was parked, skipped or discarded.
 
-        Returns None unless the match is certain.
+        Returns None unless an entry certainly belongs to this row. The test is stricter
+        than in :meth:`entry_of`, because a wrong match could make a recovery leave the
+        row unpublished.
 
-        Each entry is returned only once. The match is stricter than that of
-        :meth:`entry_of`, because recovery may leave a matching row unpublished.
+        An entry that has been returned cannot match another row.
         """
         for entry in self._candidates(event.event_id, event.key):
             if is_unique(event.event_id) or self._is_same(entry, event, table, xid):

@@ -79,10 +79,12 @@ def gaps_of(
 def with_infinite_horizon(position: Position) -> Position:
     """Return a copy of the position that counts every transaction as already read.
 
-    Its horizon, the xid below which the relay has read everything, is infinite. A row
-    that lacks the required proof that a poll has read it (a receipt) then counts as
-    possibly missed instead of pending, however recent it is. The caller must itself
-    exclude the rows that polling has yet to read.
+    A position stores the xid below which the relay has read everything. This xid is
+    called the horizon, and rows from the horizon on count as pending.
+
+    With an infinite horizon, no row counts as pending. Even a new row counts as
+    possibly missed if it lacks the required proof that polling has read it. The caller
+    must therefore exclude the rows that polling has yet to read.
     """
     return position.with_coverage(horizon=NO_END)
 
@@ -104,10 +106,10 @@ def with_gaps(position: Position, gaps: Mapping[int, Iterable[Gap]]) -> Position
 
 
 def uncovered_tables(position: Position, tables: Iterable[int]) -> list[int]:
-    """Return the oids of the tables that the position does not list as streamed.
+    """Return the oids of the tables whose new rows would not count as published.
 
-    Either it does not know the table, or it marks all rows from some xid on as possibly
-    unpublished.
+    A table is returned if the position does not list it. A table is also returned if
+    the position marks all its rows from some xid on as possibly unpublished.
     """
     return [
         table
@@ -124,18 +126,20 @@ def covering(
     next_xid: int,
     latest: Mapping[int, Latest] = NO_LATEST_TIMES,
 ) -> Position:
-    """Return a position in which exactly these tables are published from now on.
+    """Return a position that says that the relay publishes ``tables`` from now on.
 
-    Coverage of other tables is dropped, since their new rows go unpublished.
+    All other tables are removed from the position, because their new rows will not be
+    published.
 
     Args:
         position: the stored position.
-        tables: all tables that the relay publishes.
-        whole: the tables whose rows are all published, by the stream or a snapshot.
-            That includes a table that was empty at a moment when the slot existed
-            and the publication contained it.
-        next_xid: the next unassigned xid at that moment.
-        latest: the newest timestamp of the existing rows, for newly covered tables.
+        tables: the oids of all tables that the relay publishes.
+        whole: the tables in which no row can be missed, because the stream or a
+            snapshot publishes every row. An example is a table that was still empty
+            after the slot was created and the table was added to the publication.
+        next_xid: the server's next unassigned xid when the tables were examined.
+        latest: the timestamp of the newest existing row, for each table that the relay
+            starts to publish.
 
     """
     left_out = {
@@ -155,19 +159,19 @@ def with_gaps_published(
 ) -> Position:
     """Return the position to store after the possibly missed rows were published.
 
-    Those rows were read from a snapshot of the tables. Their xid ranges (the gaps) are
-    removed from the position.
+    The position lists possibly missed rows as xid ranges, called gaps. The caller has
+    read those rows from a snapshot and published them, so the gaps are removed.
 
     Args:
-        position: the stored position, which covers these tables.
+        position: the stored position, which already lists ``tables``.
         tables: the tables that were read.
         written: the tables that open transactions were writing to when the snapshot was
-            taken. The snapshot cannot see those rows. The stream lacks them too if they
-            were written before the relay began to publish the table, so they stay in
-            their gap.
+            taken. The snapshot cannot see the uncommitted rows. The stream also lacks
+            any row that was written before the relay began to publish the table. These
+            tables therefore keep their gaps from ``xmin`` on.
         xmin: the oldest transaction that was open before the caller determined the
-            gaps. The gaps may lack the rows of partitions that this transaction or a
-            later one attaches.
+            gaps. Transactions from ``xmin`` on may attach partitions whose rows the
+            caller has not read.
         next_xid: the snapshot's xmax.
 
     """
@@ -192,9 +196,9 @@ def with_gaps_published(
 def interrupted(position: Position) -> Position:
     """Return the position to store after a part of the stream was skipped.
 
-    In every table, the rows from the oldest possibly unread transaction on are marked
-    as possibly unpublished. That xid range has no end until the relay next starts
-    streaming.
+    In every table, a range of xids is marked as possibly unpublished. The range begins
+    at the oldest transaction that the relay may not have read. The range gets an upper
+    bound only when the relay next starts streaming.
     """
     open_gap = Gap(position.coverage.horizon or 0, NO_END)
     return with_gaps(position, dict.fromkeys(position.coverage.by_table, (open_gap,)))
@@ -203,9 +207,13 @@ def interrupted(position: Position) -> Position:
 def unproven_between(position: Position, first: int, last: int) -> Position:
     """Mark the rows of transactions ``first`` to ``last`` as possibly unpublished.
 
-    Returns the position with that xid range added to every table. Rows written in
-    savepoints have higher xids than their transaction, so the range has no end until
-    the relay has recorded a server snapshot in which ``last`` has ended.
+    Returns the position with an xid range added to every table. The range must extend
+    beyond ``last``, because a row written in a savepoint has a higher xid than its
+    transaction.
+
+    The position holds some recent server snapshots. The range ends at the xmax of the
+    first snapshot whose xmin is above ``last``. If there is no such snapshot yet, the
+    range has no upper bound.
     """
     ended = next(
         (sample for sample in position.coverage.samples if sample.xmin > last), None
@@ -227,9 +235,11 @@ def unproven_between(position: Position, first: int, last: int) -> Position:
 def republished(
     position: Position, left_out: Mapping[int, LeftOut], *, next_xid: int
 ) -> Position:
-    """Return the position after rows were published directly from the tables.
+    """Return the position to store after rows were published directly from the tables.
 
-    ``left_out`` gives each table's rows that were not scanned.
+    The scan may have omitted older rows, for example because of ``--since``.
+    ``left_out`` describes the omitted rows by table oid. Only those rows can still
+    count as possibly unpublished.
     """
     covered = _covered(interrupted(position), left_out, next_xid)
     if not any(table.gaps for table in covered):
@@ -240,15 +250,15 @@ def republished(
 def carried_over(
     position: Position, tables: Mapping[str, int], *, next_xid: int
 ) -> tuple[Covered, ...]:
-    """Work out which rows may be unpublished in a copy of the database.
+    """Work out which rows may be unpublished in a database copied to a new server.
 
-    The position records such rows as xid ranges (gaps), and the copy is on another
-    server.
+    The position records possibly unpublished rows as xid ranges. Those xids mean
+    nothing on the new server, but the rows' timestamps are unchanged. So for each
+    table, this finds the newest timestamp in the old ranges, and marks every row up to
+    that time as possibly unpublished.
 
-    The gaps' xids mean nothing there, but the rows' timestamps are unchanged. So each
-    table gets at most one gap, which holds every row up to the newest time in its old
-    gaps. If that time is unknown, the table is left out of the result, and all its rows
-    count as possibly unpublished.
+    If that timestamp is unknown, the table is left out of the result. All rows of such
+    a table count as possibly unpublished.
 
     ``tables`` maps each table's name to its oid on the new server.
     """
@@ -279,10 +289,11 @@ def _at(time_ms: int) -> Latest:
 def _covered(
     position: Position, left_out: Mapping[int, LeftOut], next_xid: int
 ) -> tuple[Covered, ...]:
-    """Return each table with its ranges of possibly unpublished xids, shortened.
+    """Return the xid ranges that may still hold unpublished rows, for each table.
 
-    The ranges are cut off at the xid that ``left_out`` gives for the table. The caller
-    knows that the rows from that xid on are published, or will be streamed.
+    ``left_out`` gives an xid for each table. The caller knows that the rows from that
+    xid on are published, or will be streamed. The position's ranges are therefore cut
+    off at that xid.
     """
     found = []
     for table, (end, latest) in left_out.items():

@@ -61,13 +61,13 @@ class ServerState:
         switches: the switch point of each ancestor timeline.
         wal_position: the end of the WAL.
         database: the connected database.
-        slot: None if it does not exist.
+        slot: the relay's replication slot; None if the slot does not exist.
         publication: the current state of the publication.
         catalog: the identity of the database and its outbox tables.
         is_standby: the server is in recovery, and may be promoted at any moment.
         started_us: the postmaster's start time, in Unix microseconds.
-        published: after a failover, where the newest event in the sink committed;
-            the stored position may not include it yet. None if that is unknown.
+        published: the commit LSN of the newest event in the sink, or None if unknown.
+            It is looked up after a failover, and may be ahead of the stored position.
         slot_recreated: evidence that the slot was created after the server's WAL had
             diverged from the stored position; empty if there is none.
 
@@ -115,7 +115,8 @@ SAME_HISTORY = frozenset(
 def on_own_slot(position: Position) -> str:
     """Return the command that moves a relay to a slot with an unused name.
 
-    It names the relay too, because the default name changes with the slot.
+    The command also sets ``CDC_NAME`` to the relay's current name. By default, a
+    relay's name would change along with the slot's name.
     """
     suffix = f"_{int(position.end_lsn):x}"
     slot = position.identity.slot[: _MAX_SLOT_NAME - len(suffix)] + suffix
@@ -130,8 +131,8 @@ class SourceMismatch(OperatorNeeded):
         cause: the kind of mismatch.
         reason: the server's invalidation reason, such as ``wal_removed``, or empty.
         position: the stored position.
-        resumes_at: where streaming would resume if the gap were accepted; None
-            without a usable slot.
+        resumes_at: the LSN at which streaming would resume if an operator chose to skip
+            the missing events; None if there is no usable slot.
         wal_bytes: the WAL written since the stored position, if known.
         server: the server's state, if the mismatch was found before streaming.
         choices: the recovery commands, each with its effect.
@@ -178,20 +179,25 @@ class SourceMismatch(OperatorNeeded):
 
     @property
     def is_same_history(self) -> bool:
-        """Whether the WAL history is unchanged, so stored xids can find missed rows."""
+        """Whether the server still has the WAL history that the relay has read.
+
+        If so, the xids in the stored position still refer to the same transactions. A
+        recovery can use those xids to find the rows that the relay has missed.
+        """
         return self.cause in SAME_HISTORY and not self.position.recovery.doubt
 
     @property
     def loss(self) -> str:
-        """The cause of a slot loss, as in ``invalidated:wal_removed``.
+        """Why the replication slot was lost, such as ``invalidated:wal_removed``.
 
-        An automatic recovery stores this string, so that a second loss for the same
-        cause is left to an operator.
+        An automatic recovery stores this string. If the slot is lost again for the same
+        cause, the relay leaves the recovery to an operator.
 
-        It is empty for other mismatches, and for losses that are to be expected. Every
-        failover loses the slot if the standby has no copy of it, or only the invalid
-        one from its own time as the primary. Some servers also drop their slots when
-        they restart.
+        The string is empty if this error is not about a lost slot. It is also empty in
+        two cases where losing the slot is normal. The first is a failover: the standby
+        may have no copy of the slot, or only an invalid slot from when it was the
+        primary. The second is a slot that is missing after a restart, because some
+        servers drop their slots when they restart.
         """
         known, server = self.position.identity, self.server
         if server is not None and server.timeline != known.timeline:
@@ -384,11 +390,14 @@ def waits_for_promotion(position: Position, server: ServerState) -> str:
 
 
 def on_own_timeline(position: Position, server: ServerState) -> Position:
-    """Give a position the server's timeline, if the relay was streaming from it.
+    """Update the position's timeline if the server was promoted without a restart.
 
-    This applies only if the server has not restarted since. A standby may be promoted
-    while a relay streams from its slot. Everything that the standby has sent, before
-    and after the promotion, is part of its WAL, so nothing has diverged.
+    A standby may be promoted while the relay streams from it. The timeline changes, but
+    the server still has all the WAL that the relay has read. The position is therefore
+    valid on the new timeline.
+
+    The position is returned unchanged unless the server's start time is known, and
+    equals the start time in the position.
     """
     if (
         server.started_us == 0
@@ -401,9 +410,12 @@ def on_own_timeline(position: Position, server: ServerState) -> Position:
 def history_end(position: Position, server: ServerState) -> Lsn:
     """Return the LSN up to which this server has the WAL that the relay has read.
 
-    That is the stored position, or the timeline switch if a standby was promoted at an
-    earlier LSN. The WAL that was lost in between held no events: if it had, the last
-    published transaction would be missing too, which :func:`verify` detects.
+    Normally this is the LSN of the stored position. If the server was promoted before
+    it had reached that LSN, the result is the LSN of the timeline switch.
+
+    The WAL between the switch and the stored position is lost, but it held no events.
+    :func:`verify` ensures this by checking that the server has the last published
+    transaction.
     """
     return min(
         position.end_lsn,

@@ -40,16 +40,17 @@ class _Chunk:
 
 
 class PendingChunks:
-    """Queues a recovery's chunks of rows as a ``Source`` for the publishing loop.
+    """Queues the rows that a recovery has read, for the publishing loop to send.
 
+    Rows are added in chunks, and the loop reads them through the ``Source`` interface.
     A chunk stays in memory until it and all earlier chunks are acknowledged.
 
     Attributes:
         window: the batches in flight on the current connection.
-        changed: set at each acknowledgement.
-        waiting_since: when the sink last made progress, or was given work while it had
-            none; on the monotonic clock.
-        has_delivered: the sink has acknowledged something.
+        changed: an ``asyncio.Event`` that is set at each acknowledgement.
+        waiting_since: the monotonic time of the sink's last progress. Adding a chunk to
+            an empty queue also resets this time.
+        has_delivered: whether the sink has acknowledged anything.
 
     """
 
@@ -73,7 +74,11 @@ class PendingChunks:
         return len(self._chunks) >= _MAX_CHUNKS or size_bytes >= self._window_bytes
 
     def add(self, rows: list[Candidate], events: list[Event]) -> None:
-        """Queue a chunk of rows. ``events`` holds the ones that are to be sent."""
+        """Queue a chunk of rows.
+
+        Only ``events`` are sent to the sink. Some of the ``rows`` may have no event in
+        that list.
+        """
         if not self._chunks:
             self.waiting_since = time.monotonic()
         self._chunks.append(_Chunk(rows, batch_of(events)))
@@ -99,9 +104,10 @@ class PendingChunks:
         return events
 
     def rewind(self, missing: Iterable[Event]) -> None:
-        """Queue the chunks again after a reconnect, with only the ``missing`` events.
+        """Queue the ``missing`` events again, after the sink has reconnected.
 
-        ``missing`` is a subset of what :meth:`events` has returned.
+        ``missing`` must be a subset of the events that :meth:`events` has returned. All
+        other events are removed from their chunks, and are not sent again.
         """
         wanted = set(map(id, missing))
         self.window, self._unsent = Window(self._window_bytes), asyncio.Queue()

@@ -51,7 +51,11 @@ class SelectedRows:
     run_id: str
 
     def pieces(self) -> AsyncGenerator[Piece, None]:
-        """Yield the rows as events, including those that cannot be mapped."""
+        """Read the selected rows, and yield their events in lists.
+
+        Each list holds events from a single table. If a row cannot be converted to an
+        event, a placeholder takes its place in the list.
+        """
         return self._read(self.snapshot, self.bounds, self.survey)
 
     def published_ids(
@@ -64,8 +68,9 @@ class SelectedRows:
     ) -> PublishedIds:
         """Return a lookup that tells whether the sink already has a row's event.
 
-        ``known`` is a temporary set on disk for it to use. ``skipped`` are the skipped
-        events that this recovery tries again.
+        The lookup keeps its working data in ``known``, a temporary set on disk.
+        ``skipped`` lists the events that were skipped earlier, and that this recovery
+        tries to publish again.
         """
         # An UPDATE or a table rewrite makes old rows look recent.
         latest_ms = self.snapshot.at_ms if stream.since_ms is None else stream.since_ms
@@ -85,17 +90,19 @@ class SelectedRows:
     async def parked_events(
         self, log: ParkedLog, stream: StreamState
     ) -> tuple[set[Entry], set[Entry]]:
-        """Match the parked events with the selected rows; return two sets of events.
+        """Find the parked events whose place among the selected rows is unknown.
 
-        The first set has the events that block every selected row of their key.
-        Normally a parked event blocks only the rows after its own. It blocks all of
-        them if it is its key's oldest parked event and its row is not selected. The
-        same goes for an event before the stored position, if the rows' order is
-        approximate.
+        A parked event normally blocks only the later rows with the same key. That
+        requires knowing which rows are later. Returns two sets of parked events.
 
-        The second set has the events whose rows are not selected, for example because
-        they were deleted. Of those before the stored position, only each key's oldest
-        is included.
+        An event in the first set blocks every selected row with the same key. A key's
+        oldest parked event is in this set if the event's own row is not selected. If
+        the order of the rows is only approximate, the set also has every parked event
+        before the relay's stored position.
+
+        The second set has the parked events whose rows are not selected, for example
+        because the rows were deleted. An event before the stored position is included
+        only if it is the oldest parked event of its key.
         """
         heads, outcomes = log.events, Outcomes(stream.position, log)
         parked = [entry for entry in outcomes.entries if entry.position in heads]

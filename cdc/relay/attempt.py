@@ -51,10 +51,11 @@ _log = structlog.get_logger("cdc.relay")
 class Attempt(ABC):
     """One session of a relay, from the first connection to the last status update.
 
-    It opens and closes the sink. ``on_state`` is called with each state that the
-    session reaches, and with the reason if it is not streaming. ``parking`` carries
-    what is known about rejected events over to the next session, and ``standby`` what
-    is known about the leader.
+    The session opens and closes the sink. It calls ``on_state`` with each state that it
+    reaches. For a state other than streaming, it also passes a reason.
+
+    Two objects are handed on to the next session. ``parking`` tracks the events that
+    were rejected. ``standby`` tracks what this process knows about the current leader.
     """
 
     def __init__(
@@ -91,7 +92,10 @@ class Attempt(ABC):
 
     @property
     def trusted_position(self) -> Position | None:
-        """The stored position once it is safe to prune rows by it; None until then."""
+        """The stored position, for deciding which outbox rows are safe to delete.
+
+        This is None until the session streams, and has verified the position.
+        """
         return None if self._relay is None else self._relay.position
 
     @property
@@ -129,14 +133,14 @@ class Attempt(ABC):
     async def _start_recovery(
         self, lease: LeaderLease, position: Position, reason: str
     ) -> None:
-        """Record this relay as the leader, and report that it recovers from the table.
+        """Store this relay as the leader, and report that a recovery has begun.
 
-        ``position`` is stored with this session's term, the counter that identifies a
-        leader. That lets a failure of the recovery be recorded later, since a relay
-        only writes why it stopped into a position with its own term.
+        Each leader has its own number, called its term. A relay can only write why it
+        stopped into a position that has its own term. Storing ``position`` with this
+        session's term therefore allows a failure of the recovery to be recorded later.
 
-        ``position`` must make a relay that finds it after a crash repeat the whole
-        recovery.
+        After a crash, the next relay starts from ``position``. The caller must pass a
+        position that makes that relay repeat the whole recovery.
         """
         await lease.confirm()
         await claim_term(self._sink.positions, position)

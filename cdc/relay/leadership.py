@@ -51,7 +51,11 @@ PREPARED: Final = 0
 
 
 class UnreadablePosition(OperatorNeeded):
-    """The stored position cannot be read; ``epoch`` is 0 where it names none."""
+    """The stored position cannot be read; ``epoch`` is 0 where it names none.
+
+    ``epoch`` is the counter at the start of every ``cdc.position`` header. Its value is
+    taken from the text of the unreadable position, if it can be found there.
+    """
 
     def __init__(self, message: str, stored: StoredPosition) -> None:
         hint = (

@@ -83,7 +83,10 @@ class Relay:
 
     @property
     def confirmed(self) -> Lsn:
-        """Every event up to here is acknowledged and the position stored."""
+        """The LSN up to which the sink has acknowledged every event.
+
+        This LSN advances only after the relay has stored its position.
+        """
         return self._source.confirmed
 
     @property

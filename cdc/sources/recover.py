@@ -40,11 +40,13 @@ class RecoverRequest:
     """The command-line options of ``cdc recover``.
 
     Attributes:
-        bounds: ``since`` or ``all``; empty to start from the stored position.
-        skips: continue without publishing the missing events.
-        accepts_losses: also clear the alarms for lost events.
-        accepts_older_timeline: the server may be on an older timeline than the relay.
-        slot_timeout_s: how long a new slot may wait for open transactions.
+        bounds: the ``since`` or ``all`` option, which selects the rows to recover. If
+            the mapping is empty, the recovery starts from the stored position.
+        skips: whether to continue without publishing the missing events.
+        accepts_losses: whether to also clear the alarms for lost events.
+        accepts_older_timeline: whether to accept a server whose timeline is older than
+            the timeline that the relay has read.
+        slot_timeout_s: how long creating a slot may wait for open transactions.
 
     """
 
@@ -60,9 +62,12 @@ class RecoveryPlan:
     """What a recovery would do.
 
     Attributes:
-        missing: the rows that the situation may have left unpublished.
-        unproven: the other rows that nothing proves published.
-        reads_back: the sink shows which events it has.
+        missing: counts the rows that may be unpublished because of the current problem,
+            such as a lost slot.
+        unproven: counts the rows that may be unpublished for another reason, for
+            example because they were written before ``cdc init``.
+        reads_back: whether the relay can read the sink to find out which events are
+            already there.
 
     """
 
@@ -86,10 +91,10 @@ class RecoveryResult:
     """What a recovery has done.
 
     Attributes:
-        counts: the rows that its steps have read and published.
-        queued: the events that polling will send once the relay resumes.
-        done: the full report of each step.
-        notes: the lines of those reports that the operator has to know.
+        counts: how many rows the recovery has read and published.
+        queued: the number of events that polling will send once the relay resumes.
+        done: the lines of the full report, which covers every step.
+        notes: the lines of ``done`` that need the operator's attention.
 
     """
 
@@ -167,10 +172,14 @@ class Recover:
         return self._with_rejected_event(found)
 
     def _with_rejected_event(self, found: RecoveryAssessment) -> RecoveryAssessment:
-        """Adjust ``found`` if the relay has stopped at an event that it cannot send.
+        """Adjust the diagnosis if the relay stopped at an event that it cannot send.
 
-        With ``--skip-missing`` and a slot, the result says to skip that event's
-        transaction. Otherwise such a stop raises OperatorNeeded.
+        If the relay reads a slot and ``--skip-missing`` was given, the returned
+        diagnosis says to skip the event's transaction. If the relay polls or the option
+        was not given, this raises OperatorNeeded.
+
+        ``found`` is returned unchanged if the relay has not stopped at such an event,
+        or if ``found`` already reports another problem.
         """
         stored = found.stored
         if found.reason or stored is None or (failed := stored.recovery.failed) is None:

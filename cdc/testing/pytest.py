@@ -144,8 +144,8 @@ def pytest_collection_modifyitems(
 ) -> None:
     """Mark the tests that use the relay as transactional, under pytest-django.
 
-    It creates the test database only for tests that it recognizes during collection,
-    so a fixture cannot ask for one later.
+    pytest-django creates the test database only if a collected test is known to need
+    it. A fixture runs after collection, and would ask for the database too late.
     """
     plugin, django = map(sys.modules.get, ("pytest_django.plugin", "django.conf"))
     if not (plugin and config.pluginmanager.is_registered(plugin)):

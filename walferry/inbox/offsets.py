@@ -70,9 +70,10 @@ class _Last(NamedTuple):
 
 
 class _Offered:
-    """The offsets of a partition that take() has seen and that may be uncommitted.
+    """Tracks a partition's offsets that were passed to take() but may be uncommitted.
 
-    Offsets have gaps, so the stored offset alone cannot reveal a skipped record.
+    Kafka offsets are not always consecutive. If the database holds offset 5 and offset
+    8 arrives, only this list can tell whether a record in between was rolled back.
     """
 
     def __init__(self) -> None:
@@ -80,9 +81,11 @@ class _Offered:
         self._transaction = ""
 
     def add(self, offset: int) -> int:
-        """Record an offset; return the next lower one recorded, or -1 if there is none.
+        """Remember an offset; return the next lower remembered offset, or -1 if none.
 
-        The database must have that lower offset first, or its record would be skipped.
+        For example, after ``add(5)``, ``add(8)`` returns 5. The caller may store offset
+        8 only if the offset in the database has reached 5. Otherwise the record at
+        offset 5 was rolled back, and storing 8 would skip that record.
         """
         index = bisect_left(self._offsets, offset)
         if self._offsets[index : index + 1] != [offset]:
@@ -92,8 +95,9 @@ class _Offered:
     def stored(self, offset: int, transaction: str) -> None:
         """Note that ``transaction`` has written ``offset`` to the database.
 
-        If this is that transaction's first write, the lower offsets must have been
-        committed, and are no longer tracked.
+        A write succeeds only if the preceding offset is already in the database. So a
+        transaction's first write proves that earlier transactions have committed the
+        lower offsets. Those offsets are removed from the list.
         """
         if transaction != self._transaction:
             del self._offsets[: bisect_left(self._offsets, offset)]
@@ -262,10 +266,11 @@ class OffsetInbox:
 def _require_redelivery(
     message: Message, rows: Any, epoch: int, own_id: str, previous: int
 ) -> None:
-    """Check that a record whose offset could not be stored is only a redelivery.
+    """Raise an error unless ``message`` repeats the last record that was applied.
 
-    ``rows`` holds the partition's stored state. Raises PartitionLost if another
-    consumer owns the partition, and UsageError if the record is out of order.
+    This is called when the message's offset could not be stored. ``rows`` holds the
+    partition's state from the database. Raises PartitionLost if another consumer owns
+    the partition, and UsageError if the message is out of order.
     """
     last = _Last(*rows[0]) if rows else None
     if last is None or last.epoch != epoch:

@@ -24,19 +24,19 @@ class Identity:
         system_id: the cluster's system identifier.
         timeline: the cluster's timeline.
         database: the database's name.
-        database_oid: 0 in a position from before 0.3.0.
+        database_oid: the database's oid; 0 in a position from before 0.3.0.
         tables: the outbox tables; empty in a position from before 0.3.0.
-        former_tables: the tables that the relay read before they were replaced, or
-            before it was reconfigured to read others. The slot may still have their
-            rows.
-        may_move: an operator has confirmed that the next list of tables is this
-            relay's, even if it shares none with ``tables``.
+        former_tables: earlier outbox tables that were replaced, or removed from the
+            relay's configuration. The slot may still hold rows of these tables.
+        may_move: whether an operator has allowed the relay to switch to other tables,
+            even if none of the new tables is in ``tables``.
         slot: the slot's name.
         plugin: the slot's output plugin.
         fingerprint: the version of each catalog entry that decides which rows are
             streamed; see :mod:`cdc.position.publication_changes`.
-        server_started_us: the start time of the postmaster whose WAL history has been
-            verified, in microseconds since 1970; 0 if none has been.
+        server_started_us: the postmaster's start time, in microseconds since 1970. It
+            is stored once the relay has verified the server's WAL history, and is 0
+            before the first verification.
 
     """
 

@@ -20,8 +20,8 @@ if TYPE_CHECKING:
 class LastRecord(NamedTuple):
     """The latest record of a key in a topic.
 
-    ``xid`` is its transaction id if it came from the live stream, and otherwise 0, as
-    for a replayed record.
+    For a record that the relay published while streaming, ``xid`` is the id of the
+    event's transaction. For any other record, such as a replayed record, ``xid`` is 0.
     """
 
     event_id: str
@@ -30,7 +30,11 @@ class LastRecord(NamedTuple):
 
     @property
     def committed_ms(self) -> int:
-        """Its commit time; 0 for a replayed record, whose timestamp is later."""
+        """The time at which the event's transaction committed; 0 if it is unknown.
+
+        The time is unknown for a replayed record, because the timestamp of such a
+        record is later than the commit.
+        """
         return self.timestamp_ms if self.xid else 0
 
 
@@ -54,7 +58,10 @@ class CopyIndex:
         known.add([("twins", row.key_hash, row.xid, row.seq)])
 
     def add_record(self, topic: str, key: bytes | None, record: LastRecord) -> None:
-        """Replace a key's last record. All rows must have been added before."""
+        """Remember ``record`` as the latest record of a key in a topic.
+
+        Call this only after every outbox row has been passed to :meth:`add_row`.
+        """
         self._known.put(("record", topic, key), [*record])
         # A record does not name its table, so it counts for each that has its id.
         for row in self.rows_by_table(record.event_id).values():
@@ -74,10 +81,11 @@ class CopyIndex:
         return self._insert(("row", key_hash, event_id))
 
     def possible_copy(self, table: str, event_id: str, txid: int) -> Insert | None:
-        """Return an indexed row if its ``txid`` may have been copied from another.
+        """Return the row with this id if its ``txid`` may come from an older row.
 
-        Returns None if the row is not indexed, or if transaction ``txid`` is known to
-        have inserted it.
+        A row that was inserted as a copy of an older row can carry the older row's
+        ``txid``. Returns None if transaction ``txid`` is known to have inserted the row
+        itself, or if the row is not in this index.
         """
         return self._insert(("copy", table, event_id, txid))
 
@@ -87,9 +95,11 @@ class CopyIndex:
         return LastRecord._make(values) if values else None
 
     def newest_published(self, key_hash: int, event: Event) -> SortKeys:
-        """Return the highest sort keys among the published rows of an event's key.
+        """Return where the newest published row with this event's key sorts.
 
-        The list is empty if none of the key's rows has a record.
+        A row counts as published if a record with the row's id was found in the event's
+        topic. The result has the format of :func:`sort_keys`. It is an empty list if no
+        row with the event's key is published.
         """
         return self._known.get(("newest", key_hash, event.topic, event.key))
 

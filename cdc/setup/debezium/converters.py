@@ -80,10 +80,13 @@ def translate_converters(
 def _converter_of(
     report: Report, side: str, worker: dict[str, str], answer: str | None
 ) -> str:
-    """Translate the key or value converter (``side``) into a setting in the report.
+    """Translate a Kafka Connect converter into a walferry setting in the report.
 
-    Returns its format, such as ``json``; empty if it is unsupported. ``answer`` is the
-    user's choice, used if neither the connector nor its worker names a converter.
+    ``side`` is ``key`` or ``value``. ``answer`` is the converter that the user chose,
+    and applies only if neither the connector nor its worker names a converter.
+
+    Returns the converter's format, such as ``json``, or an empty string if the
+    converter is unsupported.
     """
     option = _inherit(report, f"{side}.converter", worker)
     setting = f"CDC_RECORD__{side.upper()}_FORMAT"
@@ -132,11 +135,13 @@ def _kind_of(name: str) -> str:
 
 
 def _inherit(report: Report, option: str, worker: dict[str, str]) -> str:
-    """Copy a converter's options from the Connect worker if the connector sets none.
+    """Use the Connect worker's converter if the connector does not set ``option``.
 
-    Returns the option's name in the report, which starts with ``worker`` if it was
-    copied. A converter's properties are taken from the same file as the converter
-    itself.
+    The worker's converter and its properties are copied into the report. Any properties
+    that the connector sets for that converter are ignored.
+
+    Returns the name under which the report holds the option. For example,
+    ``key.converter`` becomes ``worker key.converter`` if it was copied.
     """
     if option in report.options:
         return option

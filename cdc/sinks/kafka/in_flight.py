@@ -48,13 +48,15 @@ class InFlight:
     The first failure stops the producer.
 
     Args:
-        offsets: records where each acknowledged batch ends, for the next run's
-            read-back. None under at-least-once delivery.
+        offsets: tracks the Kafka offset at which each acknowledged batch ends. The
+            relay's next run uses these offsets to look for events that were already
+            sent. Pass None for at-least-once delivery.
 
     Attributes:
-        error: the first failure. Nothing may be submitted once it is set.
-        on_failure: called with that error on every failure.
-        events: how many are unacknowledged. The caller adds them before packing.
+        error: the first failure. No batch may be submitted once this is set.
+        on_failure: called on every failure, always with the first error.
+        events: the number of unacknowledged events. The caller increases this number
+            before it packs new events into batches.
 
     """
 

@@ -69,9 +69,10 @@ class Session:
         required_topics: Sequence[str],
         positions: KafkaPositions | None,
     ) -> Session:
-        """Connect, and fence the relay's earlier runs if ``positions`` is given.
+        """Connect, and fence the relay's earlier producers if ``positions`` is given.
 
-        Only the leader passes ``positions``, so that no other process fences it.
+        Only the leader may pass ``positions``. Any other process would fence the
+        leader's producer.
         """
         producer = Producer(state.settings, state.client_id)
         producer.before_send = state.before_send
@@ -193,7 +194,12 @@ async def _take_over(
     positions: KafkaPositions,
     watch: TopicWatch,
 ) -> ExactlyOnce | None:
-    """Fence the relay's earlier runs. Return None to deliver at least once instead."""
+    """Set up exactly-once delivery by fencing the relay's earlier producers.
+
+    Returns None if the session must use at-least-once delivery. That happens if
+    exactly-once is not configured, or if fencing fails and the settings allow a
+    fallback.
+    """
     if state.settings.delivery != "exactly_once":
         return None
     once = ExactlyOnce(producer, positions, state.client_id)

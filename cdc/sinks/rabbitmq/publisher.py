@@ -57,16 +57,19 @@ class Publisher:
     """Publishes events on one channel.
 
     Args:
-        connection: logged in, and not yet used for publishing.
-        encode: returns the message for an event and its delivery.
+        connection: a connection that is logged in, and not yet used for publishing.
+        encode: builds the AMQP message for an event. Its second argument is the object
+            that tracks the event's delivery.
         broker: translates the broker's refusals into errors.
-        limit_s: timeout for a confirm, not counting time under a resource alarm.
+        limit_s: the timeout for a confirm, not counting time under a resource alarm.
         before_send: called before each write. If it raises, the publisher fails.
-        taken: counts delivered events by routing key.
+        taken: the counts of delivered events by routing key, which the publisher
+            updates.
 
     Attributes:
-        suspects: the messages that were in flight when the broker rejected one of them
-            without saying which. The next session finds out which it was.
+        suspects: the messages that were in flight when the broker rejected a message
+            without identifying it. The next session works out which message was
+            rejected.
 
     """
 

@@ -39,11 +39,13 @@ _LARGE_SHARE: Final = 0.1
 
 
 class Usage(NamedTuple):
-    """A server's memory, in bytes.
+    """A Redis server's memory usage, in bytes.
 
     Attributes:
-        used: under pressure, only what Redis cannot evict.
-        room: what the relay may still add; negative above its limit.
+        used: the memory in use. When the relay's memory limit is reached, keys that
+            Redis can evict are not counted.
+        room: how much more the relay may write. It is negative if ``used`` exceeds the
+            relay's memory limit.
 
     """
 
@@ -85,8 +87,10 @@ class Meter:
     async def measure(self, server: Server, wanted: int = 0) -> Usage:
         """Return how much memory Redis uses, and how much more the relay may add.
 
-        If ``wanted`` more bytes would exceed the relay's limit, keys are measured so
-        that evictable ones can be left out. Otherwise the total from ``INFO`` is used.
+        ``wanted`` is the number of bytes that the relay is about to write. Normally the
+        usage is the total from ``INFO``. If that total plus ``wanted`` exceeds the
+        relay's memory limit, this scans the keys, and counts only the memory that Redis
+        cannot evict.
         """
         used, most = server.used_memory, server.number("maxmemory")
         percent = self._connection.settings.max_memory_percent

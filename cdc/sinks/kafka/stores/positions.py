@@ -65,16 +65,17 @@ class KafkaPositions(CompactedTopic):
         client_id: shown in the broker's logs and quotas.
 
     Attributes:
-        pace: the position is written ten times a second while events flow, because
-            events after the stored position are resent after a crash, and a 500-byte
-            record is cheap. While only other tables generate WAL, a write merely lets
-            Postgres free disk space, so it happens once a second.
-        offsets: where in each partition the relay's next run starts to look for events
-            that were already sent. Loaded by :meth:`read`, and written along with later
-            positions.
-        max_throttle_s: positions share the events' quota, and so their throttle times.
-            But a position is also the heartbeat that keeps other servers from taking
-            over, so it waits only briefly. Its bytes still count against the quota.
+        pace: how often the position is written. While events flow, the rate is ten
+            times a second: a 500-byte record is cheap, and a crash resends the events
+            after the stored position. While only other tables generate WAL, the rate is
+            once a second, because a write merely lets Postgres free disk space.
+        offsets: the offset in each partition at which the relay's next run starts to
+            look for events that were already sent. :meth:`read` loads these offsets,
+            and they are written along with later positions.
+        max_throttle_s: the longest that a position write waits when Kafka throttles the
+            client. Positions and events count against the same quota. The wait is short
+            because position writes are also the heartbeat that keeps other servers from
+            taking over.
 
     """
 

@@ -157,7 +157,7 @@ class PollTable:
     """Reads and writes one relay's rows in ``walferry_poll``, one row for each poll.
 
     A poll is the batch of outbox rows that committed between two snapshots. The table
-    keeps them from the last acknowledged one to the newest.
+    keeps the last acknowledged poll and all later polls.
     """
 
     def __init__(
@@ -178,7 +178,10 @@ class PollTable:
         return (polls[0], polls[1]) if polls else None
 
     async def at(self, number: int) -> Poll | None:
-        """Return the last stored poll that begins at or before event ``number``."""
+        """Return the last poll whose first event is numbered ``number`` or lower.
+
+        A poll is a batch of events. Events are numbered consecutively across polls.
+        """
         polls = await self._polls(
             "SELECT {fields} FROM {table} WHERE name = {name} AND first <= {number}"
             " ORDER BY first DESC LIMIT 1",
@@ -263,10 +266,13 @@ class PollTable:
         *,
         even_empty: bool,
     ) -> Sequence[Any]:
-        """Try once to record a new poll; return the result row of ``_APPEND``.
+        """Try once to record the rows committed since poll ``last`` as a new poll.
 
-        That statement normally counts the new outbox rows itself. If they are too many,
-        or it times out, they are counted with ``count`` and it runs again.
+        Normally the SQL statement ``_APPEND`` both counts the new rows and records the
+        poll. If the statement finds too many rows or times out, the function ``count``
+        counts the rows instead. ``_APPEND`` is then run again with the total.
+
+        Returns the result row of ``_APPEND``.
         """
 
         async def record(**counted: Any) -> Sequence[Any]:
@@ -341,11 +347,18 @@ class PollTable:
         return stored
 
     async def confirm(self, number: int) -> None:
-        """Record that events below a number are acknowledged; delete older polls."""
+        """Mark the events before event ``number`` as acknowledged.
+
+        Events are numbered consecutively across polls. The poll that holds the last
+        acknowledged event is kept, and all earlier polls are deleted.
+        """
         await self.connection.script(self._query(_CONFIRM, at=int(number)))
 
     async def shrink(self, poll: Poll) -> None:
-        """Store a poll's reduced event count, and mark its events unacknowledged."""
+        """Lower the stored number of events in a poll to ``poll.events``.
+
+        This also marks all events of the poll as unacknowledged.
+        """
         query = self._query(
             "UPDATE {table} SET events = {events}, confirmed = 0, txid = DEFAULT"
             " WHERE name = {name} AND first = {first}",

@@ -77,11 +77,12 @@ async def recover_requeued(
 
 
 async def share_run_id(lease: PollLease, run: RowPublisher, position: Position) -> None:
-    """Set ``run.run_id`` alike for every attempt to publish a restored dump's rows.
+    """Give ``run`` the same run id on every attempt to publish a restored dump's rows.
 
-    A short event id, such as a serial number, may not be unique. A record in the sink
-    with such an id is matched to its row only if it carries the current run id. With a
-    new run id, a retry would publish those rows again.
+    A retry searches the sink for the events that an earlier attempt has sent. A short
+    event id, such as a serial number, may not be unique. So a record with a short id is
+    recognized only if it also carries the current run id. If the run id changed, the
+    retry would publish those events again.
     """
     if (poll := await _pending_poll(lease, position)) is not None:
         seconds, microseconds = divmod(poll.at_us, 1_000_000)
@@ -92,11 +93,15 @@ async def share_run_id(lease: PollLease, run: RowPublisher, position: Position) 
 async def publish_requeued(
     lease: PollLease, run: RowPublisher, position: Position
 ) -> tuple[Position, Progress]:
-    """Publish a restored dump's unacknowledged rows with the open publisher ``run``.
+    """Publish the rows that were still unacknowledged in a restored dump.
 
-    Returns the position after those rows, and their counts. Duplicates are detected by
-    event id. If neither the sink nor the parking store has ids to compare with, the
-    rows are left to normal polling, which can resume halfway after a crash.
+    ``run`` must already be open. Returns the position after those rows, and the row
+    counts.
+
+    Event ids are compared with the ids in the sink and in the parking store, to leave
+    out the events that were already handled. If there are no ids to compare with, this
+    function publishes nothing. Normal polling sends the rows instead, because polling
+    can resume halfway after a crash.
     """
     poll = await _pending_poll(lease, position)
     if poll is None:
@@ -111,7 +116,10 @@ async def publish_requeued(
 
 
 async def _has_outcomes(run: RowPublisher, snapshot: Snapshot) -> bool:
-    """Return whether a row queued after a restore is parked, skipped or discarded."""
+    """Return whether any requeued row's event is parked, skipped or discarded.
+
+    The requeued rows are the rows that were still unacknowledged in a restored dump.
+    """
     ids = {entry.event_id for entry in Outcomes(None, run.store.log).entries}
     source, mapping = run.config.source, run.config.mapping
     return bool(ids and await snapshot.count(source, mapping, replace(_ROWS, ids=ids)))

@@ -51,7 +51,8 @@ class TransactionLock:
     """An advisory lock that Postgres releases if its holder is idle for ``lease_s``.
 
     Attributes:
-        wanted: set once a command asks for the lock, after :meth:`announce`.
+        wanted: an ``asyncio.Event`` that is set when a CLI command asks for the lock.
+            Such requests are noticed only after :meth:`announce` has been called.
 
     """
 
@@ -107,7 +108,12 @@ class TransactionLock:
             await self.confirm()
 
     async def confirm(self) -> None:
-        """Move the lock to a new transaction, which proves that we still hold it."""
+        """Renew the lock, and verify that this relay has held it without interruption.
+
+        The lock is held in shared mode by an open transaction. A new transaction on a
+        second connection takes the lock before the old transaction commits. A
+        successful commit proves that the old transaction still held the lock.
+        """
         async with self._mutex:
             self.check()
             # The new timeout counts from now, but applies only once the server answers.

@@ -45,15 +45,15 @@ _RETRY_S: Final = 0.02
 class FormerTables:
     """The tables that used to be this relay's outbox, and still exist.
 
-    They are keyed by the names that their rows have in the WAL.
+    The keys of both mappings are table names as they appear in the replication stream.
 
     Attributes:
-        replaced: maps each partition of a replaced table to the table that replaced it.
-            The pending rows of those partitions must still be published, and wal2json
-            does not name a partition's parent.
-        left: the tables that are no longer configured. If one still gets an event, this
-            relay may be a second service with the same name, and must not confirm the
-            slot past that event.
+        replaced: maps each partition of a replaced outbox table to the new outbox
+            table. The pending rows of the old partitions must still be published. The
+            mapping is needed because wal2json does not name a partition's parent.
+        left: the tables that are no longer configured. A new event in such a table
+            suggests that two services use the same relay name. The relay must not
+            confirm the slot past that event, which may belong to the other service.
 
     """
 
@@ -63,7 +63,7 @@ class FormerTables:
     left: Mapping[TableName, TableIdentity] = field(default_factory=dict)
 
     def wal2json_options(self, info: SourceInfo) -> dict[str, str]:
-        """Return the options that stream the current tables and the former ones."""
+        """Return the wal2json options to stream current and former outbox tables."""
         tables = (*self.config.source.tables, *self.replaced, *self.left)
         # wal2json filters by leaf partition, whose names are not known in advance.
         names = (
@@ -107,14 +107,17 @@ async def require_same_tables(
     info: SourceInfo,
     frames: Sequence[Frame] = (),
 ) -> None:
-    """Raise StreamLost if a table was replaced; reconnecting reports the remedy.
+    """Raise StreamLost if an outbox table was replaced by a table of the same name.
 
-    A commit is streamed just before it becomes visible to queries. So if one of the
-    transactions in wal2json's ``frames`` is changing a table's catalog row, this waits
-    for that change to become visible.
+    The error makes the relay reconnect, and the next session reports the remedy.
 
-    A failed query is ignored, because a server that shuts down closes ordinary
-    connections first, and still streams its last events.
+    Postgres streams a commit just before the commit becomes visible to queries. So a
+    transaction in ``frames``, the messages from wal2json, may have replaced a table
+    although the catalog does not show it yet. If such a transaction is changing the
+    table's catalog row, this function waits briefly for the change to become visible.
+
+    A failed query is ignored. A server that shuts down closes ordinary connections
+    first, and still streams its last events.
     """
     deadline = time.monotonic() + _VISIBLE_WITHIN_S
     while True:

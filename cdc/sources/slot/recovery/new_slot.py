@@ -90,11 +90,12 @@ async def create_new_slot(
 
 
 async def overlap_of(connection: Connection) -> Overlap:
-    """Return the transactions that the open snapshot shows and the slot will stream.
+    """Return the transactions that are in both the snapshot and the slot's stream.
 
-    This applies if the slot could not export its snapshot, so that a later one is used.
-    The resnapshot publishes those transactions, and the relay drops them when the
-    stream repeats them.
+    If a new slot cannot export its snapshot, the tables are read with a later snapshot,
+    which is open on ``connection``. A transaction that committed between the slot's
+    creation and that snapshot is seen twice. Its rows are published from the snapshot,
+    and the relay drops them when they arrive in the stream.
     """
     ((shown, until),) = await connection.rows(_SHOWN)
     return Overlap(shown, Lsn.parse(until))

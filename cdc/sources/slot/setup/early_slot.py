@@ -46,12 +46,14 @@ SELECT count(*) >= %(limit)s
 async def skip_undecodable(
     target: Target, config: SourceConfig, *, is_publication_new: bool
 ) -> list[str]:
-    """Advance an unused slot past the changes that predate its new publication.
+    """Advance an unused slot past the changes that predate the relay's publication.
 
-    pgoutput cannot decode those changes. Returns lines that say what was done.
+    pgoutput cannot decode changes from before the publication was created. Returns
+    lines that say what was done.
 
-    Raises RequirementMissing if the slot cannot be decoded, but may hold the backlog of
-    another publication, or events that were written since ours was created.
+    Raises RequirementMissing if the slot needs advancing, but advancing could lose
+    data. The slot may hold changes for the consumer of another publication. Or, if the
+    relay's publication is not new, the slot may already hold events for the relay.
     """
     async with await connect(target) as connection:
         slot = await get_slot(connection, config.slot)

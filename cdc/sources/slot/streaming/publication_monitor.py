@@ -53,8 +53,10 @@ class PublicationMonitor:
     """Detects changes to the publication since the relay last recorded its state.
 
     ``info`` describes the source at the start of the session. Tables and columns are
-    checked about every ``interval_s``. ``wanted`` is set once a command asks for the
-    leader lock.
+    checked about every ``interval_s``.
+
+    The monitor also notices when a CLI command asks for the relay's leader lock. It
+    signals such a request by setting ``wanted``, an ``asyncio.Event``.
     """
 
     def __init__(
@@ -98,13 +100,17 @@ class PublicationMonitor:
         return now
 
     async def poll(self, stream: ReplicationStream, walsender: Walsender) -> None:
-        """Keep checking the publication and noting server snapshots, until cancelled.
+        """Check the publication at regular intervals, until cancelled.
 
-        A check that cannot run proves nothing, so it is logged once and retried. The
-        stream is notified if the server is unreachable or the walsender has exited.
+        Each round also takes a snapshot of the server's transactions. The relay uses
+        these snapshots to work out which rows count as published.
 
-        Raises RequirementMissing if rows or columns are no longer published, and
-        OperatorNeeded if some may have been omitted.
+        If a query fails, the error is logged once and the check is retried. ``stream``
+        is notified if the server is unreachable or the walsender has exited.
+
+        Raises RequirementMissing if the publication no longer includes all required
+        rows and columns. Raises OperatorNeeded if the stream may already have omitted
+        data.
         """
         logged, answered_at = "", time.monotonic()
         try:

@@ -28,10 +28,13 @@ _IS_PRIMARY: Final = "SELECT NOT pg_catalog.pg_is_in_recovery()"
 class RowCheck(NamedTuple):
     """The result of searching the outbox for signs that the server was restored.
 
+    A restored server assigns xids again that the relay already counts as published.
+
     Attributes:
-        divergence: evidence that xids that count as published were assigned again;
-            empty if there is none.
-        undated: the number of rows that prove nothing, for lack of a usable time.
+        divergence: a description of the evidence that xids were reused; empty if no
+            evidence was found.
+        undated: the number of rows that could not be checked, because they have no
+            usable timestamp.
 
     """
 
@@ -44,9 +47,10 @@ async def check_rows(
 ) -> RowCheck:
     """Search the outbox for evidence that a restored server has reused xids.
 
-    The position stores an xid, its horizon, below which all transactions had ended.
-    Unless the server was restored from a backup, none of them can still be open, or
-    have a row that is dated after they had ended.
+    The position stores an xid below which every transaction had ended at the relay's
+    last check. Two things show that a lower xid was reused. One is an open transaction
+    with such an xid. The other is a row with such an xid whose timestamp is later than
+    that check.
     """
     horizon = position.coverage.horizon
     if horizon is None:
