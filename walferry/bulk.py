@@ -135,7 +135,11 @@ def _insert_all(
 def _with_payloads(
     events: list[tuple[OutboxRow, bytes | None]], table: str
 ) -> Steps[tuple[list[OutboxRow], str]]:
-    """Return rows with text payloads, and SQL that casts one to the column's type."""
+    """Prepare the events' payloads to be passed to an INSERT as text.
+
+    Returns the rows with their payloads as text, and an SQL expression that converts
+    such text to the type of the payload column.
+    """
     if all(raw is None for _, raw in events):
         return [row for row, _ in events], (yield from json_payload_sql(table))
     is_bytea = yield from has_bytea_payload(table, is_cached=True)

@@ -28,8 +28,9 @@ _history: Final = _History()
 class Moment:
     """A point in a test run, which separates earlier events from later ones.
 
-    It runs no query, because that would begin a transaction on the test's connection.
-    The events of this process are ordered without a clock, which a test may freeze.
+    Creating a Moment runs no query, because a query would begin a transaction on the
+    test's connection. Events written by this process are compared by a counter rather
+    than by time, because a test may freeze the clock.
     """
 
     def __init__(self) -> None:

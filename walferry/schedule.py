@@ -25,7 +25,10 @@ class Schedule(NamedTuple):
 def schedule_of(
     default_name: str, *, at: object = None, delay: object = None, name: object = None
 ) -> Schedule | None:
-    """Validate a delayed event's name and due time; None if it is not delayed."""
+    """Validate an event's delay options, and return its name and when it is due.
+
+    Returns None if neither ``at`` nor ``delay`` is given.
+    """
     if at is None and delay is None:
         if name is not None:
             raise UsageError("only a delayed event has a name: also pass at= or delay=")

@@ -58,8 +58,9 @@ _NOT_OPEN: Final = (
 def tasks_in(connection: Any = None, *, using: str | None = None) -> Iterator[None]:
     """Add the tasks that are sent in this block to a connection's transaction.
 
-    They are published if, and only if, that transaction commits. Tasks from a session's
-    hooks also join it if the session flushes or commits after the block.
+    The tasks are published if, and only if, that transaction commits. A SQLAlchemy
+    session may flush or commit after the block has ended. Tasks that its event hooks
+    send at that point still join the transaction.
 
     Args:
         connection: a SQLAlchemy session or connection, or a psycopg or Django
@@ -132,9 +133,11 @@ def task_connection(
 
     Args:
         using: a Django database alias; other databases are ignored.
-        given: the task's ``outbox`` option: a connection, or False to send it directly.
+        given: the task's ``outbox`` option. It is the connection to use, or False to
+            bypass the outbox and send the task straight to the broker.
         task: the task's name.
-        is_required: returns whether strict mode forbids sending the task directly.
+        is_required: returns whether the task must be sent in a transaction, as in
+            strict mode.
 
     Raises:
         NoTransaction: a transaction is required and none is open.
@@ -207,7 +210,11 @@ def _has_transaction(connection: Any) -> bool:
 
 
 def _with_test_transaction(connections: list[Any]) -> Any:
-    """Return a ``TestCase`` connection that has an outbox, preferably the default."""
+    """Return a connection that is inside a Django ``TestCase`` transaction, or None.
+
+    Only databases that can hold the outbox table qualify. The ``default`` database is
+    preferred.
+    """
     usable = [
         connection
         for connection in connections

@@ -47,7 +47,11 @@ def replace_file(path: Path, content: bytes) -> None:
 
 
 def replay_command(ids: Iterator[str], table: str | None) -> str | None:
-    """Return the command that publishes exactly these events; None without any."""
+    """Return a ``cdc replay`` command that publishes the events with these ids.
+
+    A long list of ids is written to a file, which the command reads. Returns None if
+    ``ids`` is empty.
+    """
     inline = list(islice(ids, _INLINE_IDS + 1))
     if not inline:
         return None

@@ -79,16 +79,17 @@ class TableRow(NamedTuple):
     """One outbox row, with what the audit needs to judge it.
 
     Attributes:
-        event: None if the row cannot be mapped.
+        event: the event built from the row; None if building it failed.
         xid: the 64-bit id of the transaction that last wrote the row.
         time_ms: a lower bound on that transaction's commit time; None if unknown.
-        if_absent: its verdict if the sink has no record of it.
-        may_be_updated: the time of its INSERT is unknown, and ``xid`` may be that of an
-            UPDATE.
+        if_absent: the verdict to report if the sink has no record of the row.
+        may_be_updated: whether ``xid`` may belong to an UPDATE of a row whose insertion
+            time is unknown.
         is_unpolled: the polling source has moved past the row without selecting it.
-        insert_xid: the 32-bit transaction id that orders it among the events of its
-            key; None if an UPDATE may have overwritten the only evidence of that order.
-        dating: whether ``time_ms`` also holds for its INSERT.
+        insert_xid: the 32-bit xid used to order the row among rows with the same key.
+            It is None if an UPDATE may have erased the inserting transaction's xid.
+        dating: a ``Dating`` value, which says whether ``time_ms`` refers to the row's
+            INSERT or possibly to a later write.
 
     """
 
@@ -130,7 +131,10 @@ class RowReader:
     async def read(
         self, table: OutboxTable, suffix: sql.Composable = _ALL
     ) -> AsyncGenerator[list[TableRow], None]:
-        """Yield a table's rows, unsorted; ``suffix`` continues the WHERE clause."""
+        """Yield a table's rows in chunks, unsorted.
+
+        ``suffix`` is SQL that is appended to the query after its WHERE condition.
+        """
         connection, position = self._connection, self._outcomes.position
         oids = [table.relation.oid or 0]
         gaps = await unpublished_in(connection, position, oids) if position else {}
@@ -212,13 +216,16 @@ class RowReader:
     ) -> tuple[sql.Composable, sql.Composable]:
         """Return two SQL expressions that tell when a row was written.
 
-        The first is the row's earliest known time in Unix milliseconds, or NULL. The
-        second is true if the time of its INSERT is known. Only the time column and the
-        commit timestamp of ``txid`` give that time, because an UPDATE changes the row's
-        own commit timestamp.
+        The first expression gives the earliest time known for the row, in Unix
+        milliseconds, or NULL.
 
-        ``backfills`` are the values that existing rows got when the time column was
-        added. They are ignored.
+        The second expression is true if the time of the row's INSERT is known. That
+        time comes from the table's time column, or from the commit of the transaction
+        in the ``txid`` column. ``xmin`` cannot provide it, because an UPDATE changes
+        ``xmin``.
+
+        ``backfills`` are the default values that existing rows got when the time column
+        was added. These values are treated as NULL.
         """
         times: list[sql.Composable] = [sql.SQL("'infinity'::timestamptz")]
         tracks_commits = self._selection.tracks_commits
@@ -259,10 +266,11 @@ def _inherited_below(position: Position | None) -> int:
 def _gap_conditions(
     table: OutboxTable, gaps: Mapping[int, tuple[Gap, ...]], position: Position | None
 ) -> tuple[sql.Composable, sql.Composable]:
-    """Return two SQL conditions for rows in xid ranges that the relay may have missed.
+    """Return two SQL conditions that match rows which the relay may have missed.
 
-    The first also matches such rows after an UPDATE has changed their ``xmin``. The
-    second compares transaction ids only.
+    ``gaps`` holds the xid ranges of those rows. The first condition also uses creation
+    times, so it still matches a row after an UPDATE has changed its ``xmin``. The
+    second condition compares transaction ids only.
     """
     if position is None:
         return sql.SQL("false"), sql.SQL("false")
@@ -278,13 +286,15 @@ def _gap_conditions(
 
 
 def _dated(gap: Gap, table: OutboxTable, position: Position) -> Gap:
-    """Add an estimated end time to a gap that has ended but lacks a usable one.
+    """Return ``gap`` with an estimated end time, if it has no usable end time.
 
-    A gap is a range of transactions that the relay may have missed.
+    A gap is a range of transactions that the relay may have missed. Its end time is
+    normally the creation time of its newest row. A gap that is still open is returned
+    unchanged.
 
-    The end time normally comes from the newest of the gap's rows. Without it, any later
-    row could be a row of the gap that was updated. Pruning has to assume that, but an
-    audit that did so would never report a loss again.
+    Without an end time, any row with a later ``xmin`` might have been inserted in the
+    gap and updated since. Pruning must keep all such rows. The audit uses an estimate
+    instead, because otherwise it could never report a later row as lost.
     """
     samples, latest, column = position.coverage.samples, gap.latest, table.time_column
     if latest in (UNCHANGED, COPIED):

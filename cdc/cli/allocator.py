@@ -13,8 +13,9 @@ _MMAP_BYTES: Final = 4 << 20
 def pin_mmap_threshold() -> None:
     """Pin malloc's mmap threshold, so that large blocks are unmapped when freed.
 
-    By default the threshold grows to the largest freed block, up to 32 MiB. Copies of
-    an event then stay resident after they are freed, and a growing buffer is copied.
+    By default, glibc raises the threshold to the size of the largest freed block, up to
+    32 MiB. Large events would then be allocated on the heap, where freed memory stays
+    resident and growing a buffer means copying it.
     """
     # The C library may not be glibc.
     with suppress(ImportError, OSError, AttributeError):

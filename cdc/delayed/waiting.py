@@ -45,11 +45,13 @@ _INVESTIGATE: Final = (
 
 
 class Waiting(NamedTuple):
-    """The delayed events of all of a relay's outboxes.
+    """Statistics on the delayed events that have not reached an outbox yet.
 
     Attributes:
-        events: how many wait, due or not; None if a table may not be read.
-        overdue_s: how long the oldest has been due, even if it cannot be moved.
+        events: the number of these events, whether or not they are due. It is None if
+            the relay lacks permission to read one of their tables.
+        overdue_s: how many seconds the most overdue event is late. Events that cannot
+            be moved to the outbox count too.
 
     """
 
@@ -88,7 +90,10 @@ async def read_waiting(connection: Connection, config: SourceConfig) -> Waiting 
 def _obstacle(
     tables: Sequence[DelayedTable], samples: Sequence[_Sample], config: SourceConfig
 ) -> tuple[str, str] | None:
-    """Return what keeps events from being moved or counted, and its remedy."""
+    """Return why delayed events cannot be counted or moved to the outbox.
+
+    The result is a (problem, remedy) pair, or None if there is no problem.
+    """
     for result in unmet_requirements(tables, config):
         if result.status is Status.FAILURE or not config.moves_delayed:
             return result.detail, result.remedy

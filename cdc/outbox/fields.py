@@ -38,9 +38,9 @@ class Field(NamedTuple):
     """Describes how to read one value from a row.
 
     Attributes:
-        at: the column's index; -1 if none is mapped, which reads as NULL.
-        is_hex: the text is a ``bytea``, to be decoded first.
-        convert: a pure function applied to the value, NULL included.
+        at: the column's index. If it is -1, there is no column and the value is NULL.
+        is_hex: whether the value is a hex-encoded ``bytea``, which is decoded first.
+        convert: a pure function that is applied to the value, even if it is NULL.
 
     """
 
@@ -172,9 +172,10 @@ class Binder:
         return HeaderTemplate(header, tuple(parts))
 
     def _of_table(self, template: Template) -> Template:
-        """Substitute the table's name into a template.
+        """Replace ``{table}`` in a template with the table's name.
 
-        If there is no aggregate type column, the name also fills ``{aggregatetype}``.
+        If the table has no aggregate type column, ``{aggregatetype}`` is replaced with
+        the table's name too.
         """
         missing = set(self._mapping.optional_placeholders) - self._places.keys()
         parts = tuple(

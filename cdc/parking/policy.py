@@ -42,20 +42,22 @@ class ParkingSettings(NamedTuple):
 class Refusals:
     """Marks the events of a stream that must not be given to the sink.
 
-    While nothing is parked or rejected, it costs one check per batch.
+    Such events are skipped or *parked*, which means stored for a later retry. While no
+    event is parked or rejected, the only cost is one check per batch.
 
     Args:
         policy: what happens to an event that cannot be delivered.
-        parks_key: whether later events with its key are parked, too.
+        parks_key: whether parking an event also parks later events with the same key.
         parked: the parked events by position, in order.
-        ids: the ids of the parked events that the stream may redeliver, by position.
-            After a change of the outbox tables, another event may have the same
-            position.
-        refused: by position, why the sink rejected an event or an operator parked it.
-        limits: by topic, the payload size from which events are rejected without being
-            sent.
-        is_there: tells whether an event was already delivered. Such an event goes to
-            the sink, which deduplicates it, whatever the limits are now.
+        ids: maps a position to the id of the event parked there, for events that the
+            stream may redeliver. The id is needed because a change of the outbox tables
+            can give that position to another event.
+        refused: maps an event's position to the reason why the sink rejected the event
+            or an operator parked it.
+        limits: maps a topic to a payload size. Events of that size or larger are
+            rejected without being sent.
+        is_there: tells whether an event was already delivered. Such an event is passed
+            on even if it exceeds ``limits``, and the sink drops it as a duplicate.
         scope: returns the group, usually the topic, within which the sink orders the
             events of a key.
 
@@ -133,7 +135,7 @@ class Refusals:
 
     @property
     def is_needed(self) -> bool:
-        """Whether batches must pass through :meth:`sort`."""
+        """Whether any event may have to be held back, so :meth:`sort` must run."""
         return bool(self._keys or self._reasons or self._unsorted or self._limits)
 
     def sort(self, events: Sequence[Event]) -> list[Event]:
@@ -174,9 +176,10 @@ class Refusals:
         return rejected
 
     def _reason(self, event: Event, position: str) -> str | None:
-        """Return why an event must not be sent, or None if it may be.
+        """Return why an event must not be sent, or None if it may be sent.
 
-        The reason is an empty string if the event is already in the parking store.
+        An empty string means that the event must not be sent because it is already
+        parked (dead-lettered).
         """
         reason = self._reasons.get(position)
         if reason == "" and not self._is_parked(event, position):
@@ -192,9 +195,10 @@ class Refusals:
         """Return whether ``event`` is the one that was parked at ``position``.
 
         Another event can get that position if the list of outbox tables changes. Both
-        id and key are compared, because two tables may use the same numeric id. For a
-        row that was parked as unmappable, only the id is, because the current settings
-        may give it another key.
+        id and key are compared, because two tables may use the same numeric id.
+
+        If the row was parked because it could not be turned into an event, only the id
+        is compared. The current settings may give that row a different key.
         """
         head = self._parked.get(position)
         if head is not None and head.topic is not None and head.key != event.key:
@@ -202,10 +206,11 @@ class Refusals:
         return self._ids.get(position, event.event_id) == event.event_id
 
     def _firsts(self, event: Event) -> list[str]:
-        """Return the positions from which parked events block this event's key.
+        """Return the positions of the oldest parked events with this event's key.
 
-        There are at most two: that of the key's oldest parked event in the same scope
-        (usually the topic), and that of its oldest parked row whose topic is unknown.
+        A parked event blocks later events with its key in the same scope, which is
+        usually the topic. A parked row whose topic is unknown blocks its key in every
+        topic. The result has at most one position for each of these two cases.
         """
         if event.key is None:
             return []

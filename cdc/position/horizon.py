@@ -27,9 +27,10 @@ _MAX_RUNNING: Final = 16
 
 
 def sampled(position: Position, sample: TransactionSample) -> Position:
-    """Return the position with a server snapshot added to its recent ones.
+    """Return a copy of the position with ``sample`` added to its server snapshots.
 
-    The snapshot is ignored unless its LSN is higher than theirs.
+    The position is returned unchanged if it already has a snapshot at the same or a
+    higher LSN.
     """
     if position.coverage.samples and sample.lsn <= position.coverage.samples[-1].lsn:
         return position
@@ -67,14 +68,16 @@ def acknowledged(position: Position, end_lsn: Lsn) -> Position:
 
 
 class Passed(NamedTuple):
-    """The committed transactions that the relay has moved past, and will not read.
+    """Describes which committed transactions lie behind the relay's position.
+
+    The relay has *passed* these transactions: it will not read them again.
 
     Attributes:
-        below: every transaction with a lower xid is passed.
-        listed_below: a transaction below this xid is passed too, unless it is in
-            ``unfinished``.
-        unfinished: the transactions and subtransactions that were open in the newest
-            recorded snapshot whose LSN is acknowledged.
+        below: the relay has passed every committed transaction with a lower xid.
+        listed_below: a second limit. The relay has also passed the committed
+            transactions below this xid, except those in ``unfinished``.
+        unfinished: the transactions and subtransactions that were open in a recorded
+            server snapshot. That snapshot is the newest whose LSN is acknowledged.
 
     """
 
@@ -96,14 +99,16 @@ class Passed(NamedTuple):
 def passed(position: Position, still_open: Collection[int]) -> Passed:
     """Return the committed transactions that the relay will not read any more.
 
-    These include all below the xid stored as the position's horizon. One long
-    transaction holds that xid back, although the relay may have published many later
-    ones. While it is in ``still_open``, it has no visible rows, so those later
-    transactions are included too.
+    The position stores a *horizon*, the xid below which every transaction is
+    acknowledged. The result includes all of those transactions, and may include more.
 
-    Once it has committed, any higher xid could belong to one of its savepoints. With
-    polling, a row's ``txid`` names its top-level transaction; with a slot, the position
-    lists the savepoints' xids.
+    For example, a long transaction with xid 100 keeps the horizon at 100 while the
+    relay publishes 101 to 200. As long as 100 is in ``still_open``, its rows are
+    invisible, so every visible row with an xid up to 200 is behind the relay.
+
+    Once 100 has committed, a row with xid 150 could come from one of its savepoints.
+    With polling, the row's ``txid`` column reveals this, because it names the top-level
+    transaction. With a slot, the position lists the xids of the savepoints.
     """
     coverage = position.coverage
     horizon, running = coverage.horizon or 0, coverage.running
@@ -123,16 +128,17 @@ def passed(position: Position, still_open: Collection[int]) -> Passed:
 
 
 def passed_below(position: Position, still_open: Collection[int]) -> int:
-    """Return the xid below which the relay has passed every committed transaction."""
+    """Return the xid below which no committed transaction remains to be read."""
     return passed(position, still_open).below
 
 
 def horizon_at(position: Position, lsn: Lsn) -> int | None:
     """Return a lower bound on the xids that commit at or after ``lsn``.
 
-    It comes from the server snapshots that the position recorded up to ``lsn``. The
-    position's own bound (its horizon) counts too, unless ``lsn`` is before the
-    position. Returns None if neither gives a bound.
+    The bound is the highest ``xmin`` of the server snapshots that ``position`` recorded
+    up to ``lsn``. The position also stores an xid below which every transaction is
+    acknowledged. That xid is used if it is higher and the position is not past ``lsn``.
+    Returns None if no bound is known.
     """
     known = [sample.xmin for sample in position.coverage.samples if sample.lsn <= lsn]
     if lsn >= position.end_lsn and position.coverage.horizon is not None:
@@ -141,17 +147,17 @@ def horizon_at(position: Position, lsn: Lsn) -> int | None:
 
 
 def rewound(position: Position, lsn: Lsn) -> Position:
-    """Return the position without what it has learned about xids after ``lsn``.
+    """Return the position without the xid information recorded after ``lsn``.
 
-    Later server snapshots are dropped, and the horizon (the xid below which every
-    transaction is acknowledged) is lowered to match.
+    Use this if the server's WAL may have diverged after ``lsn``, as in a failover. The
+    server may then assign the later xids again.
 
-    This is for a server whose WAL may have diverged after that LSN, and which may
-    therefore assign the later xids again.
+    Server snapshots taken after ``lsn`` are dropped. The *horizon*, the xid below which
+    every transaction is acknowledged, is recomputed from the remaining snapshots.
 
-    If the last published event committed by ``lsn``, its xid cannot be reused, so the
-    horizon need not fall below it. That matters after a quiet period, when the
-    snapshots from the time of that event have been dropped.
+    After a quiet period, all snapshots may be newer than ``lsn``. The last published
+    transaction is therefore used too: if it committed by ``lsn``, its xid cannot be
+    reused, so the horizon is not lowered past that xid.
     """
     samples = tuple(sample for sample in position.coverage.samples if sample.lsn <= lsn)
     horizon, stored = horizon_at(position, lsn), position.coverage.horizon
@@ -164,11 +170,11 @@ def rewound(position: Position, lsn: Lsn) -> Position:
 
 
 def read_back_from_ms(position: Position, horizon: int) -> int:
-    """Return the time from which to search the sink for events of recent transactions.
+    """Return a time before which no transaction with xid >= ``horizon`` had ended.
 
-    These are the transactions with an xid at or above ``horizon``; none of them had
-    ended before that time. It is in Unix milliseconds, by the server's clock, and 0 if
-    none of the position's recorded snapshots is old enough.
+    A search of the sink for those transactions' events can start at that time. The time
+    is in Unix milliseconds, and comes from a server snapshot recorded in ``position``.
+    Returns 0 if no snapshot is old enough.
     """
     times = [
         sample.at_ms for sample in position.coverage.samples if sample.xmax <= horizon
@@ -177,10 +183,11 @@ def read_back_from_ms(position: Position, horizon: int) -> int:
 
 
 def ended_by_ms(position: Position, horizon: int) -> int:
-    """Return a time by which every transaction below ``horizon`` had ended.
+    """Return a time by which every transaction with xid < ``horizon`` had ended.
 
-    In Unix milliseconds. It is the server's time of a recorded snapshot that shows
-    this, or else the time at which the position was stored.
+    The result is the time of the earliest recorded server snapshot whose ``xmin`` is at
+    least ``horizon``. Without such a snapshot, it is the time at which the position was
+    stored. Both are in Unix milliseconds.
     """
     times = [
         sample.at_ms for sample in position.coverage.samples if sample.xmin >= horizon

@@ -56,12 +56,12 @@ class Window:
 
     Attributes:
         events: the number of events in flight.
-        size_bytes: their size.
-        position: everything before it is acknowledged.
+        size_bytes: the total size of the events in flight.
+        position: the LSN before which the sink has acknowledged every event.
         last: the last transaction with events before ``position``, if any.
         oldest: the oldest unacknowledged batch, which holds back the position.
-        full_since: when the window became full, on the monotonic clock; None if it is
-            not.
+        full_since: when the window became full, on the monotonic clock. It is None
+            while the window has room.
 
     """
 
@@ -144,10 +144,11 @@ class Window:
             self.full_since = None
 
     def shrink(self, batch: SentBatch, events: int, size_bytes: int) -> SentBatch:
-        """Stop counting the acknowledged part of a batch as in flight; return it.
+        """Remove the acknowledged events of a batch from the in-flight totals.
 
-        ``events`` and ``size_bytes`` are what remains unacknowledged. The position does
-        not pass the batch until all of it is acknowledged.
+        ``events`` and ``size_bytes`` say how much of the batch is still unacknowledged.
+        Returns a new ``SentBatch`` that describes the removed events. The position does
+        not pass the batch until the whole batch is acknowledged.
         """
         done = SentBatch(
             events=batch.events - batch.rejected - events,

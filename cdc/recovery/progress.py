@@ -16,7 +16,7 @@ _log = structlog.get_logger("cdc.recovery")
 
 @dataclass(slots=True, kw_only=True)
 class Progress:
-    """How far a resnapshot or replay is.
+    """The progress of a resnapshot or replay, which publish rows from the table.
 
     Attributes:
         total: rows to read; 0 while unknown.
@@ -26,8 +26,9 @@ class Progress:
         published: rows that the sink has acknowledged.
         size_bytes: the size of the published rows.
         began_at: the start time on the monotonic clock, in seconds.
-        withheld: rows that were not published, by outcome.
-        disorder: why the order is only approximate; empty if it is not.
+        withheld: the number of unpublished rows for each reason, such as ``rejected``.
+        disorder: why the rows cannot be published in their exact order. It is empty if
+            the order is exact.
 
     """
 
@@ -79,7 +80,10 @@ class ProgressLog:
         self._counts: tuple[int, int] | None = None
 
     def __call__(self, progress: Progress) -> None:
-        """Log the progress if a line is due, or the final counts have changed."""
+        """Log the progress, at most once every five seconds.
+
+        Once all rows have been read, a change in the counts is logged immediately.
+        """
         now = time.monotonic()
         if now - self._logged_at < _EVERY_S and progress.rows < progress.total:
             return

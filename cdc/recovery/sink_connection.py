@@ -50,7 +50,10 @@ class SinkConnection:
 
     @asynccontextmanager
     async def reading(self) -> AsyncIterator[PublishedIdReader | None]:
-        """Keep the sink's reader open too; yield None if it has none."""
+        """Open and yield the reader that lists the events already in the sink.
+
+        Yields None if the sink has no such reader.
+        """
         self._reader = self.sink.record_reader or self.sink.published_ids
         try:
             async with self._reading:

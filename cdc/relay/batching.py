@@ -49,22 +49,28 @@ _log = structlog.get_logger("cdc.relay")
 
 
 class RelationFinder(Protocol):
-    """Resolves the relations that the assembler does not know yet."""
+    """Finds out which outbox table, if any, a relation in the stream belongs to."""
 
     async def find(self, relation: Relation, xid: int = 0, /) -> object:
-        """Resolve a relation as it was when a transaction wrote to it."""
+        """Look up and cache how to turn a relation's rows into events.
+
+        ``xid`` is the transaction that wrote the rows. It matters if the table has
+        since been dropped or detached.
+        """
 
     def expire_lookups(self) -> None:
-        """Forget catalog lookups that may be outdated since the last read."""
+        """Drop cached catalog lookups that may not hold for newly read messages."""
 
 
 class ReplicationSource:
-    """Reads a stream of frames, replicated or polled, as batches of events.
+    """Turns a stream of replication messages into batches of events.
+
+    The stream comes from a replication slot, or from polling, which imitates a slot.
 
     Args:
-        stream: already started.
-        assembler: turns its messages into events.
-        relations: resolves the tables that the assembler does not know.
+        stream: the stream to read, which must already be started.
+        assembler: turns the stream's messages into events.
+        relations: looks up a table when the assembler first meets its rows.
         runtime: counts the skipped changes.
 
     """

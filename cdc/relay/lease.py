@@ -40,11 +40,13 @@ class LeaderLease(ABC):
     def leading(
         self, sink: Sink, before_send: Callable[[], None] | None = None
     ) -> Sink:
-        """Configure the sink as this relay's only publisher, and return it unopened.
+        """Tell the sink that this process is the leader, and return the sink.
 
-        The same sink object serves successive sessions, so this overwrites what an
-        earlier session has set. ``before_send`` raises if the lock may be lost; see
-        :class:`cdc.sinks.Sink`.
+        The sink is not opened. It is reused after a reconnect, so this call overwrites
+        the values from any earlier call.
+
+        ``before_send`` is a check for the sink to call before it sends events. The
+        check raises if the relay may have lost its lock.
         """
         sink.is_leader = True
         sink.history = self.history

@@ -19,8 +19,9 @@ class Source(Protocol):
     async def next_batch(self, *, linger_s: float) -> EventBatch | None:
         """Wait for the next batch; return None when the source is exhausted.
 
-        A batch may have a position but no events. It grows for up to ``linger_s``,
-        unless it fills up or :meth:`interrupt` is called.
+        Events are collected for up to ``linger_s`` seconds. The batch is returned
+        sooner if it fills up or :meth:`interrupt` is called. A batch may have no events
+        and serve only to advance the position.
         """
         ...
 
@@ -76,7 +77,11 @@ class FrameStream(Protocol):
         """The highest position that was confirmed."""
 
     async def read(self) -> list[Frame]:
-        """Wait for messages; once the buffer is drained, raise the stream's error."""
+        """Wait for messages, and return them.
+
+        If the stream has failed, its error is raised only after all buffered messages
+        have been returned.
+        """
 
     def interrupt(self) -> None:
         """Make a waiting :meth:`read` return."""
@@ -85,7 +90,10 @@ class FrameStream(Protocol):
         """Note the end of a transaction that was read."""
 
     def confirm(self, position: Lsn) -> None:
-        """Let the server discard the WAL, or the polls, before a position."""
+        """Declare that the events before ``position`` need not be read again.
+
+        A slot can then release its WAL, and polling can delete its log of older polls.
+        """
 
     def check_held(self) -> None:
         """Raise StreamLost if another relay may have taken over; never waits."""

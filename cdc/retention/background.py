@@ -37,8 +37,9 @@ _log = structlog.get_logger("cdc.retention")
 class Pruning:
     """Periodically deletes old, published outbox rows while the relay runs.
 
-    A failed round is logged and retried. Rounds are skipped while ``outcomes()`` has no
-    position, the checkpoint that shows which rows are published.
+    A failed attempt is logged and retried. The relay's checkpoint, which comes from
+    ``outcomes()``, shows which rows are published. Nothing is deleted until a
+    checkpoint is available.
     """
 
     def __init__(

@@ -18,10 +18,10 @@ _OWN_HORIZON_S: Final = 1800.0
 
 
 class Stall:
-    """Tracks since when, and why, the old rows of one table have not been deleted.
+    """Tracks how long, and why, the pruning of one outbox table has been stalled.
 
     Attributes:
-        since_s: the time of the first round that stalled; None while pruning works.
+        since_s: when the stall was first noticed; None if pruning is not stalled.
 
     """
 
@@ -39,8 +39,9 @@ class Stall:
     def is_alarming(self, after_s: float, now_s: float) -> bool:
         """Return whether pruning has been stalled for at least ``after_s`` seconds.
 
-        A stall that only waits for this relay's own progress must also last 30 minutes,
-        because any long transaction causes one, and it then ends by itself.
+        If pruning is only waiting for this relay's position to advance, the stall must
+        also have lasted 30 minutes. Any long transaction causes such a stall, which
+        ends without intervention.
         """
         return self.lasted_s(now_s) >= max(after_s, self._grace_s)
 

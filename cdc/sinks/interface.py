@@ -60,9 +60,12 @@ Raises:
 class Withdrawn(SinkUncertain):
     """The sink gave up a batch although it was not asked to stop.
 
-    The line above is the error message, which is reported only if the relay has not
-    called :meth:`Sink.wind_down`. After that call, abandoning a batch is not a failure:
-    the position stays before the batch, and the next run resends it.
+    A sink raises this when it abandons a batch. That is expected during shutdown, after
+    the relay has called :meth:`Sink.wind_down`. The relay's position then stays before
+    the batch, and the next run resends the batch.
+
+    At any other time it is a failure, and the first line of this docstring is reported
+    as the error message.
     """
 
 
@@ -89,10 +92,11 @@ class PartialDelivery(asyncio.Future[None]):
     limit on unacknowledged data.
 
     Attributes:
-        on_progress: set by the relay; called with the number of events that are not
-            durable yet, and their bytes.
-        on_rejected: set by the relay; called for each event that its
-            :class:`RejectionHandler` has stored, before that event counts as progress.
+        on_progress: a callback that the relay sets. The sink calls it with the number
+            and total size of the events that are not durable yet.
+        on_rejected: a callback that the relay sets. The sink calls it once for each
+            event that the :class:`RejectionHandler` has stored. This call must come
+            before ``on_progress`` reports that event as done.
 
     """
 
@@ -131,7 +135,7 @@ class RejectionHandler(Protocol):
         ...
 
     async def flush(self) -> None:
-        """Durably store the events that were rejected or withheld so far."""
+        """Durably store the events taken by :meth:`reject` and :meth:`withhold`."""
         ...
 
 
@@ -139,7 +143,7 @@ class Connectable(Protocol):
     """Connected while its ``async with`` block runs; may be entered again later."""
 
     async def __aenter__(self) -> Self:
-        """Connect; raise SinkUnavailable or SinkDenied."""
+        """Connect, raising SinkUnavailable or SinkDenied on failure."""
         ...
 
     async def __aexit__(
@@ -154,13 +158,15 @@ class Connectable(Protocol):
 
 
 class Naming(NamedTuple):
-    """How a sink names the destination of a row. Known before the sink is created.
+    """A sink's rules for deriving a destination name from an outbox row.
+
+    The rules are available before the sink is created.
 
     Attributes:
         template: filled in from the row; the result is the event's ``topic``.
         rule: returns what is wrong with a name, or None.
-        no_finished: why this sink cannot publish a prebuilt AMQP message, such as a
-            Celery task; empty if it can.
+        no_finished: the reason why this sink does not support rows that hold a prebuilt
+            AMQP message, such as a Celery task. It is empty if the sink supports them.
         prefix: the template of a second name that is prepended to the topic, such as a
             RabbitMQ exchange.
 
@@ -192,24 +198,24 @@ NO_TASKS: Final = (
 class Sink(ABC):
     """A destination for events. A subclass needs to implement only :meth:`publish`.
 
-    The relay may read ``troubles`` (why delivery is delayed), ``appends_once`` (whether
-    resent events are deduplicated) and ``taken`` at any time, even outside the sink's
-    ``async with`` block. Stores and readers are separate context managers, which are
-    opened independently of the sink.
+    The relay may read ``troubles``, ``appends_once`` and ``taken`` at any time, even
+    outside the sink's ``async with`` block. The stores and readers below are separate
+    context managers, which are opened independently of the sink.
 
     Attributes:
-        positions: stores the relay's position. A custom sink without one gets a table
-            in the source database.
-        parking: stores parked events, with the same default.
+        positions: stores the relay's position. If a custom sink does not set this, a
+            table in the source database is used.
+        parking: stores parked (dead-lettered) events. For a custom sink, this too
+            defaults to a table in the source database.
         published_ids: lets recovery omit events that the sink already holds.
         record_reader: reads records back for ``cdc audit`` and ``cdc trace``. Without
             one, the sink's contents are unknown, so no event is reported as missing.
         naming_rule: a static method that returns what is wrong with a topic, or None.
         max_event_bytes: a payload larger than this is rejected, which ``cdc check``
             reports in advance. None if there is no known limit.
-        orders_across_topics: the sink preserves order across topics, so it must be
-            given whole batches. Otherwise the relay splits batches by topic while
-            ``troubles`` is not empty, so that a waiting topic delays no other.
+        orders_across_topics: whether the sink preserves order across topics, and so
+            needs whole batches. If False, the relay splits batches by topic while the
+            sink reports ``troubles``, so that one blocked topic does not delay others.
         has_queues: whether it implements ``make_queue`` and ``check_queue``, for
             ``--queue``.
         taken: acknowledged events by topic, for the status page.
@@ -222,12 +228,13 @@ class Sink(ABC):
         is_leader: set before the sink is entered if this relay is the active instance,
             which holds the lock and so may fence earlier runs. The sink must reset it
             on exit.
-        history: set with ``is_leader``. An opaque name for the period within which
-            event positions are unique. It changes whenever positions could be reused,
-            for example after a restore or a failover.
-        rejection_handler: set by the relay while it streams, if it can park or skip.
-        preferred_batch_bytes: the size at which a streamed batch is full, if the
-            default is too coarse. The position advances a batch at a time.
+        history: an opaque id that the relay sets together with ``is_leader``. Event
+            positions are unique as long as this id stays the same. It changes whenever
+            positions could be reused, for example after a restore or a failover.
+        rejection_handler: takes the events that the sink rejects. The relay sets it
+            while streaming, if such events may be parked or skipped.
+        preferred_batch_bytes: the size at which a streamed batch is full. The relay's
+            position advances one batch at a time, so set this for smaller steps.
 
     """
 
@@ -249,7 +256,7 @@ class Sink(ABC):
     preferred_batch_bytes: int | None = None
 
     async def __aenter__(self) -> Self:
-        """Connect; raise SinkUnavailable or SinkDenied."""
+        """Connect, raising SinkUnavailable or SinkDenied on failure."""
         return self
 
     async def __aexit__(self, *exc: object) -> None:
@@ -258,9 +265,10 @@ class Sink(ABC):
 
     @abstractmethod
     async def publish(self, batch: EventBatch) -> Delivery:
-        """Accept a batch; may wait while the sink is busy.
+        """Start sending a batch, and return an awaitable for its delivery.
 
-        Raises the same errors as a :data:`Delivery`.
+        The call may wait while the sink is busy. Both the call and the awaitable may
+        raise the errors listed under :data:`Delivery`.
         """
 
     def wind_down(self, limit_s: float) -> None:
@@ -320,22 +328,25 @@ class Sink(ABC):
         return ""
 
     async def check(self, constant_topics: Sequence[str]) -> list[CheckResult]:
-        """Check the sink's requirements once, on separate connections.
+        """Check that the destination is usable, with connections opened for the check.
 
         Args:
-            constant_topics: topics known before any row is read (a template without
-                columns); they have to exist unless the sink may create them.
+            constant_topics: the topics whose names are fixed by the settings and do not
+                depend on a row. They must exist unless the sink may create them.
 
         """
         del constant_topics
         return []
 
     async def check_takeover(self, *, wait_s: float) -> None:
-        """Raise OperatorNeeded if this relay is publishing here from another database.
+        """Raise OperatorNeeded if a relay of our name publishes from another database.
 
-        That happens if our database is a copy of the other. It also happens briefly
-        during a failover, so wait up to ``wait_s`` for the other relay to stop. The
-        call changes nothing, and is made while the sink and its stores are closed.
+        Two such relays can share a destination when a database has been cloned. They
+        also overlap briefly during a failover, so wait up to ``wait_s`` for the other
+        relay to stop.
+
+        This method must change nothing. It is called while the sink and its stores are
+        closed.
         """
         del wait_s
 
@@ -400,13 +411,14 @@ class WriteInterval:
     Attributes:
         events_s: the minimum time between writes while events flow.
         idle_s: the minimum time between writes while the outbox is idle.
-        idle_bytes: while the outbox is idle, the WAL that other tables must generate
-            before the position is written again.
+        idle_bytes: how many bytes the WAL must grow before an idle relay writes its
+            position again.
         heartbeat_s: an idle relay rewrites its position this often, so that commands on
             other servers can tell that it is alive; 0 for never. Only useful for stores
             that several servers can reach.
-        write_s: how long a healthy write may take, if it waits for more than a round
-            trip. A stop allows this time even if its grace period is shorter.
+        write_s: how long a normal write may take. Set it if a write needs more than one
+            round trip. At shutdown, the relay allows this long for the write even if
+            its grace period is shorter.
 
     """
 
@@ -429,19 +441,23 @@ class PositionStore(Connectable, Protocol):
     pace: WriteInterval
 
     async def read(self, name: str) -> StoredPosition | None:
-        """Return the latest position of a relay's latest run (highest ``term``).
+        """Return the position that the relay ``name`` stored last, or None.
 
-        Returns None if the relay has stored no position.
+        Each run of a relay has a higher ``term`` number than the run before. If several
+        runs have stored positions, use the run with the highest ``term``.
         """
         ...
 
     async def list_positions(self) -> list[StoredPosition]:
-        """Return the latest position of every relay; empty if they cannot be listed.
+        """Return the latest position of every relay that uses this store.
 
-        A relay without a stored position uses this to find out whether its replication
-        slot belongs to another relay. The call must not change any state that the store
-        keeps from the last :meth:`read`. A table in the source database needs no
-        implementation, because the relay reads it directly.
+        A relay without a stored position calls this to find out whether its replication
+        slot belongs to another relay. If the store remembers anything from the last
+        :meth:`read`, this call must leave that state unchanged.
+
+        A store that cannot list positions returns an empty list. A store in the source
+        database need not override this method, because the relay queries its table
+        directly.
         """
         return []
 
@@ -489,8 +505,9 @@ class ParkingPlace(Connectable, Protocol):
         """Yield the log's records in order, in chunks.
 
         Args:
-            start: the ``next`` of an earlier chunk, or 0 for the beginning. An offset
-                that does not exist yields nothing.
+            start: the offset to read from. Pass 0 for the beginning, or an earlier
+                chunk's ``next`` field to continue after that chunk. If the offset does
+                not exist, nothing is yielded.
 
         """
         ...
@@ -522,10 +539,12 @@ class PublishedIdReader(Connectable, Protocol):
     """Lists the events that a sink already holds."""
 
     def ids(self, topic: str, *, since_ms: int) -> AsyncIterator[list[str]]:
-        """Yield the ids of a topic's committed records in chunks, up to its end.
+        """Yield the event ids of a topic's committed records, in chunks.
+
+        Iteration stops at the end of the topic.
 
         Args:
-            topic: a topic that does not exist yields nothing.
+            topic: the topic to read. If it does not exist, nothing is yielded.
             since_ms: Unix time. Every record with this timestamp or a later one is
                 included; 0 includes all.
 
@@ -535,9 +554,10 @@ class PublishedIdReader(Connectable, Protocol):
     async def event_positions(
         self, topic: str, *, since_ms: int
     ) -> AsyncIterator[list[tuple[str, str]]]:
-        """Like :meth:`ids`, but yield (``cdc.position``, id) pairs.
+        """Yield a (position, id) pair for each record of a topic, in chunks.
 
-        The position is empty if it is unknown.
+        The records are selected as in :meth:`ids`. The position is the record's
+        ``cdc.position`` header, or an empty string if that is unknown.
         """
         async for ids in self.ids(topic, since_ms=since_ms):
             yield [("", event_id) for event_id in ids]

@@ -48,7 +48,10 @@ def refuse_obstacles(teardown: Teardown) -> None:
 
 
 class Destroy:
-    """Finds and removes the slot, publication, polls and stored state of one relay."""
+    """Finds and removes the resources of one relay, for ``cdc destroy``.
+
+    These are its slot, its publication, its log of polls and its stored state.
+    """
 
     def __init__(self, settings: Settings) -> None:
         self._configured = settings.source
@@ -68,7 +71,10 @@ class Destroy:
             return teardown
 
     async def run(self, *, force: bool, on_removed: Callable[[str], None]) -> None:
-        """Plan again under the relay's lock, and remove everything."""
+        """Take the relay's lock, list what to remove afresh, and remove it.
+
+        Raises OperatorNeeded if that may lose events, unless ``force`` is set.
+        """
         async with self._planned(with_lock=True) as teardown:
             if not force:
                 refuse_obstacles(teardown)

@@ -28,5 +28,5 @@ def source_named(name: SourceName, settings: Settings) -> SourceKind:
 
 
 def setup_of(settings: Settings) -> SourceSetup:
-    """Return the source's part of ``cdc check`` and ``cdc init``."""
+    """Return the ``cdc check`` and ``cdc init`` steps for the configured source."""
     return source_of(settings).setup()

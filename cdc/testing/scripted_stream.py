@@ -33,7 +33,11 @@ class ScriptedStream:
         self.is_finished = False
 
     def play(self, *frames: Frame, received: Lsn = ZERO) -> None:
-        """Queue frames; keepalives and ``received`` advance the server's position."""
+        """Queue frames for the relay to read.
+
+        The highest LSN that the relay may confirm rises to ``received``, or to the
+        ``wal_end`` of a queued keepalive if that is higher.
+        """
         self._frames.extend(frames)
         ends = [frame.wal_end for frame in frames if isinstance(frame, Keepalive)]
         self._received = max(self._received, received, *ends)

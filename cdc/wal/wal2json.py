@@ -96,7 +96,11 @@ def _escaped(name: str) -> str:
 
 
 class _Layout(NamedTuple):
-    """A relation, and whether its text values need no conversion (no bytea)."""
+    """A cached description of a table's columns.
+
+    ``is_plain`` is true if the table has no bytea column, so that its text values can
+    be used without conversion.
+    """
 
     relation: Relation
     is_plain: bool
@@ -272,9 +276,10 @@ def _value(value: object, column_type: ColumnType, payload: bytes) -> Value:
 
 
 def _prefix(text: bytes, column_type: ColumnType) -> bytes:
-    """Return the hex prefix to put back before a bytea value; empty if none is due.
+    """Return the hex prefix if ``text`` is a bytea value that lacks it.
 
-    wal2json strips that prefix from a bytea, but not from a domain over bytea.
+    Otherwise the result is empty. wal2json strips the prefix from a bytea, but not from
+    a domain over bytea.
     """
     is_cut = column_type is ColumnType.BYTEA and not text.startswith(b"\\")
     return _HEX_PREFIX if is_cut else b""

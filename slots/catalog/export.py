@@ -34,7 +34,9 @@ _ANSWER_LIMIT_S: Final = 10.0
 
 
 class Exported(NamedTuple):
-    """A new slot and the snapshot of everything that it will not stream.
+    """A new slot's starting point, and the snapshot exported at that point.
+
+    The snapshot shows the earlier commits, and the slot streams the later ones.
 
     Attributes:
         consistent_point: the slot's starting LSN.

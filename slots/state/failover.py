@@ -50,11 +50,12 @@ class Standbys:
     """What can be learned about a primary's standbys by querying only the primary.
 
     Attributes:
-        wants_flag: see :data:`WANTS_FAILOVER_FLAG`.
+        wants_flag: whether a new logical slot should be created with ``failover`` set.
+            See :data:`WANTS_FAILOVER_FLAG`.
         has_patroni: Patroni has started the primary.
-        exist: a standby streams from it, or has a slot on it.
-        hold_slots: one of them has a logical slot. It reports that slot's
-            ``catalog_xmin``, whichever tool has copied it, but not its name.
+        exist: at least one standby streams from the primary or has a slot there.
+        hold_slots: at least one standby has a logical slot, whichever tool created it.
+            The primary sees only that slot's ``catalog_xmin``, and not its name.
 
     """
 

@@ -13,8 +13,8 @@ _ACCEPT: Final = "clear this alarm with `cdc recover --accept-losses`"
 class DeletedRows(NamedTuple):
     """Outbox rows that were deleted before a poll saw them, and so are lost.
 
-    ``rows`` is 0 if a table was dropped, which leaves no trace of what it held. Times
-    are in Unix milliseconds.
+    ``rows`` is the minimum number of lost rows. The value 0 means that the whole table
+    was dropped, so the number is unknown. Times are in Unix milliseconds.
     """
 
     rows: int
@@ -55,9 +55,10 @@ class LostTopic(NamedTuple):
     """A topic that lost published events.
 
     Attributes:
-        topic: its name. A sink that the audit cannot read gives a description with a
-            space instead, such as ``stream outbox``.
-        at_ms: when the relay noticed.
+        topic: the topic's name. For a sink that ``cdc audit`` cannot read, this is a
+            description instead, such as ``stream outbox``. A description is recognized
+            by the space in it.
+        at_ms: when the relay noticed the loss, in Unix milliseconds.
 
     """
 
@@ -156,7 +157,11 @@ class SkippedRows(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class KnownLosses:
-    """The losses that no operator has accepted yet; see :mod:`cdc.position.losses`."""
+    """The incidents in which events were, or may have been, lost.
+
+    An operator clears them with ``cdc recover --accept-losses``. See
+    :mod:`cdc.position.losses`.
+    """
 
     outage: Outage | None = None
     deleted_rows: DeletedRows | None = None

@@ -44,15 +44,17 @@ class Decision(Enum):
 class NewerValues:
     """Decides which outbox rows may be sent to a compacted topic.
 
-    Give it the topic's records first (:meth:`note`). Then call :meth:`judge` once for
+    First pass the topic's records to :meth:`note`. Then call :meth:`judge` once for
     each row, in publishing order.
 
     Args:
-        known: a temporary set on disk, for what is known about each key.
+        known: temporary disk storage for the state of each message key.
         transactions: compares transaction ids.
-        copies: compares the rows whose ``txid`` may have been copied.
+        copies: compares a row with the topic's records if the row's ``txid`` column may
+            have been copied from an older row.
         inserts: yields the rows that ``copies`` needs.
-        reread: yields all rows again; None unless their order is exact.
+        reread: reads all outbox rows again, in order. Pass None if their exact order is
+            unknown.
 
     """
 
@@ -74,8 +76,9 @@ class NewerValues:
     async def read_copies(self) -> None:
         """Load the outbox rows whose ``txid`` may have been copied from an older row.
 
-        The other rows of their keys are loaded too. Call this before :meth:`note`,
-        which matches the topic's records with these rows. Further calls do nothing.
+        Rows that share a message key with such a row are loaded too. Call this before
+        :meth:`note`, which matches the topic's records with the loaded rows. Only the
+        first call has an effect.
         """
         read, self._inserts = self._inserts, None
         if read is not None:
@@ -95,15 +98,18 @@ class NewerValues:
         marks_of: Callable[[Event, int], list[Member]],
         looks_replayed: Callable[[Event], bool],
     ) -> None:
-        """Rank each key's rows by age, and note the last one that the topic has.
+        """Find, for each message key, the newest outbox row that the topic holds.
 
-        The rows before that one are outdated: compaction may have removed their
-        records, and they must not be sent again.
+        Older rows with that key are outdated. They must not be sent again, even though
+        compaction may have removed their records. Each row's rank by age is stored, so
+        that :meth:`judge` can recognize the outdated rows.
 
-        ``marks_of`` returns the lookup keys under which a row's record would have been
-        noted. ``looks_replayed`` tells whether a record from a replay has a row's
-        contents. That does not prove that the row was published, but it does make the
-        earlier rows outdated.
+        ``marks_of`` returns the identifiers by which to look for a row among the
+        records read from the topic.
+
+        ``looks_replayed`` tells whether a replay has published a record with the same
+        contents as a row. Such a match makes the older rows outdated, but does not
+        prove that the matching row itself was published.
         """
         if self._reread is None:
             return
@@ -116,8 +122,8 @@ class NewerValues:
     def judge(self, row: Candidate, mark: Member, *, is_there: bool) -> Decision:
         """Decide whether to send a row, omit it, or leave it to an operator.
 
-        ``is_there`` tells whether the topic already has the row's record, and ``mark``
-        is the row's lookup key from :meth:`rank_rows`.
+        ``is_there`` tells whether the topic already has the row's record. ``mark`` is
+        the identifier under which :meth:`rank_rows` stored the row's rank by age.
         """
         event, entry = row.event, row.entry
         if entry is not None and entry.reason == ORDER_UNKNOWN:
@@ -142,7 +148,8 @@ class NewerValues:
     def _if_inserted_by(self, row: Candidate, xid: int, mark: Member) -> Decision:
         """Decide whether to send a row, assuming that transaction ``xid`` inserted it.
 
-        It is omitted if the compacted topic would then have its value or a newer one.
+        The row is omitted if, under that assumption, the compacted topic already holds
+        the row's value or a newer value for the same key.
         """
         event, entry = row.event, row.entry
         if self._transactions.has_later_record(event, xid, entry):
@@ -168,10 +175,11 @@ class NewerValues:
 def decision_on_copy(
     copy: Comparison, by_txid: Decision, by_xmin: Decision
 ) -> Decision:
-    """Decide whether to send a row that may have copied an older row's ``txid``.
+    """Decide whether to send a row whose ``txid`` may be copied from an older row.
 
-    ``by_txid`` is the decision if the transaction in its ``txid`` column inserted the
-    row, and ``by_xmin`` the decision if the one in its ``xmin`` did.
+    It is unknown which transaction inserted the row, so the caller passes a decision
+    for each possibility. ``by_txid`` assumes the transaction in the row's ``txid``
+    column. ``by_xmin`` assumes the transaction in the row's ``xmin``.
     """
     if copy.looks_older and copy.origin is Origin.REWRITTEN:
         decision = Decision.OMIT
@@ -187,11 +195,13 @@ def decision_on_copy(
 def _by_columns(copy: Comparison, by_txid: Decision, by_xmin: Decision) -> Decision:
     """Decide from a row's ``seq`` and timestamp whether to send it or omit it.
 
-    This is for a row whose ``txid`` may have been copied from an older row. ``by_txid``
-    and ``by_xmin`` are the decisions if the transaction in that column inserted it.
+    The row's ``txid`` column may have been copied from an older row. ``by_txid`` is the
+    decision to take if ``txid`` names the inserting transaction. ``by_xmin`` is the
+    decision to take if ``xmin`` names that transaction.
 
-    Sequences can be reset, times can be postdated, and transactions can commit out of
-    order. So the row's other columns overrule its ``txid`` only if they all agree.
+    No single column is reliable: sequences can be reset, times can be postdated, and
+    transactions can commit out of order. So the other columns overrule ``txid`` only if
+    they agree with each other.
     """
     origin, has_higher_seq, later_ms, began_earlier, is_overlapped, *_ = copy
     if has_higher_seq and later_ms >= 0 and not (began_earlier or is_overlapped):
@@ -211,10 +221,10 @@ def _by_columns(copy: Comparison, by_txid: Decision, by_xmin: Decision) -> Decis
 
 
 def _if_earlier(origin: Origin, by_txid: Decision) -> Decision:
-    """Decide whether to send a row that seems older than its key's last record.
+    """Decide whether to send a row that seems older than its key's value in the topic.
 
-    Its ``seq`` is lower than that of the record's row, and its timestamp and ``xmin``
-    do not suggest that it is newer.
+    The row has a lower ``seq`` than the row that produced the topic's value. Neither
+    its timestamp nor its ``xmin`` contradicts that order.
     """
     if origin in (Origin.GAP_OF_COPIES, Origin.REWRITTEN):
         return _if_agreed(Decision.OMIT, by_txid)
@@ -224,15 +234,16 @@ def _if_earlier(origin: Origin, by_txid: Decision) -> Decision:
 def _if_inconclusive(
     copy: Comparison, by_txid: Decision, by_xmin: Decision
 ) -> Decision:
-    """Decide whether to send a row that may be older or newer than its key's record.
+    """Decide whether to send a row that may be older or newer than the topic's value.
 
-    Either the row has a lower ``seq`` than the record's row but a later timestamp, or
-    the ``seq`` values cannot be compared and the timestamp does not show it to be
-    newer.
+    The row was compared with the last record of its key, with one of two results.
+    Either the row has a lower ``seq`` but a later timestamp. Or the ``seq`` values are
+    not comparable, and the timestamp does not show that the row is newer.
 
-    The row may still be a newer one with a copied ``txid``: its ``seq`` may have been
-    copied too, its transaction may have overlapped the record's, or the record may have
-    been polled late. So the decision depends on why recovery selected the row.
+    Neither result proves that the row is older. A new row may have copied both ``txid``
+    and ``seq`` from an old row, the two transactions may have overlapped, or the record
+    may have been polled late. So the decision depends on ``copy.origin``, the reason
+    why recovery selected the row.
     """
     origin, has_lower_seq = copy.origin, copy.has_higher_seq is False
     if origin is Origin.UNDATED_GAP:

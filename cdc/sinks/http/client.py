@@ -55,7 +55,10 @@ class Response(NamedTuple):
 
 
 class Client:
-    """Keep-alive connections to one endpoint. The caller limits each request's time."""
+    """An HTTP client with a pool of keep-alive connections to one endpoint.
+
+    The caller must apply its own timeout to each request.
+    """
 
     def __init__(
         self,

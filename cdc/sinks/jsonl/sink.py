@@ -171,7 +171,8 @@ class JsonlSink(Sink):
     def _require_in_place(self) -> None:
         """Raise SinkUncertain if the open file was renamed or deleted.
 
-        Log rotation may already have processed it. The next session creates a new file.
+        Log rotation may have archived the file before our latest lines were written.
+        The relay creates a new file when it reopens the sink.
         """
         try:
             there = Path(self._path).stat()
@@ -185,7 +186,7 @@ class JsonlSink(Sink):
             )
 
     def _writable_bytes(self) -> int:
-        """Wait until the pipe is writable; return a size that cannot block."""
+        """Wait for room in the pipe; return how many bytes fit without blocking."""
         poll = select.poll()
         poll.register(self._descriptor, select.POLLOUT)
         while not poll.poll(_POLL_MS):

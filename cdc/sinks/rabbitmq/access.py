@@ -138,10 +138,11 @@ class Broker:
             raise self.refusal(exc) from exc
 
     async def obstacle(self, connection: Connection, exchange: str) -> str:
-        """Return why an exchange named by a row is unusable; empty if it is usable.
+        """Return why we cannot publish to an exchange, or "" if we can.
 
-        If ``refuses_routes`` is set, the ``exchange`` argument is a whole route
-        (exchange and routing key), and permission for that routing key is checked too.
+        Once the broker has denied any routing key, ``refuses_routes`` is set. From then
+        on, ``exchange`` holds a routing key as well as the exchange's name, and the
+        permission for that routing key is checked too.
         """
         if exchange.isascii():
             return await self._obstacle(connection, exchange)

@@ -54,12 +54,13 @@ class Memory:
         self._allowance -= size
 
     async def admits(self, size: int) -> bool:
-        """Return whether Redis has room for ``size`` more bytes, and reserve them.
+        """Reserve ``size`` bytes of Redis memory; return False if there is no room.
 
         Streams are trimmed first if necessary. If there is still no room, ``trouble``
         says why.
 
-        Earlier appends must be complete, so that a measurement includes them.
+        Wait for earlier writes to finish before calling this, so that the memory usage
+        that Redis reports includes them.
         """
         if not self.has_allowance(size):
             server = await self._connection.server()
@@ -91,10 +92,11 @@ class Memory:
             server = await self._connection.server()
 
     async def note_refusal(self) -> None:
-        """Trim streams after an out-of-memory error, or else report delivery as paused.
+        """Handle an out-of-memory error from Redis by trimming acknowledged entries.
 
-        The error can come despite our measurements, because a server may not report its
-        limit.
+        If nothing can be trimmed, delivery is reported as paused. The error can occur
+        although we check free memory before writing, because a server may not report
+        its limit.
         """
         if not await self._trimming.drop_acknowledged():
             usage = await self.make_room(await self._connection.server())

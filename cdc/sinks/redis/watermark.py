@@ -25,12 +25,12 @@ class Watermark:
     writes.
 
     Attributes:
-        state_id: part of the name of the relay's state in Redis.
+        state_id: a random suffix of the Redis key that holds the relay's state.
         serial: the number of the last append.
-        topics: the number of the last append to each of the most recent topics.
-        run_id: identifies the server process that ``replicas`` describes.
-        replicas: how many replicas it had. A relay that starts during a failover could
-            not otherwise tell that one is missing.
+        topics: maps each recently written topic to the number of its last append.
+        run_id: the ``run_id`` of the Redis process whose replicas were counted.
+        replicas: how many replicas that process had. This lets a relay that starts
+            during a failover notice that a replica is missing.
 
     """
 
@@ -41,7 +41,11 @@ class Watermark:
     replicas: int = 0
 
     def after(self, serial: int, topics: Iterable[str]) -> Watermark:
-        """Return a copy that records that append number ``serial`` wrote ``topics``."""
+        """Return a copy of this watermark that includes one more write to Redis.
+
+        ``serial`` is the write's sequence number, and ``topics`` are the topics that
+        received events.
+        """
         known = self.topics | dict.fromkeys(topics, serial)
         if len(known) > _MAX_TOPICS:
             known = dict(sorted(known.items(), key=lambda item: item[1])[-_MAX_TOPICS:])

@@ -17,7 +17,8 @@ class NoPositions(PositionStore):
     """Stores nothing, so the slot is the only record of the relay's progress.
 
     Attributes:
-        pace: matches the interval at which the slot is confirmed anyway.
+        pace: how often the relay calls ``write``. The interval is the same as for
+            confirming progress to the slot.
 
     """
 

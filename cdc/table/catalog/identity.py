@@ -77,6 +77,9 @@ async def read_names(
 async def published_tables(
     connection: Connection, publication: str
 ) -> list[TableIdentity]:
-    """Return the tables that a publication lists explicitly; only the oids are set."""
+    """Return the tables that a publication lists explicitly.
+
+    Each result holds only the table's oid. Its name is left empty.
+    """
     rows = await connection.rows(_PUBLISHED, [publication])
     return [TableIdentity("", oid, 0) for (oid,) in rows]

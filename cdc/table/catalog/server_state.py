@@ -279,11 +279,11 @@ async def read_publication(connection: Connection, config: SourceConfig) -> Publ
 async def sample(
     connection: Connection, previous: TransactionSample | None = None
 ) -> TransactionSample | None:
-    """Sample the current snapshot and WAL position; None on a standby.
+    """Return the server's current snapshot and WAL position; None on a standby.
 
-    A snapshot does not list open subtransactions (savepoints), so each xid has to be
-    looked up. Pass the ``previous`` sample of the same server to skip most of those
-    lookups.
+    The result also lists open subtransactions (savepoints). A Postgres snapshot omits
+    them, so they are found by looking up the status of each recent xid. To skip most of
+    those lookups, pass the last result from the same server as ``previous``.
     """
     ((xmin, xmax, lsn, at_ms, running),) = await connection.rows(_SAMPLE)
     if lsn is None:
@@ -324,7 +324,8 @@ async def slot_catalog_xmin(connection: Connection, slot: str) -> int | None:
 async def is_written_to(connection: Connection, table: int) -> bool:
     """Return whether an open transaction may have written to a table or partition.
 
-    Rows written before the table joined the publication will not be streamed.
+    This matters when a table is added to the publication. Rows written before that
+    moment are not streamed, even if their transaction commits afterwards.
     """
     ((is_written,),) = await connection.rows(_WRITERS, {"table": table})
     return bool(is_written)

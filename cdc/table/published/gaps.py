@@ -31,14 +31,15 @@ def is_in_a_gap(
 ) -> sql.Composed:
     """Build an SQL condition that matches the rows that the relay may have missed.
 
-    Those are the rows inserted by a transaction in one of the xid ranges ``gaps``.
-    Retention keeps them, and ``cdc replay --unproven`` publishes them.
+    Each item of ``gaps`` is a range of xids whose inserts may be unpublished. Retention
+    keeps the rows of those inserts, and ``cdc replay --unproven`` publishes them.
 
-    ``xmin`` alone cannot identify them, because an UPDATE changes it. So the condition
-    also uses the ``txid`` column or, without one, the row's creation time.
+    An UPDATE changes a row's ``xmin``, so ``xmin`` alone cannot identify these rows.
+    The condition therefore also uses the ``txid`` column and the row's creation time,
+    where the table has them.
 
     Args:
-        gaps: the gaps of the table or partition that stores the row.
+        gaps: the xid ranges that apply to the table or partition being queried.
         time_column: the column with the row's creation time.
         zones: the time zones that the values of ``time_column`` may be in; empty for
             ``timestamptz``.
@@ -65,9 +66,10 @@ def _is_in(gap: Gap, time_column: str | None, zones: tuple[str, ...]) -> sql.Com
 
 
 def _limit(latest: Latest, zones: tuple[str, ...]) -> sql.Composable:
-    """Return SQL for the latest creation time that a possibly missed row can have.
+    """Return ``latest.time`` as SQL that can be compared with a row's creation time.
 
-    ``latest`` was recorded with the range of xids that the relay may have missed.
+    ``latest`` is the newest creation time among rows that the relay may have missed.
+    ``zones`` are the time zones that the rows' creation times may be in.
     """
     time = sql.Literal(latest.time)
     if latest.column or not zones:

@@ -111,13 +111,18 @@ def propose(
     *,
     with_optional: bool = True,
 ) -> dict[str, str]:
-    """Return the column to use for each role (id, key, payload...) that has one.
+    """Propose which column to use for each role, such as id, key or payload.
+
+    Returns column names by role. A role without a suitable column is left out.
 
     Args:
         types: the type of each of the table's columns, by name.
-        decided: roles that the user has mapped already, possibly to "".
-        choose: picks one of the candidates for a role, or returns "".
-        with_optional: also apply the rules marked ``is_optional``.
+        decided: the columns that the user has already chosen, by role. An empty name
+            means that the role gets no column.
+        choose: called with a role and its candidate columns if the match is uncertain.
+            It returns the column to use, or "" for no column.
+        with_optional: whether to also use the entries of ``_RULES`` that are marked
+            ``is_optional``.
 
     """
     roles = dict(decided)

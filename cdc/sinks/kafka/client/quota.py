@@ -73,6 +73,6 @@ class Quota:
         )
 
     def budget_bytes(self, now: float) -> int:
-        """Return how much may be unacknowledged while the quota is limiting."""
+        """Return how many bytes may be in flight while brokers throttle us."""
         rate = self._bytes.total(now) / WINDOW_S
         return max(MIN_BUDGET_BYTES, int(rate * _BUDGET_S))

@@ -28,11 +28,11 @@ TRANSACTION: Final = TRANSACTION_LENGTH
 
 @dataclass(slots=True)
 class TopicOffsets:
-    """Where in one topic the next run starts to look for events already sent.
+    """The offsets from which a restarted relay searches a topic for sent events.
 
     Attributes:
         topic_id: changes when the topic is recreated; empty before Kafka 2.8.
-        offsets: by partition.
+        offsets: one offset for each partition, indexed by partition number.
 
     """
 
@@ -43,16 +43,18 @@ class TopicOffsets:
 class PublishedOffsets:
     """The Kafka offsets from which a relay's next run looks for events already sent.
 
-    ``sent`` and ``position`` each hold the prefix of ``cdc.position`` that identifies a
-    Postgres transaction. These prefixes sort in commit order.
+    ``sent`` and ``position`` each identify a Postgres transaction, by the prefix that
+    its events share in their ``cdc.position`` header. These prefixes sort in commit
+    order.
 
     Attributes:
         topics: the stored offsets, by topic.
         producer_ids: the latest Kafka producer ids that the relay has used, oldest
             first.
-        topic_ids: the Kafka topic id of each topic that was published to, under
-            exactly-once or at-least-once delivery.
-        sent: the latest transaction with an event that was sent or read back.
+        topic_ids: the Kafka topic id of each topic that the relay has published to.
+            These ids are kept under both exactly-once and at-least-once delivery.
+        sent: the latest transaction with an event that this run has sent, or has found
+            in Kafka.
         position: the stored position; all transactions before it are delivered.
 
     """
@@ -92,35 +94,42 @@ class PublishedOffsets:
         return list(stored.offsets) if is_same else [0] * len(stored.offsets)
 
     def add(self, topic: str, topic_id: str, offsets: list[int]) -> None:
-        """Set where in each partition the next run starts to look for sent events."""
+        """Start tracking a topic, with one offset for each partition.
+
+        After a restart, the relay reads the topic from these offsets to find the events
+        that it has already sent.
+        """
         self.topics[topic] = TopicOffsets(topic_id, offsets)
         self.topic_ids.setdefault(topic, topic_id)
         self._acknowledged[topic] = list(offsets)
         self._sample.pop(topic, None)
 
     def send(self, headers: Iterable[tuple[str, bytes | None]]) -> None:
-        """Record the Postgres transaction of an event that is about to be sent.
+        """Advance ``sent`` to the Postgres transaction of an event about to be sent.
 
-        ``sent`` keeps the latest such transaction.
+        ``sent`` is left unchanged if it already names a later transaction.
         """
         self.sent = max(self.sent, transaction_of(headers))
 
     def acknowledged(self, topic: str, partition: int, next_offset: int) -> None:
-        """Record the offset after our latest batch or marker in a partition."""
+        """Remember the offset that follows our latest write to a partition.
+
+        The write is either a record batch or a Kafka transaction marker.
+        """
         self._acknowledged[topic][partition] = next_offset
 
     def stored(self, position: bytes) -> None:
         """Advance the offsets from which the next run looks for events already sent.
 
-        Call it when ``position`` is being stored as the relay's checkpoint.
+        Call this when ``position`` is being stored as the relay's checkpoint.
 
-        The offsets cannot simply jump to the latest acknowledged ones. After partitions
-        are added, an event that may still be redelivered can lie before acknowledged
-        events, and the next run must find it.
+        The next run must find every event after the checkpoint, to avoid sending it
+        twice. Once a topic has gained partitions, such an event can have a lower offset
+        than acknowledged events. So the latest acknowledged offsets are not yet safe.
 
-        So this takes a snapshot of the acknowledged offsets (``_sample``), and notes
-        the latest transaction sent or found in Kafka by then (``_sample_sent``). The
-        snapshot takes effect only once ``position`` is past that transaction.
+        Instead, those offsets are copied to ``_sample``. The copy takes effect once the
+        checkpoint has passed every transaction that had been sent or found in Kafka
+        when the copy was made.
         """
         self.position = position
         if position > self.sent:
@@ -163,8 +172,8 @@ def transaction_of(headers: Iterable[tuple[str, bytes | None]]) -> bytes:
 def parse(document: bytes | None) -> PublishedOffsets:
     """Parse the stored JSON of the offsets. An unreadable document counts as empty.
 
-    Raises OperatorNeeded for another format version. Early releases wrote no version
-    field.
+    Raises OperatorNeeded if the document has an unsupported format version. A document
+    without a version is accepted, because early releases did not write that field.
     """
     if document is None:
         return PublishedOffsets()

@@ -112,11 +112,11 @@ class ReceiptStore:
     relay: str
 
     async def add(self, connection: Connection, page: Page) -> bool:
-        """Commit a receipt for each row of ``page``, just before the rows are fetched.
+        """Mark the rows of ``page`` as read, by committing a hash of each row.
 
-        A receipt is a stored hash that proves that polling has read a row. Returns
-        False, and writes none, if the page has gained or lost rows since it was
-        counted, because fetching it will fail.
+        Call this just before fetching the rows. If the number of rows has changed since
+        the page was planned, the fetch will fail. In that case this method stores
+        nothing and returns False.
         """
         rows = page.rows([_with_receipt(table) for table in page.tables])
         is_whole = sql.SQL("(SELECT sum(events) FROM blocks) = {}").format(
@@ -132,11 +132,11 @@ class ReceiptStore:
         return await connection.row(query) == (True,)
 
     async def add_selected(self, connection: Connection, selection: Selection) -> None:
-        """Record that the rows which a replay is about to publish have been read.
+        """Mark the rows that a replay is about to publish as read.
 
-        The record is a *receipt*, a hash of the row. Without one, a row whose ``xmin``
-        differs from its ``txid`` looks as if polling had missed it, and would be
-        replayed again. Other rows need no receipt, and get none.
+        A row is marked by storing its hash. Only rows whose ``xmin`` differs from their
+        ``txid`` column are marked. Without the mark, such a row would look as if
+        polling had missed it, and would be replayed again.
         """
         query = sql.SQL(
             "WITH step AS (SELECT txid, seq, xmin, {} AS receipt FROM {}) {}"
@@ -147,10 +147,10 @@ class ReceiptStore:
             await connection.run(query.format(receipt(table.id_column), rows, insert))
 
     async def covering_ended(self, connection: Connection) -> Receipts:
-        """Return the xid bounds of the transactions that have ended by now.
+        """Return an xid cutoff for the transactions that have already ended.
 
-        :meth:`backfill` later gives each row of those transactions a receipt, a stored
-        hash that marks the row as read.
+        The result also lists the transactions below the cutoff that are still open.
+        :meth:`backfill` later marks the rows of the ended transactions as read.
         """
         ((since, running),) = await connection.rows(_ENDED, [_MAX_RUNNING])
         if len(running) == _MAX_RUNNING:
@@ -164,11 +164,11 @@ class ReceiptStore:
         receipts: Receipts,
         polled: Visibility,
     ) -> AsyncIterator[int]:
-        """Mark existing rows as read, in batches; yield the number scanned in each.
+        """Mark existing outbox rows as read, by storing a hash of each row.
 
-        The mark is a receipt, a stored hash of the row. ``receipts`` says which
-        transactions' rows get one. The scan covers the rows that the snapshot
-        ``polled`` shows.
+        The rows that are visible in the snapshot ``polled`` are scanned in batches. A
+        row is marked only if it predates the xid cutoff in ``receipts``. Yields the
+        number of rows scanned in each batch.
         """
         tables = [_with_receipt(table) for table in tables]
         insert = self._insert(predates(receipts))

@@ -46,15 +46,19 @@ horizon advances to a snapshot only when its events are acknowledged.
 
 
 class PollSession(Attempt):
-    """One attempt to publish by polling."""
+    """Polls the outbox and publishes its events, until a shutdown or an error."""
 
     @property
     def place(self) -> str:
-        """The number of the first unacknowledged event."""
+        """The relay's progress as text, such as ``event number 42``.
+
+        Polling numbers its events in sequence. The text names the first unacknowledged
+        event, and is empty until publishing starts.
+        """
         return "" if self._relay is None else f"event number {self._relay.confirmed:d}"
 
     async def run(self) -> None:
-        """Publish until :meth:`stop` is called, or raise the error that ends it."""
+        """Publish until :meth:`stop` is called or an error is raised."""
         config, sink = self._config, self._sink
         async with (
             remedies_of(sink),
@@ -125,9 +129,11 @@ class PollSession(Attempt):
     ) -> None:
         """Handle an event that cannot be mapped, or that the broker has rejected.
 
-        If the event is to be parked or skipped, raises EventRefused so that the next
-        session does that. Otherwise, if the error concerns one event, adds a remedy to
-        ``exc`` and stores the transaction at which the relay stops.
+        If the event is to be parked or skipped, this raises EventRefused. The relay
+        then reconnects, and parks or skips the event when it reads the event again.
+
+        Otherwise the relay is about to stop. If a single event caused the error, a
+        remedy is added to ``exc``, and the event's transaction is stored as failed.
         """
         if isinstance(exc, RecordRefused) and self._parking.learn(exc):
             raise EventRefused(str(exc)) from exc
@@ -181,7 +187,10 @@ class _Checkpointer(Checkpointer):
 
     @property
     def position(self) -> Position:
-        """The stored position, plus the snapshot of its poll, which the audit needs."""
+        """The stored position, with the newest poll's database snapshot added.
+
+        The audit needs that snapshot to tell which transactions have been polled.
+        """
         return sampled(self._stored, self._sample) if self._sample else self._stored
 
     def _pace(self) -> WriteInterval:

@@ -30,9 +30,11 @@ async def require_own_polls(
     *,
     is_leader: bool,
 ) -> None:
-    """Raise NameTaken if a relay of this name still reads other tables.
+    """Raise NameTaken if this relay's name is still in use for other outbox tables.
 
-    That is the case if it is running, or if those tables have unpublished events.
+    The stored position may list tables other than the configured ones. The name is then
+    in use if another relay is running under it, or if the listed tables may have
+    unpublished events.
     """
 
     async def is_drained(found: Comparison) -> bool:

@@ -52,9 +52,11 @@ _IS_IN_OLD_TABLE: Final = sql.SQL("new.{id} IN (SELECT old.{id} FROM {old} AS ol
 async def skip_copies(
     lease: Lease, known: Position, position: Position
 ) -> tuple[Position, list[str]]:
-    """Mark the transactions that copied rows into a rebuilt outbox as skipped.
+    """Make the relay skip the transactions that copied rows into a new outbox table.
 
-    Returns the updated position, and the lines to print.
+    A migration may replace the outbox table and copy the old rows over. wal2json would
+    stream those copies as new events. Returns the updated position, and the lines to
+    print.
     """
     config, connection = lease.config, lease.connection
     found = lease.server.compared_with(known)

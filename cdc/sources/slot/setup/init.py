@@ -76,10 +76,11 @@ async def plan(
     upgrade: bool = False,
     slot_timeout_s: float = SLOT_TIMEOUT_S,
 ) -> Plan:
-    """Return the steps for the outbox tables, the publication and, last, the slot.
+    """Return the steps that create the outbox tables, the publication and the slot.
 
-    A slot decodes each change with the catalog of its time, so a publication that is
-    created later does not exist for older changes.
+    The slot must come last. Postgres decodes each change with the catalog as it was
+    when the change was made. It would therefore not find a publication that was created
+    after the change.
     """
     return Plan(
         await table_steps(catalog, config, upgrade=upgrade),

@@ -42,10 +42,11 @@ class RelationCache:
         mapping: how rows become events.
         facts: the tables' oids at the start of the session.
         connection: an ordinary connection, for catalog lookups.
-        covered: verifies the publication for one table, or for all if given None.
-            Awaited whenever pgoutput describes a table again, which is the only sign
-            that it may have left the publication and returned.
-        aliases: other names whose rows count as those of an outbox table.
+        covered: checks that a table is still in the publication. Given None, it checks
+            all tables. It is awaited whenever pgoutput resends a Relation message,
+            which is the only sign that a table may have been removed and added back.
+        aliases: maps additional table names to outbox tables. Rows of such a table are
+            treated as rows of that outbox table.
 
     """
 
@@ -104,8 +105,8 @@ class RelationCache:
     async def _check(self, table: TableName) -> None:
         """Verify that a table is still in the publication.
 
-        After enough single checks since the last read of the stream, all tables are
-        checked in one query, which is cheaper.
+        One read of the stream may require checks of many tables. Once separate queries
+        would cost more, all outbox tables are checked in a single query.
         """
         self._single_checks += 1
         if self._single_checks * _TABLES_PER_QUERY < len(self._names):
@@ -116,10 +117,11 @@ class RelationCache:
             self._is_checked = True
 
     def expire_lookups(self) -> None:
-        """Forget the catalog lookups that were valid only for the frames read so far.
+        """Drop cached catalog lookups that may not hold for newly read messages.
 
-        Call this after each read of the stream. The publication may have changed, and
-        a table that wal2json named may have become a partition of the outbox.
+        Call this after each read of the stream, because the publication may have
+        changed. With wal2json, a table that was ignored so far may also have become a
+        partition of the outbox.
         """
         self._is_checked, self._single_checks = False, 0
         for relation in self._lookalikes:
@@ -130,7 +132,7 @@ class RelationCache:
     def _remember(
         self, relation: Relation, mapper: RowMapper | None
     ) -> RowMapper | None:
-        """Cache a mapper, replacing the table's previous layout."""
+        """Cache and return a table's mapper, replacing any earlier cache entry."""
         if relation.oid is None and mapper is None and self._could_be_ours(relation):
             self._lookalikes.append(relation)
         key = _key(relation)
@@ -151,7 +153,10 @@ class RelationCache:
         return relation is not None and self._configured(relation) is not None
 
     def _configured(self, relation: Relation) -> TableName | None:
-        """Return the outbox table that has this oid, or else this name."""
+        """Return the outbox table that matches a relation, or None.
+
+        The relation is matched by oid first, and then by name or alias.
+        """
         by_oid = None if relation.oid is None else self._tables.get(relation.oid)
         name = _name(relation)
         return by_oid or (name if name in self._names else self._aliases.get(name))

@@ -50,10 +50,12 @@ def additions_name(relay: str) -> str:
 
 
 async def read_additions(positions: PositionStore, position: Position) -> Position:
-    """Return a position listing the tables that ``cdc init`` has added to a relay.
+    """Read which tables ``cdc init`` has added to an existing relay.
 
-    It is stored separately from the relay's own ``position``. The result lists no
-    tables if none were added on this cluster, or the relay has already picked them up.
+    ``cdc init`` lists these tables in a second ``Position`` object, stored apart from
+    the relay's own ``position``. This function returns that second object. Its list is
+    empty if no tables were added on this cluster, or if the relay has already picked
+    them up.
     """
     name = additions_name(position.name)
     if stored := await positions.read(name):
