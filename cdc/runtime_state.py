@@ -72,14 +72,15 @@ class RuntimeState:
     Attributes:
         window: tracks the unacknowledged batches; None while the relay is not
             streaming.
-        halt: set from a failure until the relay streams or stands by again.
-        losses: the event losses that the relay's checkpoint records.
-        backlog_events: the events that a polling relay has not published. Like
-            ``backlog_age_s``, it is NaN while it cannot be measured.
+        halt: why and when the relay stopped reading after a failure. It is reset to
+            None when the relay resumes streaming or becomes a standby.
+        losses: the known losses of events, according to the relay's checkpoint.
+        backlog_events: the number of events that a polling relay has yet to publish.
+            This value and ``backlog_age_s`` are NaN while they cannot be measured.
         delayed_events: how many delayed events wait; None if they are not counted.
         oldest_unread_at_s: the commit time of the first event that waits in the slot.
-        unread_until: the end of the WAL when ``oldest_unread_at_s`` was sampled. That
-            sample is obsolete once the stream has reached this LSN.
+        unread_until: the end of the WAL when ``oldest_unread_at_s`` was measured. Once
+            the stream has reached this LSN, ``oldest_unread_at_s`` is out of date.
 
     """
 
@@ -147,7 +148,11 @@ class RuntimeState:
         return max(ages_s)
 
     def detach_window(self) -> None:
-        """Stop tracking a closed stream's batches, but keep the oldest commit time."""
+        """Stop tracking unacknowledged batches, because their stream has closed.
+
+        The commit time of the oldest unacknowledged event is kept, so that the event's
+        age can still be reported.
+        """
         self._detached_oldest_at_s = self._oldest_commit_at_s()
         self.window, self._streaming_since = None, math.inf
 

@@ -25,7 +25,11 @@ _HEADINGS: Final = ("h1", "h2")
 
 @dataclass(frozen=True, slots=True)
 class Section:
-    """A section of the runbook; ``names`` has its heading's anchor, then older ones."""
+    """A section of the runbook.
+
+    ``names`` lists the anchors that link to the section. The first is the anchor of the
+    current heading, and the others are former anchors.
+    """
 
     names: tuple[str, ...]
     title: str

@@ -75,10 +75,11 @@ def session_in_hook() -> Any:
 
 
 def kept_session(session: Any) -> Any:
-    """Return ``session`` as it was passed to a ``tasks_in()`` block that has ended.
+    """Return the object that an ended ``tasks_in()`` block was given for ``session``.
 
-    That may be its ``AsyncSession``. Returns None unless the transaction of that block,
-    which :func:`keep_for_hooks` recorded, is still open.
+    That object is either ``session`` itself or the ``AsyncSession`` that wraps it.
+    :func:`keep_for_hooks` saves the object when the block ends. Returns None if there
+    was no such block, or if the block's transaction is no longer open.
     """
     if session not in _outlived or not can_commit(session):
         return None

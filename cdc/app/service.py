@@ -95,8 +95,9 @@ async def run_relay(settings: Settings) -> ExitCode:
 class Service:
     """Runs the relay's retry loop, with its HTTP endpoint and background tasks.
 
-    After an error that needs an operator, the service normally ends. If the endpoint is
-    configured or ``parks`` is set, it stays up and waits instead.
+    An error that needs an operator normally ends the service. The service keeps running
+    and waits for the operator if the HTTP endpoint is configured, or if the argument
+    ``parks`` is true. That argument is unrelated to parked events.
     """
 
     def __init__(

@@ -66,10 +66,12 @@ class DelayedTable:
     """An existing table of delayed events, as the connected role sees it.
 
     Attributes:
-        columns: those of the event, without the ``due_`` columns.
-        columns_ever: how many columns the table has had; grows when one is added.
-        may_write: whether the role may update and delete rows here, and insert into
-            the outbox.
+        columns: the columns that hold the event. The scheduling columns, whose names
+            start with ``due_``, are left out.
+        columns_ever: the number of columns, including dropped ones. An increase shows
+            that a column was added.
+        may_write: whether the role may update and delete this table's rows, and insert
+            into the outbox.
         denied_sequences: the sequences in the outbox's column defaults that the role
             may not use.
 

@@ -29,8 +29,9 @@ _HEADERS: Final = Column("headers", ColumnType.JSON)
 class Columns:
     """The outbox table's columns, by their role in an event: id, key, payload, etc.
 
-    Each role lists alternative names, and the first that exists is used. This covers a
-    renamed column whose old name is still in the WAL. An empty role is unused.
+    Each field lists alternative names for one column, and the first name that exists is
+    used. After a column is renamed, both names are needed, because older WAL still has
+    the old name. An empty tuple means that no column has that role.
     """
 
     id: tuple[str, ...] = ("id",)
@@ -62,12 +63,13 @@ class ColumnMapping:
     """The configured mapping from rows to records.
 
     Attributes:
-        columns: the columns by role.
+        columns: which columns hold the event's id, key, payload and so on.
         topic: the topic template.
         record_headers: extra headers as (name, template), in order.
-        epoch: the first part of ``cdc.position``.
-        no_finished: why the sink rejects prebuilt AMQP messages; empty if it accepts
-            them.
+        epoch: the counter at the start of the ``cdc.position`` header. It increases
+            after a database restore, for example.
+        no_finished: the error text for a row that holds a prebuilt AMQP message, such
+            as a Celery task. The text is empty if the sink accepts such rows.
         encoding: the formats of keys, values and times.
         envelope: extra envelope members as (name, template), in order.
 
@@ -183,9 +185,11 @@ class ColumnMapping:
 
     @property
     def topic_role(self) -> tuple[str, ...] | None:
-        """The possible names of the aggregate type column, for the default topic.
+        """The names of the column whose value fills in the default topic template.
 
-        None if a custom topic template is configured.
+        The default template builds the topic from a row's aggregate type. That column
+        can be configured with several alternative names. The result is None if a custom
+        template is configured.
         """
         is_default = self.topic.text == DEFAULT_TOPIC
         return self.columns.aggregate_type if is_default else None

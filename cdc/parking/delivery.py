@@ -86,7 +86,10 @@ class Publisher(Protocol):
 
 
 class Batches(Protocol):
-    """What parking needs of a source; see :class:`cdc.relay.source.LiveSource`."""
+    """The methods of an event source that :class:`Parking` uses.
+
+    See :class:`cdc.relay.source.LiveSource` for the full interface.
+    """
 
     @property
     def confirmed(self) -> Lsn:
@@ -107,14 +110,16 @@ class Batches(Protocol):
 
 
 class Parking:
-    """Manages a relay's rejected events; like the sink, it survives reconnects.
+    """Parks, skips and retries a relay's rejected events.
 
-    Use it as an async context manager while the relay leads. Pass :meth:`refusals` to
-    the source, wrap the source with :meth:`carry`, and :meth:`annotate` each position.
+    One instance lasts across reconnects. Enter it as an async context manager while the
+    relay is the leader. Give the source the filter from :meth:`refusals`, and wrap the
+    source with :meth:`carry`. Pass each position through :meth:`annotate` before
+    storing it.
 
     Args:
         settings: the relay's parking settings.
-        sink: opened by the caller.
+        sink: the sink, which the caller must open.
         runtime: counts rejected and parked events.
         most: the limit on parked events.
 
@@ -153,11 +158,12 @@ class Parking:
         self._is_due = self._is_stale = False
 
     def for_history(self, history: str) -> Self:
-        """Drop cached state after a failover or restore; return self.
+        """Drop cached state if the server's WAL history has changed; return self.
 
-        ``history`` is a string that identifies the server's WAL history, and changes in
-        both cases. The new server may lack parked events, and may have different events
-        at the positions that were rejected.
+        ``history`` identifies the WAL history, and changes after a failover or restore.
+        The new server may have lost parked events, so the parking store will be read
+        again. The positions of rejected events are forgotten, because those positions
+        may now belong to other events.
         """
         if history != self._history:
             self._history, self._left_at = history, -math.inf
@@ -317,9 +323,10 @@ class Parking:
         return self
 
     async def _listen(self, place: ParkingPlace) -> None:
-        """Poll the parking store for what ``cdc parked`` commands have written.
+        """Poll the parking store, and apply the changes made by ``cdc parked``.
 
-        The relay wrote its other records itself, so they need not be applied again.
+        The store also contains the relay's own writes. Those are ignored, because the
+        relay has already applied them.
         """
         heard_to, failure = self._store.read_to, ""
         for look in itertools.count(1):
@@ -342,10 +349,11 @@ class Parking:
                 self._source.interrupt()
 
     def _retry_if_requested(self, known: set[str]) -> bool:
-        """Schedule a round of retries if there is a new request; return True if so.
+        """Schedule a retry of parked events if there is a new operator request.
 
-        Earlier failures and size limits are forgotten, since their cause may have been
-        fixed. ``known`` holds the names of the requests that were already seen.
+        ``known`` holds the names of the requests that were already seen. Returns True
+        if a retry was scheduled. In that case, earlier rejections and the size limits
+        learned from them are forgotten, because the operator may have fixed the cause.
         """
         if self.log.requests.keys() <= known:
             return False
@@ -359,10 +367,9 @@ class Parking:
         self._refusals.forget_limits()
 
     def _prefix(self, lsn: Lsn) -> str:
-        """Return the part of ``cdc.position`` that a commit at ``lsn`` would have.
+        """Return the ``cdc.position`` prefix of the events that commit at ``lsn``.
 
-        It consists of the epoch and the LSN. The position of every event that committed
-        earlier sorts below this string.
+        The position of every event that committed earlier sorts below this prefix.
         """
         return transaction_of(self._position.epoch_at(lsn), lsn)
 

@@ -14,12 +14,13 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True)
 class Rejections:
-    """Rejected events, and the size limits that they revealed.
+    """The events that the sink rejected, and the size limits learned from its errors.
 
     Attributes:
-        reasons: why each event was rejected, keyed by its reference (see
-            ``reference_of``).
-        limits: by topic, a payload size that is too large.
+        reasons: why each event was rejected. The key is the event's ``cdc.position``,
+            or ``id:...`` for an event without a position.
+        limits: for each topic, the payload size in bytes at which events are known to
+            be too large.
 
     """
 
@@ -27,7 +28,7 @@ class Rejections:
     limits: dict[str, int] = field(default_factory=dict)
 
     def learn(self, rejection: RecordRefused) -> bool:
-        """Record a rejection; return whether it names an event that was not known."""
+        """Remember the events that ``rejection`` names; return whether any is new."""
         known = len(self.reasons)
         for error in (*rejection.others, rejection):
             if error.event_position:

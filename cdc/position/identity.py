@@ -67,8 +67,8 @@ class Change(enum.Enum):
 class Comparison:
     """The result of comparing a stored position with the current database and tables.
 
-    ``reason`` describes the difference for an error message. ``tables`` holds the
-    position's tables that it affects, such as those that were replaced.
+    ``reason`` describes the difference for an error message. ``tables`` lists the
+    affected tables, for example the old tables that were replaced.
     """
 
     change: Change
@@ -134,7 +134,7 @@ def older_timeline(position: Position, *, system_id: str, timeline: int) -> str:
 
 
 def compare_tables(recorded: Sequence[TableIdentity], catalog: Catalog) -> Comparison:
-    """Compare the tables that a relay has read with those that it is given now."""
+    """Compare the tables in the stored position with the tables configured now."""
     by_oid = {table.oid: table for table in catalog.tables}
     by_name = {table.name: table for table in catalog.tables}
     left = [table for table in recorded if table.oid not in by_oid]

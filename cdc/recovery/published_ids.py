@@ -37,13 +37,15 @@ class PublishedIds:
 
     Args:
         reader: an open reader of the sink.
-        known: a temporary set on disk, for what is read from the sink.
+        known: a temporary set on disk, which holds what was read from the sink.
         newer: decides whether a compacted topic has a newer value than a row.
         reading: how much of each topic to read; by default, all of it.
-        epochs: the relay's epochs whose transaction ids are this server's; ``cdc
-            switch`` adds one. After the relay's first epoch, even ids as long as a ULID
-            may have been used before.
-        run_id: this run's id, which an earlier attempt may have used.
+        epochs: the epochs whose xids are valid on this server. The epoch is the counter
+            at the start of ``cdc.position``, and increases after a restore or
+            ``cdc switch``. Above epoch 0, even an event id as long as a ULID is not
+            assumed to be unique.
+        run_id: the id of this recovery run. It identifies the records that an earlier
+            attempt at the same run has published.
 
     """
 
@@ -134,10 +136,10 @@ class PublishedIds:
         return bool(self._known.count(("replayed", *self._content(event.topic, event))))
 
     def _marks(self, event: Event, xid: int) -> list[Member]:
-        """Return the keys under which to look up an event among the sink's records.
+        """Return the lookup values that identify an event among the sink's records.
 
-        The list is empty if the sink reports only ids, and this id may be another
-        event's.
+        Some sinks can report only event ids. For such a sink, the list is empty if the
+        event's id may not be unique, because a matching id would prove nothing.
         """
         is_long = len(event.event_id) >= _LONG_ID
         if not self._has_records:

@@ -62,11 +62,15 @@ _log = structlog.get_logger("cdc.recovery")
 
 
 class StreamState(NamedTuple):
-    """The stored position of a relay whose lock we hold, and where streaming resumes.
+    """A relay's stored position, and the LSN at which streaming will resume.
 
-    When rows are selected from a given xid on, ``gaps`` holds the xid ranges that may
-    be unpublished, by partition oid. To find what is already published, the sink is
-    read from ``since_ms`` or from the oldest row's time, whichever is earlier.
+    A recovery uses this information while it holds the relay's lock.
+
+    ``gaps`` maps each partition's oid to the xid ranges whose rows may be unpublished.
+    It is set if the recovery reads all rows starting at some xid.
+
+    The recovery reads the sink to find the events that are already published. That read
+    starts at ``since_ms`` or at the oldest row's time, whichever is earlier.
     """
 
     position: Position
@@ -76,7 +80,10 @@ class StreamState(NamedTuple):
 
     @property
     def passed(self) -> str:
-        """The ``cdc.position`` for the stored LSN; earlier events sort below it."""
+        """The stored LSN in the format of the ``cdc.position`` header.
+
+        The header of every event that committed earlier sorts below this string.
+        """
         return self._first_at(self.position.end_lsn)
 
     @property
@@ -103,9 +110,11 @@ class Exclusions(NamedTuple):
     Attributes:
         backlog: table, id and key of the rows that the stream will deliver.
         published: the events that the sink holds, if they are to be omitted.
-        blocking: every row with the key of one of these parked events is withheld.
-        unread: the positions of the parked events whose rows will not be read. Such an
-            event gets a new position whenever the previous one of its key does.
+        blocking: parked events that block their keys. A row with the same key as one of
+            these events is not sent.
+        unread: the positions of the parked events whose outbox rows this recovery will
+            not read. If recovery moves an earlier event with the same key to a new
+            position, these events must move too.
 
     """
 
@@ -122,10 +131,11 @@ class Triage:
         store: the open parking store.
         settings: the relay's parking settings.
         outcomes: tells which events are already parked, skipped or discarded.
-        stream: the stored position and where streaming will resume. None without the
-            relay's lock; nothing is parked or skipped then.
-        retries: rows with these outcomes are tried again.
-        exclusions: by default, none.
+        stream: the stored position, and the point where streaming will resume. Pass
+            None if the caller does not hold the relay's lock. In that case, no row is
+            parked or skipped.
+        retries: the earlier outcomes, such as "skipped", whose rows are tried again.
+        exclusions: the rows that must not be sent. By default, no row is excluded.
 
     Attributes:
         present: counts the rows that were omitted because the sink holds them.
@@ -167,13 +177,16 @@ class Triage:
             self._blocked.add(store.log.events[entry.position])
 
     async def select(self, piece: Piece) -> tuple[list[Candidate], list[Event]]:
-        """Decide which rows of a chunk to send; return the rows and those events.
+        """Decide which rows of a chunk to send.
+
+        Rows are dropped if the sink already has them, or the stream will deliver them.
+        Returns two lists: all remaining rows, and the events of the rows that can be
+        sent.
 
         The caller sends the events, and then passes the rows to :meth:`record`, which
-        parks or skips the rest. Rows that the sink already has, or that the stream will
-        deliver, are in neither list.
+        parks or skips the unsent rows.
 
-        Raises MappingError for an invalid row if the policy is to stop.
+        Raises MappingError for an invalid row if ``CDC_ON_REFUSED`` is ``stop``.
         """
         self._close_chunk()
         rows = list(map(Candidate, repeat(piece.table), piece, piece.xids))
@@ -211,10 +224,13 @@ class Triage:
         return True
 
     def reject(self, rejection: RecordRefused) -> bool:
-        """Mark the current chunk's rows that the sink rejected as not to be sent.
+        """Stop sending the current chunk's rows that the sink has rejected.
 
-        If such a row is parked and blocks its key, the key's later rows are marked too.
-        Returns False if the error names no new event, so that a retry would fail.
+        If a rejected row will be parked and key order must be kept, later rows with the
+        same key are held back too.
+
+        Returns True if the error names an event that was not rejected before.
+        Otherwise, resending the chunk would only repeat the error.
         """
         if is_new := self._rejections.learn(rejection):
             self._sendable()
@@ -255,16 +271,19 @@ class Triage:
         return self._outcome(row) is Outcome.PARKED
 
     def _close_chunk(self) -> None:
-        """Let the current chunk's parked rows block their keys in later chunks."""
+        """Finish the current chunk, and remember the keys of its parked rows.
+
+        If key order must be kept, rows with those keys are held back in later chunks.
+        """
         rows, self._rows = self._rows, []
         for row in rows:
             if row.reason and self.parks(row):
                 self._blocked.add(self.head(row))
 
     async def record(self, chunk: list[Candidate]) -> None:
-        """Park or skip the rows of a chunk that were rejected or held back.
+        """Park or skip the chunk's rows that could not be published.
 
-        Call this once the sink has acknowledged the chunk's other rows.
+        Call this once the sink has acknowledged all the other rows of the chunk.
         """
         if chunk is self._rows:
             self._close_chunk()
@@ -294,9 +313,10 @@ class Triage:
     def _require_recorded(self, undecided: Iterable[RejectedEvent]) -> None:
         """Raise OperatorNeeded unless the parking store lists these events as skipped.
 
-        They were not sent because a compacted topic may have a newer value for their
-        key. Without a record of that, the next replay would go by their ``txid``
-        column, and omit them as outdated.
+        The events were withheld because it is unknown whether a compacted topic has
+        newer values for their keys. The store must record that reason. Otherwise the
+        next replay would judge the rows by their ``txid`` column, and omit them as
+        outdated.
         """
         for event in undecided:
             if position_of(event.headers) not in self.store.log.skipped:
@@ -319,9 +339,11 @@ class Triage:
     def _followers(self, moved: Entry) -> Iterator[str]:
         """Yield the positions of parked events that must move along with ``moved``.
 
-        Recovery has given ``moved`` a new position, and retries go in position order.
-        So the next parked events of its key need new positions too. This yields those
-        whose rows recovery does not read.
+        Parked events are retried in position order. Recovery has given ``moved`` a new
+        position, so later parked events with the same key need new positions too.
+
+        An event is left out if recovery reads its outbox row, because the event is
+        handled when that row is reached.
         """
         unread = self._unread.after(moved.position, self._parked_from_table)
         return (position for position in unread if position < self._resumes)
@@ -331,14 +353,14 @@ class Triage:
     ) -> list[tuple[str, bytes]]:
         """Rewrite parked events for new positions; return (position, JSON) pairs.
 
-        Parked events are retried in the order of their positions. So when recovery
-        gives one a new position, the later ones of its key need new positions too. Each
-        event's JSON is read from the parking store and changed to match; the caller
-        stores it.
+        Recovery moves parked events to new positions so that each key's events are
+        retried in order. This method reads each event's JSON from the parking store,
+        and puts the new position into it. The caller stores the result.
 
         Args:
-            positions: the new position of each such event, by its old one.
-            recovered: any event of this run, from which ``cdc.replay`` is copied.
+            positions: maps each event's old position to its new position.
+            recovered: any event of this recovery run. Its ``cdc.replay`` header, which
+                identifies the run, is copied to the moved events.
 
         """
         run_id = dict(recovered.headers).get("cdc.replay")
@@ -351,22 +373,27 @@ class Triage:
         return list(found.items())
 
     def _must_move(self, entry: Entry, head: ParkedHead) -> bool:
-        """Return whether a parked event has to be parked again at an unused position.
+        """Return whether a parked event must be given a new, unused ``cdc.position``.
 
-        Retries go by position, so the answer depends on where the event is now.
+        Parked events are retried in position order. Recovery parks rows at positions
+        just before the point where the stream will resume. An event that was parked
+        earlier may have to move there too, to keep the order of its key. There are
+        three cases.
 
-        At or after the point where the stream resumes: it moves, or it would be retried
-        after later rows of its key. Another event might also get its position, because
-        the stream no longer has this one (otherwise its row would have been omitted).
+        An event at or after the resume point always moves. Otherwise it would be
+        retried after newer rows with the same key. Also, the stream no longer contains
+        the event, and might assign its position to another event.
 
-        Between the stored position and that point: it moves if this run has parked an
-        earlier row of its key, which it would otherwise overtake. It also moves if an
-        interrupted attempt parked it, since that may have left them in the wrong order.
+        An event between the stored position and the resume point moves if this run has
+        parked an older row with the same key. The event also moves if an interrupted
+        recovery parked it, because that recovery may have left the key's events out of
+        order.
 
-        Before the stored position: only an event from before a restore or failover
-        moves, because it may be newer than rows that the stream never handled. This run
-        must have parked such a row of its key. The new position must also lie after the
-        stored one, so that the next attempt can finish the move after a crash.
+        An event before the stored position normally stays. But an event from before a
+        restore or failover may be newer than rows that the stream never handled. Such
+        an event moves if this run has parked an older row with the same key. The resume
+        point must also lie after the stored position, so that the next attempt can
+        finish the move after a crash.
         """
         if entry.outcome is not Outcome.PARKED or self._stream is None:
             return False

@@ -47,8 +47,9 @@ class Checkpointer:
     Writes run one at a time, at the interval that the store specifies.
 
     Args:
-        store: already open.
-        position: the last stored position, under this session's term.
+        store: the position store, which must already be open.
+        position: the last stored position. It must carry this leader's fencing token
+            (the term).
         source: confirms stored positions to the slot.
         runtime: counts acknowledged events, and holds the confirmed position.
 
@@ -83,12 +84,18 @@ class Checkpointer:
 
     @property
     def position(self) -> Position:
-        """The stored position, plus the server snapshots sampled since its write."""
+        """The last stored position, plus any Postgres snapshots added since then.
+
+        See :meth:`add_sample`.
+        """
         return self._stored
 
     @property
     def write_s(self) -> float:
-        """How long a healthy write may take; 0 if it is only a round trip."""
+        """The seconds that a healthy position store may need for one write.
+
+        The value is 0 if a write takes no more than a network round trip.
+        """
         return self._store.pace.write_s
 
     def acknowledge(
@@ -125,8 +132,11 @@ class Checkpointer:
     ) -> None:
         """Include a server snapshot and the publication's state in the next checkpoint.
 
-        The snapshot shows which transactions have ended. It triggers a write only if it
-        proves that the last event's transaction, and all older ones, are published.
+        ``sample`` is a Postgres snapshot, which shows which transactions have ended.
+        ``fingerprint`` describes the publication.
+
+        This call normally causes no extra checkpoint. The exception is a snapshot which
+        proves that all transactions up to the last event's xid are published.
         """
         self._stored = sampled(self._stored, sample).with_identity(
             fingerprint=fingerprint
@@ -134,17 +144,21 @@ class Checkpointer:
         self._changed.set()
 
     def note_partitions(self, trees: PartitionTrees | None) -> None:
-        """Include newly attached partitions in the next write."""
+        """Include newly attached table partitions in the next checkpoint."""
         self._trees = trees
         self._stored = with_attachments(self._stored, trees)
 
     def schedule_proof(self) -> None:
         """Request an immediate checkpoint, to record that a new server is verified.
 
-        Call this when the stream has shown that the server continues the WAL history of
-        the stored position. If the slot is lost later, there may be no other proof of
-        that. Another write follows once the LSN of the newest recorded snapshot is
-        acknowledged, to store which of this server's xids are published.
+        Call this once the stream has shown that the server's WAL continues from the
+        stored position. The result must be stored promptly, because the check may be
+        impossible to repeat if the slot is lost.
+
+        This also schedules a second checkpoint, which stores which of the new server's
+        xids are published. That information comes from the relay's latest Postgres
+        snapshot, so the second checkpoint waits until the snapshot's LSN is
+        acknowledged.
         """
         samples = self._stored.coverage.samples
         self._sampled_at = samples[-1].lsn if samples else 0
@@ -161,7 +175,10 @@ class Checkpointer:
         self._changed.set()
 
     async def run(self) -> None:
-        """Store what is acknowledged until closed; raise what the store raises."""
+        """Keep storing the acknowledged position until :meth:`close` is called.
+
+        Errors from the position store propagate to the caller.
+        """
         while not self._is_closed:
             wait_s = self._wait_s()
             if wait_s is not None and wait_s <= 0:
@@ -175,12 +192,16 @@ class Checkpointer:
                 continue
 
     async def finish(self) -> None:
-        """Store what is acknowledged and not stored yet, at once."""
+        """Store the acknowledged LSN now, if it is ahead of the stored position."""
         if self._target > self._stored.end_lsn:
             await self._write()
 
     def _pace(self) -> WriteInterval:
-        """Return the write intervals, longer if many tables make the record large."""
+        """Return the intervals between checkpoints.
+
+        A checkpoint lists every outbox table. With many tables it is large, and so is
+        written less often.
+        """
         pace = self._store.pace
         least_s = len(self._stored.identity.tables) // _TABLES_PER_STEP * _STEP_S
         if least_s <= pace.events_s:
@@ -218,12 +239,14 @@ class Checkpointer:
     def _completes_horizon(self) -> bool:
         """Return whether an extra checkpoint would mark the last event as published.
 
-        `cdc audit` and pruning count a row as published only if its xid is below a
-        bound in the checkpoint, the horizon. That bound trails the events, so a quiet
-        database needs one extra write to move it past the last one.
+        A checkpoint includes a horizon: the xid below which every transaction is
+        published. `cdc audit` and pruning rely on the horizon. The horizon lags behind
+        the events, so an idle database needs an extra checkpoint to cover its last
+        event.
 
-        The audit also uses a second bound, which open transactions do not hold back.
-        The result is True if the write would move either bound past the event.
+        An open transaction holds the horizon back, so the audit also computes a variant
+        that ignores open transactions. Returns True if the checkpoint would move the
+        horizon or that variant past the last event's xid.
         """
         last, stored = self._last_transaction, self._stored
         if last is None:
@@ -240,7 +263,7 @@ class Checkpointer:
         )
 
     def _advanced(self, position: Position, end_lsn: Lsn) -> Position:
-        """Return the position to store once all before ``end_lsn`` is acknowledged."""
+        """Return ``position`` advanced to the acknowledged LSN ``end_lsn``."""
         return acknowledged(position, end_lsn)
 
     async def _write(self) -> None:

@@ -21,9 +21,10 @@ _POLLRDHUP: Final = getattr(select, "POLLRDHUP", 0)
 
 
 class HeldSlot:
-    """Tracks the deadline before which nobody else can have acquired the slot.
+    """Tracks how long this relay can be sure that it still holds the slot.
 
-    Create it once the stream has started.
+    The server releases the slot if it receives no message for ``wal_sender_timeout``.
+    Create this object once the stream has started.
 
     Args:
         descriptor: the file descriptor of the replication connection's socket.
@@ -46,7 +47,11 @@ class HeldSlot:
             self._held_until = now + self._timeout_s
 
     def check(self) -> None:
-        """Raise StreamLost when somebody else may have the slot."""
+        """Raise StreamLost if the server may have released the slot.
+
+        That is the case once ``wal_sender_timeout`` has expired, or the server has
+        closed the connection. Another relay could then be streaming from the slot.
+        """
         late_s = _now() - self._held_until
         if late_s >= 0:
             raise StreamLost(

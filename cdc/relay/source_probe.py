@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Lag:
-    """How far a relay is behind; None where the source has no such measure."""
+    """How far a relay is behind. A field is None if the source does not measure it."""
 
     wal_bytes: int | None = None
     events: int | None = None
@@ -24,7 +24,10 @@ class Lag:
 
 
 class SourceProbe(Protocol):
-    """Reads a source's lag and position. Methods open the position store themselves."""
+    """Reads how far behind a relay is, and the relay's stored position.
+
+    Pass the position store unopened: each method that takes the store opens it.
+    """
 
     async def lag(
         self, connection: Connection, limits: Limits
@@ -42,11 +45,12 @@ class SourceProbe(Protocol):
         """Return the stored position, or None if the relay has never run.
 
         The position includes a horizon: the xid below which every transaction is
-        published. On an idle server, the returned horizon may be higher than the stored
-        one, and fall back after the server's next write. Pass ``stored_only`` to get a
-        horizon that a later call never lowers.
+        published. While the server is idle, this method may report a higher horizon
+        than the stored value. After the server's next write, a later call may report a
+        lower horizon again. Pass ``stored_only`` if the horizon must never decrease
+        between calls.
 
-        Raises OperatorNeeded if the stored xids may not be valid on this server, as
-        after a restore.
+        Raises OperatorNeeded if the stored xids may not be valid on this server, for
+        example after a restore.
         """
         ...

@@ -155,7 +155,8 @@ def _extra_columns(
 ) -> dict[str, Any]:
     """Return the user's own partition, timestamp and header column settings.
 
-    ``cdc init`` never proposes these, but saves them along with those that it does.
+    ``cdc init`` never proposes values for these settings. If the user has set them, it
+    saves the user's values together with the proposed settings.
     """
     names = ["CDC_OUTBOX__COLUMNS__PARTITION", "CDC_OUTBOX__COLUMNS__TIMESTAMP"]
     # Keep headers only if all are column references: constant text may be a secret.

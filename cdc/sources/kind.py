@@ -36,9 +36,10 @@ class AutomaticRecovery(Recovery, Protocol):
 
     @property
     def term(self) -> int | None:
-        """The fencing number under which this recovery stores positions.
+        """The fencing token that this recovery writes with each stored position.
 
-        It increases with each new leader. None until a position has been stored.
+        Each new leader uses a higher token. The value is None until the recovery has
+        stored a position.
         """
         ...
 

@@ -24,8 +24,10 @@ _XIDS: Final = 1 << 32
 class Holder(NamedTuple):
     """An open transaction that may keep a slot from releasing confirmed WAL.
 
-    ``least_bytes`` and ``most_bytes`` bound how much of that WAL was written since the
-    transaction began. If ``least_bytes`` is 0, it may retain nothing.
+    A slot retains the WAL written since an open transaction began, even if the consumer
+    has confirmed that WAL. The amount of confirmed WAL retained for this transaction
+    lies between ``least_bytes`` and ``most_bytes``. If ``least_bytes`` is 0, the
+    transaction may not be retaining any.
     """
 
     blocker: Blocker
@@ -56,9 +58,10 @@ def holders(reading: Reading, slot: Slot, trend: Trend) -> list[Holder]:
 def _positions_around(
     reading: Reading, blocker: Blocker
 ) -> tuple[list[int], list[int]]:
-    """Return two lists of LSNs: from before a transaction began, and from after.
+    """Return lower and upper bounds for the LSN at which a transaction began.
 
-    Postgres does not show the LSN at which it began, so these serve as bounds.
+    Postgres does not show that LSN. The first list holds LSNs that the WAL reached
+    before the transaction began. The second list holds LSNs that it reached later.
     """
     earlier: list[int] = []
     later: list[int] = []

@@ -7,10 +7,12 @@ from dataclasses import dataclass
 class ParkingState:
     """A summary of the parked events, used to detect that their store was lost.
 
+    The summary is saved with the relay's position, and describes that moment.
+
     Attributes:
-        has_parked: events were parked when the position was written.
-        held_event: the position of one event that was parked or skipped then.
-        held_xid: no parked or skipped event is from an earlier transaction.
+        has_parked: whether any event was parked.
+        held_event: the ``cdc.position`` of one of the parked or skipped events.
+        held_xid: a lower bound on the xids of all parked and skipped events.
 
     """
 

@@ -39,18 +39,21 @@ _HAS_UPDATED: Final = sql.SQL(
 
 
 class Transactions:
-    """Uses transaction ids to tell if a compacted topic has a newer value than a row.
+    """Uses xids to tell if a compacted topic has a newer value than an outbox row.
 
-    Give it the topic's records first (:meth:`note`), and then ask about each row.
+    First pass the topic's records to :meth:`note`. Then call :meth:`has_later_record`
+    for each row.
 
     Args:
-        known: a temporary set on disk, for what is known about each key.
+        known: a temporary set on disk, which holds what was learned about each key.
         position: the relay's stored position.
         gaps: the xid ranges whose rows may be unpublished, for all tables being read.
-        horizon: the xid below which the relay has passed every transaction, and from
-            which a resnapshot reads rows; None if rows are selected for being in a gap.
+        horizon: the lowest xid whose rows the recovery reads. The relay has handled all
+            earlier transactions. Pass None if the recovery selects rows by ``gaps``
+            instead.
         skipped: the skipped events that are being retried.
-        pending_from: events from this ``cdc.position`` on are left to the source.
+        pending_from: the ``cdc.position`` at which normal publishing will resume. The
+            recovery does not send the events at or after this position.
 
     """
 
@@ -89,10 +92,10 @@ class Transactions:
         self._newest: dict[tuple[str, bytes | None], str] = {}
 
     def note(self, topic: str, record: Record) -> int:
-        """Remember a topic's next record as the latest of its key; return its xid.
+        """Remember ``record`` as the newest for its key, and return its xid.
 
-        Returns 0 if the record has no xid that is valid on this server, as after a
-        replay or a restore.
+        Pass a topic's records in order. Returns 0 if the record has no xid that is
+        valid on this server, for example because it was replayed or predates a restore.
         """
         known, headers, key = self._known, dict(record.headers), record.key
         if follows := self._resnapshots.get(headers.get("cdc.replay") or b""):
@@ -112,7 +115,10 @@ class Transactions:
     def has_later_record(
         self, event: Event, xid: int, entry: Entry | None = None
     ) -> bool:
-        """Return whether a row is older than a record with the same key."""
+        """Return whether the topic has a record that supersedes an outbox row's event.
+
+        A record supersedes the event if it has the same key and is newer.
+        """
         known, topic, key = self._known, event.topic, event.key
         if entry is not None and entry.position not in self._skipped:
             return False
@@ -133,7 +139,10 @@ class Transactions:
         return self._newest.get((event.topic, event.key), "") > entry.position
 
     def _precedes_record(self, topic: str, key: bytes | None, xid: int) -> bool:
-        """Return whether xids prove that a row is older than a record of its key."""
+        """Return whether the topic provably has a newer value for ``key`` than a row.
+
+        ``xid`` is the id of the transaction that wrote the outbox row.
+        """
         known = self._known
         gaps = [gap for gap in self._gaps if gap.first <= xid < gap.end]
         # Rows that predate the relay's use of their table may have committed at any
@@ -171,15 +180,14 @@ async def followed_by(
     *,
     gaps: Mapping[int, tuple[Gap, ...]],
 ) -> int:
-    """Return an xid that separates a resnapshot's rows from provably older ones.
+    """Return an xid below which rows are older than all rows of a resnapshot.
 
-    A row with a lower xid is older than every row that the resnapshot publishes.
+    A resnapshot publishes rows from the outbox table instead of the WAL. A later replay
+    of an older row must not overwrite their values in a compacted topic. To let the
+    replay recognize older rows, the result is stored as ``PastResnapshot.follows``.
 
-    It is stored as ``PastResnapshot.follows``, so that a later replay of such an older
-    row does not overwrite the resnapshot's value in a compacted topic.
-
-    Returns 0, which proves nothing, if the resnapshot may include an old row that only
-    looks recent because an UPDATE has given it a new ``xmin``.
+    An UPDATE gives an old row a new ``xmin``, which hides the row's age. If the
+    resnapshot may include such a row, the result is 0, so no row counts as older.
     """
     selection = full.selection
     is_exact = [table.traits.is_sequenced for table in selection.tables] == [True]

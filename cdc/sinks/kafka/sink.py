@@ -72,7 +72,8 @@ class KafkaSink(Sink):
 
     Args:
         client_id: shown in the broker's logs and quotas.
-        required_topics: must exist when a session starts, unless they may be created.
+        required_topics: the topics that must exist whenever the sink connects. If the
+            settings allow topic creation, missing topics are created instead.
 
     Raises SettingsError for settings that cannot work.
 

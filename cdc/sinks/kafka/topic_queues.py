@@ -32,9 +32,9 @@ class WaitingEvents:
     """The events of one batch that wait for one topic to become usable.
 
     Attributes:
-        released: a future that completes when the wait is over and the events have been
-            handed to the producer. By then, ``delivery`` has the futures for any
-            acknowledgements that are still to come.
+        released: a future that completes once the events have been handed to the
+            producer. The broker's acknowledgements are tracked separately, by futures
+            that are added to ``delivery`` before ``released`` completes.
 
     """
 
@@ -49,7 +49,7 @@ class TopicQueues:
     The relay's limit on unacknowledged events bounds the total size of the queues.
 
     Args:
-        servers: the bootstrap servers, for messages.
+        servers: the bootstrap servers, which are only shown in text for the operator.
 
     """
 

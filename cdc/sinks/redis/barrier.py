@@ -70,9 +70,10 @@ class Barrier:
     async def probe(self, stored: Watermark | None = None) -> Server:
         """Detect how the server can confirm durability, and return its ``INFO``.
 
-        Raises if the server is unusable. ``stored`` has the number of replicas that an
-        earlier session saw, so that one that has disconnected since is still waited
-        for.
+        Raises an error if the server is unusable.
+
+        ``stored`` holds the number of replicas that an earlier session saw. With that
+        number, writes also wait for a replica that disconnected between the sessions.
         """
         server, ask = await self._connection.server(), self._connection.ask_if_allowed
         server.require_usable()
@@ -99,7 +100,8 @@ class Barrier:
     def with_replicas(self, watermark: Watermark) -> Watermark:
         """Return ``watermark`` with the server's ``run_id`` and replica count added.
 
-        They are stored so that the next session can tell that a replica is missing.
+        The watermark is stored to track acknowledged writes. The next session uses the
+        two values to detect that a replica of the same server has disconnected.
         """
         return replace(watermark, run_id=self._run_id, replicas=self._replicas)
 
@@ -121,9 +123,10 @@ class Barrier:
         """Return once all earlier writes are durable. Concurrent calls share a wait.
 
         Args:
-            touch: makes a write on the barrier's connection, because ``WAIT`` only
-                covers writes up to that connection's last one. Raises if Redis has lost
-                the appended events.
+            touch: a callback that writes to Redis on the connection that will run
+                ``WAIT``. The write is needed because ``WAIT`` covers nothing after its
+                own connection's last write. The callback raises an error if Redis has
+                lost the appended events.
 
         """
         needed = self._started + 1

@@ -15,9 +15,9 @@ class LargestKey(NamedTuple):
     """The stream or task queue of the relay that takes the most memory.
 
     Attributes:
-        groups: how many consumer groups it has.
-        slowest: the group that needs its oldest entries.
-        newest_ms: when its last entry was appended, in Unix time.
+        groups: the number of the stream's consumer groups.
+        slowest: the name of the consumer group that is furthest behind.
+        newest_ms: when the stream's last entry was appended, in Unix milliseconds.
 
     """
 

@@ -18,8 +18,9 @@ class Durability(NamedTuple):
     """What the relay waits for before it stores a position.
 
     Attributes:
-        disk: a confirmed fsync, a delay that normally covers one, or nothing.
-        replicas: how many replicas must have the writes.
+        disk: ``"fsync"`` waits for Redis to confirm an fsync. ``"delay"`` waits for a
+            fixed time in which Redis normally fsyncs. An empty string does not wait.
+        replicas: how many replicas must acknowledge the writes.
 
     """
 
@@ -132,9 +133,11 @@ class Server:
     def disk(self, *, appendfsync: str, has_waitaof: bool) -> Disk:
         """Return how the relay should wait for its writes to reach this server's disk.
 
-        The result is ``"fsync"`` if the server can confirm one, ``"delay"`` for a fixed
-        wait, and empty if AOF or its fsync is off. ``appendfsync`` is the server's
-        setting; empty if unknown.
+        The result is ``"fsync"`` if the server can confirm an fsync. It is ``"delay"``
+        if the relay has to wait for a fixed time instead. It is empty if the
+        append-only file is disabled or never fsynced.
+
+        ``appendfsync`` is the value of that Redis setting, or empty if it is unknown.
         """
         if not self.number("aof_enabled") or appendfsync == "no":
             return ""

@@ -117,7 +117,11 @@ CREATE TABLE IF NOT EXISTS {} (
                     )
 
     async def make(self) -> list[str]:
-        """Create the table, or delete its old tombstones if it already exists."""
+        """Create the parking table, or clean it up if it already exists.
+
+        The cleanup deletes tombstones that are over a day old. A tombstone is a row
+        with a NULL document, which marks its key as deleted.
+        """
         async with self._lock:
             with _as_sink():
                 made = await super().make()
@@ -146,7 +150,10 @@ CREATE TABLE IF NOT EXISTS {} (
         return ParkedRecords(records, start)
 
     async def _large(self, number: int) -> bytes:
-        """Return a large document; empty if a later record has replaced it."""
+        """Fetch the large document that is stored in the table's row ``number``.
+
+        Returns empty bytes if a newer row has replaced that row in the meantime.
+        """
         return await self._run(partial(large_documents.read, number, self._table))
 
     async def _try(self) -> None:

@@ -29,18 +29,18 @@ async def cover(
     *,
     is_quiet: bool = False,
 ) -> Position:
-    """Return the position with the xid from which each table's rows are published.
+    """Add newly configured outbox tables to ``position``, and return the result.
 
-    The older rows of a newly added table are recorded as not published, so that pruning
-    keeps them.
+    For each new table, the position records the xid at which publishing begins. Older
+    rows are recorded as unpublished, so that pruning keeps them.
 
     Args:
         connection: a connection to the source database.
         position: the stored position.
         tables: the tables that the source already captures, with their oids.
         time_column: the column with a row's creation time.
-        is_quiet: open transactions need not be checked, because the source will capture
-            all their rows.
+        is_quiet: skips the check for open transactions that write to a table. Pass True
+            if the source is certain to capture their rows, as a new slot is.
 
     """
     # This comes first: a table that is empty now may receive a loaded partition.
@@ -72,8 +72,9 @@ async def take_over(
 ) -> Position:
     """Return the first position for a slot taken over from another consumer.
 
-    It marks no row of ``tables`` as possibly missed: the previous consumer has
-    delivered the rows before the slot's LSN, and the stream has all the others.
+    The position treats every row of ``tables`` as accounted for. The previous consumer
+    has delivered the rows that committed before the slot's LSN, and the slot will
+    stream all later rows.
     """
     end = await next_transaction(connection)
     return covering(first, tables, whole=tables, next_xid=end).with_coverage(

@@ -64,18 +64,20 @@ class Since:
 class Unproven:
     """A filter for the outbox rows that may never have been published.
 
-    A *copy* is a row that polling missed because it was inserted with the ``txid`` of
-    an earlier transaction.
+    The filter selects rows in gaps, copies, and the rows of skipped events. A *gap* is
+    a range of xids whose rows the relay may have missed. A *copy* is a row that polling
+    missed because it was inserted with the ``txid`` of an earlier transaction.
 
     Attributes:
-        gaps: the xid ranges of such rows, by the oid of their table or partition.
-        skipped: the ids of skipped events, whose rows are selected too.
+        gaps: the gaps of each table or partition, by oid.
+        skipped: the ids of the skipped events.
         position: the stored position, which is needed to find copies.
-        with_copies: if false, copies are omitted, unless they can have been
-            inserted during a gap.
-        polled: only rows whose ``txid`` is visible in this ``pg_snapshot``.
-        queued: transactions whose rows in no gap are waiting to be published, and so
-            are not taken for copies.
+        with_copies: whether to select all copies. If false, a copy is selected only if
+            the transaction that really inserted it may lie in a gap.
+        polled: a ``pg_snapshot``. If it is set, a row is selected only if its ``txid``
+            is visible in this snapshot.
+        queued: the ids of transactions that the relay has yet to publish. Their rows
+            never count as copies, but are still selected if they lie in a gap.
 
     """
 
@@ -92,9 +94,10 @@ class Bounds:
     """A filter on outbox rows; the default selects all of them.
 
     Attributes:
-        horizon: only rows written by this transaction or a later one; a 64-bit id.
-        published: by table oid, an SQL condition for rows that are omitted despite the
-            ``horizon``, because they were published before a dump restored them.
+        horizon: only rows written by this 64-bit xid or a later one.
+        published: an SQL condition for each table oid, which matches rows to omit.
+            Restoring a dump gives already published rows new xids, so ``horizon`` alone
+            would select them again.
         since: only rows from this time or event on. The caller must convert an LSN to a
             ``horizon``.
         until: only rows up to and including this time or event.
@@ -102,8 +105,9 @@ class Bounds:
         ids: only rows with these ids; an empty string stands for NULL.
         unproven: only the rows that the source may have missed.
         txid: only rows with this value in the column ``txid``.
-        any_zone: if the zone of a time column is unknown, allow for every zone, not
-            just for UTC and the server's defaults.
+        any_zone: applies to a time column whose time zone is unknown. If true, a row
+            matches if its time is within range in any zone. If false, only UTC and the
+            server's default zones are tried.
 
     """
 

@@ -37,17 +37,18 @@ _NEWEST: Final = sql.SQL("""(
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SampledRow:
-    """A row, and its event or the reason why it has none.
+    """A sampled outbox row, and the result of converting it to an event.
 
     Attributes:
-        xid: the full id of the transaction that wrote it.
+        xid: the 64-bit id of the transaction that wrote the row.
         values: the truncated values, by column.
-        event: the event, with a truncated value and without the relay's ``cdc.*``
-            headers.
-        value_bytes: the true size of that value.
-        event_id: the id of a row without an event.
-        problem: why there is no event.
-        invalid_part: the part of the event that caused it, if a single one did.
+        event: the event, or None if the conversion failed. Its value is truncated, and
+            it lacks the relay's ``cdc.*`` headers.
+        value_bytes: the size of the event's value before truncation.
+        event_id: the row's id, which is set only if the conversion failed.
+        problem: why the conversion failed.
+        invalid_part: the event field that was invalid; empty if the failure was not
+            caused by a single field.
 
     """
 
@@ -69,9 +70,10 @@ async def read_sample(
     limit_s: float,
     is_indexed: bool = False,
 ) -> list[SampledRow]:
-    """Return rows, newest first, or arbitrary rows if sorting exceeds ``limit_s``.
+    """Return up to ``rows`` of the newest outbox rows, newest first.
 
-    The table is scanned, unless its time column ``is_indexed``.
+    If that query takes longer than ``limit_s``, return arbitrary rows instead. Pass
+    ``is_indexed`` if the time column has an index, to avoid a full table scan.
     """
     mapper = mapping.bind(table.relation, table.name)
     names = [column.name for column in table.relation.columns]

@@ -91,9 +91,11 @@ class Superseded(SinkUncertain):
 class AppendUnverified(SinkUncertain):
     """After the fence, a broker's response does not fit a new append.
 
-    This is checked in partitions where earlier producers were fenced. The broker either
-    rejected the batch's sequence number, or acknowledged it below the known log end,
-    and so may have dropped it as a duplicate.
+    The relay fences earlier producers so that they can no longer write to a partition.
+    It then checks the broker's responses for that partition, and raises this error in
+    two cases. Either the broker rejected a batch's sequence number, or the broker
+    returned an offset below the known end of the log. In the second case, the broker
+    may have dropped the batch as a duplicate.
     """
 
     hint = (

@@ -55,20 +55,20 @@ _WITHOUT_PARTITIONS: Final = (
 
 @dataclass(slots=True)
 class Topic:
-    """A topic that exists. Settings that cannot be read are 0 or empty.
+    """An existing Kafka topic. A field is 0 or empty if its setting cannot be read.
 
     Attributes:
         partitions: the number of partitions, including those without a leader.
         limit_bytes: ``max.message.bytes``.
-        age_limit_ms: the maximum age of a record's timestamp. It is half of the topic's
-            retention or half of the broker's producer id expiration, whichever is
-            shorter. Both periods count from the record's timestamp, so an older record
-            could be deleted early, or make the broker forget the producer and stop
-            deduplicating its retries.
+        age_limit_ms: the maximum age of the timestamp on a record that we send. Kafka
+            measures both retention and producer id expiration from that timestamp. With
+            too old a timestamp, the broker could delete the record early, or stop
+            deduplicating our retries. The limit is half of the shorter of the two
+            periods.
         topic_id: changes when the topic is recreated; empty before Kafka 2.8.
         min_in_sync: ``min.insync.replicas``.
         compression: ``compression.type``.
-        unkeyed: round-robin partitions for events without a key.
+        unkeyed: yields partition numbers round-robin, for events without a key.
 
     """
 
@@ -97,8 +97,9 @@ class TopicDirectory:
     """Caches topics, and creates missing ones if the client's settings allow it.
 
     Attributes:
-        reasons: by topic, why it cannot be used, unless it is merely missing.
-        denied: by topic, the ACL operations that we lack.
+        reasons: maps each unusable topic to an explanation. A topic whose only problem
+            is that it does not exist has no entry.
+        denied: maps a topic to the operations that the ACLs do not allow us.
 
     """
 
@@ -216,10 +217,11 @@ class TopicDirectory:
             await self._remember(usable)
 
     async def _described(self, names: Collection[str]) -> dict[str, bool]:
-        """Fetch metadata; return whether each topic is writable, omitting missing ones.
+        """Fetch metadata, and map each existing topic to whether it is writable.
 
-        This also updates ``reasons``, which says why a topic cannot be used. It may be
-        displayed at any time, so an old entry is kept until a new one replaces it.
+        This also updates ``reasons``, which explains why topics are unusable. A status
+        report may read ``reasons`` during the request, so the old entries are not
+        cleared in advance.
         """
         answer = await self._client.ask(lambda _: TopicsRequest(names))
         found = {}

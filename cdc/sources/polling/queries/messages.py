@@ -76,12 +76,15 @@ def rows_changed(poll: Poll, found: int) -> PollMismatch:
 
 
 class Span(NamedTuple):
-    """The consecutive events of a poll that one query selects.
+    """A range of consecutive events that one query reads from the outbox.
+
+    The events belong to one poll, which is the set of rows committed between two
+    snapshots. A large transaction may be split into several spans.
 
     Attributes:
-        start: how many events of the poll precede them.
-        before: if they are a slice of a transaction, how many of its events precede.
-        after: how many events of that transaction follow.
+        start: the number of events in the poll before this span.
+        before: for a split transaction, the number of its events before this span.
+        after: for a split transaction, the number of its events after this span.
 
     """
 
@@ -97,7 +100,11 @@ class Span(NamedTuple):
 
 
 class Rows(NamedTuple):
-    """Consecutive rows of the COPY, split into ``ROW_HEAD`` headers and messages."""
+    """A chunk of rows from the binary COPY that reads the outbox.
+
+    Each row consists of a fixed-size header (``ROW_HEAD``) and a pgoutput Insert
+    message. ``heads`` holds the concatenated headers, and ``inserts`` the messages.
+    """
 
     heads: bytearray
     inserts: list[bytes]
@@ -117,7 +124,8 @@ class Framer:
     """Wraps each transaction's polled rows in pgoutput Begin and Commit messages.
 
     Attributes:
-        done: how many of the poll's events have been framed, or were acknowledged.
+        done: the number of events, counted from the start of the polled batch, that
+            must not be returned again. They were already returned or acknowledged.
 
     """
 

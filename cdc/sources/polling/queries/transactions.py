@@ -83,7 +83,11 @@ async def list_transactions(
     steps = Steps(step_rows or STEP_ROWS)
 
     async def step(table: Table, condition: sql.Composable) -> tuple[list[Part], bool]:
-        """Return the first rows that match, and whether more may follow."""
+        """Read one batch of the rows that match ``condition``.
+
+        Returns a summary for each transaction in the batch, and whether more rows may
+        match.
+        """
         read = partial(_read, connection, table, condition, also)
         parts, size = await steps.run(connection, read)
         return parts, sum(part.events for part in parts) >= size

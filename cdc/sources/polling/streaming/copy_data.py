@@ -24,9 +24,10 @@ _FAILED: Final = -2
 
 
 def python_drain(pgconn: Any, rows: Rows, room: int) -> tuple[int, int]:
-    """Add the rows that libpq has buffered, until ``room`` bytes are used.
+    """Move COPY rows from libpq's buffer to ``rows``, up to about ``room`` bytes.
 
-    Returns the remaining room, and -1 if the COPY has ended or else 0.
+    Returns what is left of ``room``, and a status. The status is -1 if the COPY has
+    ended, and 0 otherwise.
     """
     while room > 0:
         size, row = pgconn.get_copy_data(1)

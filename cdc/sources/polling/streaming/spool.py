@@ -27,9 +27,11 @@ _LENGTH: Final = struct.Struct("!I")
 async def spooled(
     pieces: AsyncGenerator[Rows, None],
 ) -> AsyncGenerator[Rows, None]:
-    """Buffer ``pieces`` on disk and close that generator, then yield the rows.
+    """Copy the rows from ``pieces`` to a temporary file, then yield them from there.
 
-    If the disk is full, stop without an error: a new query reads the rest.
+    ``pieces`` is closed before the first row is yielded. Copying stops early at a size
+    or time limit. If the disk is full, this generator ends without an error. In both
+    cases, the caller reads the remaining rows with a new query.
     """
     deadline, counts = time.monotonic() + LIMIT_S, []
     try:

@@ -61,16 +61,15 @@ class ReceiptUpkeep:
         self._swept_rows = tally.counters.deleted if tally else 0
 
     def annotate(self, position: Position) -> Position:
-        """Return ``position``, noting whether all older rows have their receipts yet.
-
-        A receipt is a stored hash that proves that polling has read a row.
-        """
+        """Return ``position``, updated to say whether :meth:`backfill` has finished."""
         return position.with_polling(receipts=self._receipts)
 
     async def backfill(self, rows: float = _ROWS_PER_TURN) -> bool:
-        """Mark about ``rows`` older rows as read, by storing a hash of each.
+        """Write the missing receipts for about ``rows`` rows that were polled earlier.
 
-        Returns True only from the call that finishes the last of the existing rows.
+        A receipt is a stored hash that proves that polling has read a row. Each call
+        continues where the previous call stopped. Only the call that completes the work
+        returns True.
         """
         state, receipts = self._state, self._receipts
         if receipts is None or receipts.is_backfilled:
@@ -120,10 +119,13 @@ class ReceiptUpkeep:
 async def backfilled(
     state: PollState, position: Position, newest: Poll, rows: float = math.inf
 ) -> Position:
-    """Write missing receipts (hashes that mark rows as read); return the new position.
+    """Mark rows that were polled earlier as read, and return the updated position.
 
-    This is for CLI commands. It stops after about ``rows`` rows, and the relay does the
-    rest when it runs.
+    A row is marked by storing a hash, called a receipt. The returned position says
+    whether any of these rows still lack a receipt.
+
+    CLI commands call this function. It stops after about ``rows`` rows, and the running
+    relay marks the remaining rows later.
     """
     upkeep = ReceiptUpkeep(state, position, newest)
     await upkeep.backfill(rows)
@@ -131,6 +133,9 @@ async def backfilled(
 
 
 def raise_unless_locked(exc: SlotError) -> None:
-    """Re-raise an error, unless it is a lock timeout, as a migration can cause."""
+    """Raise ``exc`` unless it is a lock timeout.
+
+    Lock timeouts are expected while a schema migration has locked a table.
+    """
     if exc.sqlstate != pg_errors.LockNotAvailable.sqlstate:
         raise exc

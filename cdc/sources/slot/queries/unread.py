@@ -107,9 +107,11 @@ class UnreadEvents:
     async def search(self, acknowledged: Lsn, *, even_active: bool = False) -> None:
         """Decode more WAL to find the commit time of the oldest unacknowledged event.
 
-        The result goes to :attr:`oldest_at_s`. A slot that is in use is searched only
-        with ``even_active``. ``acknowledged`` may be ahead of the slot, which lags when
-        a stream breaks off. May raise SlotError.
+        The result is stored in :attr:`oldest_at_s`. If a consumer is using the slot,
+        the search runs only if ``even_active`` is true. May raise SlotError.
+
+        ``acknowledged`` is the LSN up to which the sink has acknowledged events. After
+        a lost connection, the slot's confirmed LSN may be lower.
         """
         if self._connection is None:
             self._connection = await connect(self._config.target)

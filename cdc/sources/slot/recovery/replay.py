@@ -61,8 +61,11 @@ async def replay_unproven(run: RowPublisher) -> Progress:
 async def _older_backlog(run: RowPublisher) -> Lsn | None:
     """Return the commit LSN up to which the slot must be streamed before a replay.
 
-    Replayed rows must not overtake older events with the same key. Returns None if no
-    such event waits in the slot, or if the parking store was lost.
+    The slot may still hold events that are older than a replayed row with the same key.
+    Those events must be published first. Returns None if there are no such events.
+
+    Also returns None if the store of parked events was lost, because nothing can be
+    streamed until those events are recovered.
     """
     async with (
         _leading(run) as (lease, info, position),
@@ -81,8 +84,8 @@ async def _leading(
 ) -> AsyncIterator[tuple[Lease, SourceInfo, Position]]:
     """Hold the relay's lock; yield the lease, the source's details and the position.
 
-    The position is verified against the server, and extended to any outbox table that
-    it does not track yet.
+    The stored position is first verified against the server. The position lists the
+    outbox tables, and any newly configured table is added to that list.
     """
     async with lead(run.config, run.sink.positions) as lease:
         position = await _verified(lease)

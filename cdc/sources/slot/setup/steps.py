@@ -198,9 +198,11 @@ async def _with_position(
 async def _missing_slot_failure(
     config: RelayConfig, positions: PositionStore | None, missing: CheckResult
 ) -> CheckResult:
-    """Return the failure for a missing slot; the remedy depends on the position.
+    """Return the failed check for a missing slot, with the appropriate remedy.
 
-    If the position cannot be read, both remedies are given.
+    A relay without a stored position has never run, and needs ``cdc init``. A relay
+    with a stored position needs recovery. If the position store cannot be read, the
+    result offers both remedies.
     """
     try:
         if positions is not None:

@@ -77,10 +77,11 @@ class Cutoff(Protocol):
 
 
 class _CheckedStream(ReplicationStream):
-    """A stream that awaits ``before_rows`` before it returns wal2json's inserts.
+    """A replication stream that runs a check before it returns inserts from wal2json.
 
-    That callback checks whether an outbox table was replaced. Unlike pgoutput, wal2json
-    gives no sign that a name now refers to another table.
+    The check is the callback ``before_rows``. It detects an outbox table that was
+    replaced by a new table with the same name. pgoutput reveals such a replacement in
+    the stream, but wal2json does not.
     """
 
     before_rows: Callable[[list[Frame]], Awaitable[None]] | None = None
@@ -98,17 +99,19 @@ class _CheckedStream(ReplicationStream):
 class RefusalMemory:
     """Remembers across sessions that another relay was streaming from the slot.
 
-    The slot is inactive while that relay restarts. If we cannot see its position,
-    nothing else shows that the slot is in use.
+    While the other relay restarts, the slot is inactive and looks free. The other
+    relay's stored position would show who owns the slot, but we may be unable to read
+    that position.
     """
 
     _refusal: SlotTaken | None = None
 
     def check(self, lease: Lease) -> None:
-        """Refuse the slot again if an earlier session saw another relay stream from it.
+        """Raise NameTaken if an earlier session saw another relay use the slot.
 
-        The refusal is forgotten once the slot is gone, this relay has a position, or
-        the other relay's position is visible.
+        The conflict is forgotten once the slot is dropped, or this relay has a stored
+        position. It is also forgotten once the other relay's stored position can be
+        read, because that position shows who owns the slot.
         """
         if isinstance(lease.refusal, SlotTaken):
             self._refusal = None if lease.refusal.owner else lease.refusal
@@ -191,7 +194,8 @@ class Session(Attempt):
     def _check_held(self) -> None:
         """Raise StreamLost if another relay may have the slot by now.
 
-        The sink is opened before the stream, and gets no event until that has started.
+        The check does nothing until the replication stream has started. The sink is
+        already open at that stage, but has no events to send.
         """
         if self.stream is not None:
             self.stream.check_held()
@@ -299,7 +303,8 @@ class Session(Attempt):
     ) -> None:
         """Add a hint on how to skip the event or transaction that caused an error.
 
-        Its commit LSN is stored, so that `cdc adopt` skips that one and no other.
+        The failed transaction's commit LSN is saved with the position, so that
+        `cdc adopt` skips exactly that transaction.
         """
         begun = self._assembler.transaction
         commit_lsn = None if begun is None else begun.commit_lsn

@@ -42,9 +42,9 @@ SELECT pg_catalog.pg_snapshot_xmax(pg_catalog.pg_current_snapshot())::text::int8
 async def check_history(state: SlotState, known: Position) -> tuple[Position, str]:
     """Check that this server has the WAL that the stored position refers to.
 
-    Returns the position to resume from, and a reason to distrust its horizon (the xid
-    below which every transaction counts as published). The reason is empty if the check
-    passes.
+    Returns the position to resume from, and the reason why the check failed. The reason
+    is empty if the check passed. After a failed check, the position cannot be trusted
+    to tell which of this server's xids are published.
     """
     try:
         verify(known, state.server)
@@ -67,10 +67,12 @@ async def check_history(state: SlotState, known: Position) -> tuple[Position, st
 
 
 async def missing_proof(state: SlotState, known: Position) -> str:
-    """Return why the server may lack published events; empty if it provably has them.
+    """Look for proof that the server's history includes the last published event.
 
-    :func:`check_history` looks for evidence of divergence, which a restored backup need
-    not show. Recovering without an operator requires positive proof.
+    Returns an empty string if there is proof, and otherwise an error message.
+
+    :func:`check_history` only looks for signs that the history has diverged, so a
+    restored backup may pass that check. Automatic recovery needs this stricter check.
     """
     last, server = known.last_transaction, state.server
     if (
@@ -141,16 +143,21 @@ async def check_horizon(
 ) -> tuple[Position, str]:
     """Check that this server has not reused xids that count as already published.
 
-    Those are the xids below the position's *horizon*. A server that was restored from a
-    backup may assign them again.
+    The position stores a *horizon*: the xid below which every transaction is published.
+    A server that was restored from a backup may assign those xids again.
 
-    Any one of three facts proves the horizon valid. First, the server has not restarted
-    since the position was last confirmed. Second, the row of the last published event
-    exists; this proves the horizon only as it was at that event. Third, no transaction
-    below the horizon is open, and none of their rows has a timestamp later than the
-    time by which they had all ended.
+    The check passes if the server has not restarted since the position was last
+    confirmed.
 
-    Returns the position to resume from, and why the check failed; empty if it passed.
+    It also passes if the row of the last published event exists. That row proves
+    nothing about later transactions, so the position is rewound to that event.
+
+    Otherwise, the transactions below the horizon are examined. The relay knows a time
+    by which they had all ended. The check fails if any of them is open now, or has a
+    row with a later timestamp or no usable timestamp.
+
+    Returns the position to resume from, and the reason why the check failed. The reason
+    is empty if the check passed.
     """
     horizon, last = position.coverage.horizon, position.last_transaction
     if horizon is None or started_us == position.identity.server_started_us:

@@ -66,7 +66,8 @@ class SlotState:
         replication: a replication connection that is not streaming yet.
         sample: the server's current snapshot and WAL position; None on a standby. It
             must be taken before the publication is read.
-        refusal: why the name or the slot is not this relay's, if it is not.
+        refusal: the error to raise if the configured relay name or slot belongs to
+            another relay; otherwise None.
 
     """
 
@@ -80,10 +81,11 @@ class SlotState:
     refusal: NameTaken | None = None
 
     def position(self) -> Position | None:
-        """Return the stored position, None when the relay has never run.
+        """Return the stored position, or None if the relay has never run.
 
-        Raises UnreadablePosition, NameTaken, OlderTimeline, and ServerUnavailable for a
-        standby that is yet to be promoted.
+        Raises UnreadablePosition, NameTaken, WrongSource or OlderTimeline if this relay
+        cannot use the position. Raises ServerUnavailable if the server is a standby
+        that has yet to be promoted.
         """
         position = begun_position(self.stored)
         # A mistyped table name is reported as a missing table.
@@ -120,8 +122,8 @@ class SlotState:
     def resumed(self, position: Position) -> Position:
         """Return a stored position adapted to this server, for a new leader.
 
-        Its term, which counts successive leaders, is incremented. After a failover, it
-        is rewound to where the new timeline began.
+        The position's leader counter (its term) is incremented. After a failover, the
+        position's LSN is rewound to the point where the new timeline began.
         """
         source = self.config.source
         return resumed(position, self.server, slot=source.slot, plugin=source.plugin)
@@ -137,10 +139,10 @@ class SlotState:
         *,
         is_slot_new: bool = False,
     ) -> Position:
-        """Return the position with the xid from which each table's rows are published.
+        """Add newly configured outbox tables to ``position``, and return the result.
 
-        Rows that a new table already has are recorded as unpublished; see
-        :func:`cover`.
+        The slot does not stream the rows that such a table already contains, so those
+        rows are recorded as unpublished. See the function :func:`cover`.
         """
         column = self.config.source.time_column
         return await cover(
@@ -182,9 +184,10 @@ class SlotState:
         )
 
     def _prepared(self, first: Position) -> Position:
-        """Return ``first`` plus the tables recorded when the slot was created.
+        """Add the table information that :func:`prepare` stored to a first position.
 
-        Returns ``first`` itself if :func:`prepare` recorded nothing, or if the server,
+        When the slot was created, :func:`prepare` recorded which outbox tables already
+        had rows. Returns ``first`` unchanged if nothing was recorded, or if the server,
         the slot or the publication has changed since.
         """
         if self.stored is None:
@@ -332,9 +335,11 @@ async def _published(
 
 
 def history_of(server: ServerState, tables: Sequence[TableName]) -> str:
-    """Return a token for the server's cluster, timeline, start time and ``tables``.
+    """Return a string that identifies the server's WAL history and the outbox tables.
 
-    When it changes, the same event position may refer to a different event.
+    The string combines the system identifier, the timeline, the server's start time and
+    the table names. If the string changes, a ``cdc.position`` that was seen earlier may
+    now belong to a different event.
     """
     # A restored disk keeps its system identifier and timeline, hence the start time. A
     # different set of tables changes how a transaction's events are numbered.
