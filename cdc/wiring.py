@@ -109,9 +109,10 @@ def relay_of(settings: Settings) -> RelayConfig:
 
 
 def _destination(settings: Settings) -> Destination | None:
-    """Return the identity of the sink's address and topics; None without an address.
+    """Return hashes of the sink's address and topic settings, for relays to compare.
 
-    Some commands run without the sink being configured.
+    Returns None if the sink has no valid address, because some commands run without a
+    configured sink.
     """
     kind, naming = sink_kinds().get(settings.sink), _naming(settings)
     try:

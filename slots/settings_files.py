@@ -58,9 +58,11 @@ class Dotenv:
 
     Attributes:
         values: each variable's value, with ``${NAME}`` expanded.
-        unset: maps a variable to an unset name that it refers to.
-        incomplete: like ``unset``, but also follows indirect references.
-        referenced: every name that a line refers to.
+        unset: the references to undefined variables. For ``A=${X}`` with ``X``
+            undefined, this maps ``A`` to ``X``.
+        incomplete: like ``unset``, but including indirect references. With a further
+            line ``B=${A}``, this also maps ``B`` to ``X``.
+        referenced: the names of all variables that are used as ``${NAME}``.
 
     """
 
@@ -194,9 +196,10 @@ def _is_absent(path: Path) -> bool:
 
 
 def _is_foreign_directory(path: Path) -> bool:
-    """Whether the path is a non-empty directory, such as a virtual environment.
+    """Whether the dotenv path is a non-empty directory, which should be ignored.
 
-    An empty directory is what a container engine mounts in place of a missing file.
+    For example, a virtual environment is often named ``.env``. An empty directory is
+    not ignored, because a container engine mounts one in place of a missing file.
     """
     try:
         return any(path.iterdir())

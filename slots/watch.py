@@ -48,19 +48,20 @@ class Watch:
     """Monitors the slots of one server.
 
     Args:
-        target: any role that can connect will do; pg_monitor adds session details.
+        target: the connection parameters. Any role works, but a member of pg_monitor
+            also sees details of other sessions.
         limits: the alarm thresholds.
         names: the slots that must exist; if empty, all existing slots are watched.
         relay_slots: the slots known to belong to walferry relays. Slots that a relay is
             seen to use are added.
         interval_s: the pause between the polls of :meth:`run`.
-        sinks: the destinations for alarm changes.
+        sinks: where to send a notification when an alarm changes.
         metrics: the collector that exports the latest reading.
-        consumer: called at each poll for the findings that consumers report about
-            themselves.
-        may_lack: called at each poll; true if the named slots need not exist yet.
-        is_recovering: called at each poll; true if their consumer replaces a lost slot
-            without an operator.
+        consumer: returns the problems that the slots' consumers report about
+            themselves. It is called at each poll, as are the next two callbacks.
+        may_lack: returns true while the slots in ``names`` need not exist yet.
+        is_recovering: returns true if the consumer of those slots replaces a lost slot
+            automatically.
 
     """
 

@@ -39,19 +39,24 @@ class Outcome(enum.StrEnum):
 
 
 class Entry(NamedTuple):
-    """The outcome of one event, without its payload.
+    """Describes an event and what became of it, such as being parked or discarded.
+
+    The payload is not included. An invalid row, which could not be converted to an
+    event, is described in the same way.
 
     Attributes:
         event_id: empty if the row has no id.
-        topic: None for a row that could not be mapped.
-        at_ms: when it committed, or when it was discarded; Unix time.
-        xid: the lower 32 bits of its transaction id; 0 if recovery has moved the event
-            to a position in another epoch, where that id is not valid.
-        is_behind: it is only blocked by an earlier event with its key.
-        table: known for a row that could not be mapped, otherwise empty.
-        checksum: the payload's checksum; None for a row that could not be mapped.
-        is_recovered: a resnapshot or replay parked it, rather than the stream.
-        event_type: the start of its type; empty if it has none or that is unknown.
+        topic: the event's topic; None for an invalid row.
+        at_ms: the Unix time at which the event was committed or discarded.
+        xid: the lower 32 bits of the event's transaction id. It is 0 if recovery has
+            given the event a position at which that id is not valid, as after a
+            restore.
+        is_behind: whether the event is parked only because an earlier event with the
+            same key is parked.
+        table: the outbox table of an invalid row; otherwise empty.
+        checksum: the payload's checksum; None for an invalid row.
+        is_recovered: whether the event was parked during a resnapshot or a replay.
+        event_type: the event's type, truncated if long; empty if absent or unknown.
 
     """
 
@@ -169,9 +174,11 @@ class XidRange(NamedTuple):
     last: int
 
     def full(self, stored: Position) -> tuple[int, int]:
-        """Return the first and last xid as 64-bit ids.
+        """Return the oldest and the newest xid, extended from 32 to 64 bits.
 
-        The first is 0 if the ids may come from another server, as after a restore.
+        The high bits are inferred from recent xids in ``stored``. The oldest xid is
+        returned as 0 if it is unknown or may come from another server, as after a
+        restore.
         """
         recent = max(
             [

@@ -43,20 +43,23 @@ _log = structlog.get_logger("cdc.relay")
 
 
 class Release:
-    """Retries or discards parked events, until the relay reconnects.
+    """Retries or discards parked events, which were set aside as undeliverable.
+
+    The relay creates a new instance each time it reconnects.
 
     Args:
         store: the open parking store.
         settings: the relay's parking settings.
-        refusals: the filter that withholds streamed events; it is told which keys are
-            no longer blocked.
-        failed: why retries have failed, by position. These events stay parked.
+        refusals: the filter that holds back new events while an earlier event with
+            their key is parked. This class tells it which events are still parked.
+        failed: maps an event's position to the reason why its retry failed. These
+            events stay parked.
         reader: reads the sink back, to find what an interrupted retry has delivered.
 
     Attributes:
         in_flight: positions of retried events that are not acknowledged yet.
-        waits_for: another round of retries is due when the stream has reached this
-            ``cdc.position``.
+        waits_for: the ``cdc.position`` that the stream must reach before the remaining
+            parked events can be retried; empty if no event waits for the stream.
 
     """
 
@@ -84,12 +87,17 @@ class Release:
         self.waits_for = ""
 
     async def round(self, reached: str, epoch: int) -> AsyncGenerator[EventBatch, None]:
-        """Go through the parked events once, and yield those to deliver now.
+        """Go through the parked events once, and yield batches of those to retry now.
 
-        No streamed event is sent in between. ``reached`` is the ``cdc.position`` up to
-        which the stream has been sent. Later events stay parked, because the stream has
-        yet to resend the events before them. That does not apply to events of a later
-        epoch than ``epoch``, which this stream never reaches.
+        The caller sends no streamed event until the iteration has ended.
+
+        ``reached`` is the ``cdc.position`` up to which the stream has been sent. An
+        event with a higher position stays parked, so that it does not overtake events
+        that the stream has yet to resend.
+
+        ``epoch`` is the first field of this stream's positions, and changes after a
+        restore. The stream never reaches a position with a higher epoch, so an event
+        with such a position does not wait.
         """
         async with self._lock:
             self._is_running = True
@@ -262,10 +270,11 @@ class Release:
         return found
 
     async def _answer(self) -> None:
-        """Write the result of each operator's request whose retries have finished.
+        """Answer each retry or discard request that has been carried out.
 
-        The waiting command reads it from the parking store. This also records why
-        retries have failed, and deletes the records that are no longer needed.
+        The answer is written to the parking store, where the operator's command waits
+        for it. This method also stores why retries have failed, and deletes obsolete
+        entries from the store.
         """
         async with self._lock:
             if self._is_running:

@@ -44,9 +44,11 @@ def may_have_pruned_last_row(
 ) -> bool:
     """Return whether retention may have deleted the last published event's row.
 
-    Retention deletes a row only if its transaction and all older ones are acknowledged,
-    and it is at least ``keep_s`` old. If ``keep_s`` is not set, the row may have been
-    pruned at any age, because ``cdc prune --keep`` may run from cron.
+    Retention deletes a row only after the row's transaction and all older transactions
+    are acknowledged. The row must also be at least ``keep_s`` seconds old.
+
+    If ``keep_s`` is None, the relay itself deletes nothing. A cron job may still run
+    ``cdc prune --keep``, so a row of any age may be gone.
     """
     last, horizon = position.last_transaction, position.coverage.horizon
     if last is None or (horizon is not None and not xids.precedes(last.xid, horizon)):
@@ -57,7 +59,7 @@ def may_have_pruned_last_row(
 def inherit_losses(
     new: Position, old: Position, *, is_same_history: bool = False
 ) -> Position:
-    """Return a fresh position with the evidence of losses from the one it replaces.
+    """Return ``new`` with the information on lost events copied from ``old``.
 
     The summary of parked events is carried over too, because the relay needs it to
     notice that the parking store was lost.

@@ -30,16 +30,18 @@ if TYPE_CHECKING:
 class RecoveryAssessment:
     """Whether a relay can continue, and which rows it may have missed.
 
-    This is read without the relay's lock, so the relay may be running.
+    The assessment is made without the leader lock, so the relay may be running.
 
     Attributes:
         reason: why the relay cannot continue; empty if it can.
         stored: the stored position, if there is one.
-        position: the position as it applies to this server; None if that is unknown.
+        position: the stored position, adjusted to the server's current state; None if
+            the adjusted position cannot be determined yet.
         missing: the rows that may be unpublished because of ``reason``.
         accept_at: the LSN at which ``cdc adopt --accept-gap`` would resume.
-        lacks_published: this server may lack events that consumers have seen.
-        queued: the events that a polling relay can send without any recovery.
+        lacks_published: whether this server may have lost rows that were already
+            published, as after a restore.
+        queued: how many waiting events a polling relay can send without any recovery.
 
     """
 
@@ -70,10 +72,10 @@ async def count_missing(
 async def count_unproven(
     config: RelayConfig, sink: Sink, position: Position
 ) -> tuple[Progress, str]:
-    """Count the rows that the relay will not read, but may never have published.
+    """Count the outbox rows that the relay may have missed and will not go back for.
 
-    Returns the counts and an error message, which is empty unless the parking store was
-    lost. In that case, the rows of the lost events are counted too.
+    Returns the counts and an error message. The message is empty unless the parking
+    store has lost its events. The rows of such lost events are included in the counts.
     """
     tables, lost = [table.oid for table in position.identity.tables], ""
     async with (

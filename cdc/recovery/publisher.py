@@ -128,9 +128,11 @@ class RowPublisher:
         await self._connection.reconnect()
 
     def accounted(self, position: Position) -> Position:
-        """Return the position, with the rows of lost parked events marked unpublished.
+        """Adjust ``position`` if the parking store has lost its events.
 
-        It is returned unchanged unless the parking store has lost its events.
+        The returned position marks the outbox rows of those events as possibly
+        unpublished, so that recovery reads them again. If the store is intact,
+        ``position`` is returned unchanged.
         """
         try:
             self.store.verify(position)
@@ -150,10 +152,10 @@ class RowPublisher:
         return position
 
     def annotate(self, position: Position) -> Position:
-        """Return the position with what this run has learned, ready to be stored.
+        """Return ``position`` with the results of this run, ready to be stored.
 
-        That is a summary of the parked and skipped events, and the highest ``seq`` of
-        the rows that were restored from another cluster.
+        The position gets a summary of the parked and skipped events. It also gets the
+        highest ``seq`` among the outbox rows that were restored from another cluster.
         """
         restored_seq = max(position.coverage.restored_seq, self._restored_seq)
         position = position.with_coverage(restored_seq=restored_seq)
@@ -174,12 +176,14 @@ class RowPublisher:
         Args:
             snapshot: the snapshot to read from.
             bounds: which rows to read.
-            stream: the stored position and where streaming will resume; given only by
-                a caller that holds the relay's lock. Without it, events that the sink
-                holds are published again, and rejected rows are only reported.
-            retries: rows whose events have one of these outcomes, such as skipped, are
-                tried again.
-            backlog: table, id and key of the rows that the stream will deliver.
+            stream: the stored position and where streaming will resume. Only a caller
+                that holds the leader lock passes this. If it is None, events are
+                published even if the sink has them, and rejected rows are reported but
+                not parked.
+            retries: the earlier outcomes to retry. For example, ``[Outcome.SKIPPED]``
+                publishes the rows that were skipped before.
+            backlog: the rows to omit because the stream will deliver them, each as
+                ``(table, id, key)``.
             survey: the row counts for the same snapshot and bounds, if the caller has
                 them.
 
@@ -224,10 +228,11 @@ class RowPublisher:
         retries: Collection[Outcome],
         backlog: DiskSet | None,
     ) -> AsyncIterator[Exclusions]:
-        """Open the sink's reader, and yield what ``Triage`` needs to leave rows out.
+        """Yield the information needed to decide which rows not to publish.
 
-        That is which events the sink has, which the stream will deliver, and which keys
-        are blocked by parked events.
+        A row is left out if the sink already has its event, if the stream will deliver
+        it, or if a parked event blocks its key. The sink's reader stays open during the
+        block.
         """
         log, published = self.store.log, None
         blocking, unread = await rows.parked_events(log, stream) if stream else ((), ())
@@ -248,7 +253,11 @@ class RowPublisher:
     def pieces(
         self, snapshot: Snapshot, bounds: Bounds, survey: Survey | None = None
     ) -> AsyncGenerator[Piece, None]:
-        """Yield rows as events, including those that cannot be mapped."""
+        """Read the outbox rows within ``bounds``, and yield them as lists of events.
+
+        Nothing is published. An invalid row does not raise an error: a
+        ``RejectedEvent`` takes its place in the list.
+        """
         source, mapping = self.config.source, self.config.mapping
         return snapshot.events(
             source, mapping, bounds, run_id=self.run_id, survey=survey
@@ -257,9 +266,9 @@ class RowPublisher:
     async def _position(self, stream: StreamState | None) -> Position | None:
         """Return the relay's stored position; None if it is missing or not needed.
 
-        It is needed to recognize the rows whose events are parked or skipped, so the
-        position store is read only if there are such events. ``stream`` already
-        contains the position.
+        If ``stream`` is given, its position is returned. Otherwise the position store
+        is read only if there are parked or skipped events, because the position is
+        needed to recognize the rows of those events.
         """
         if stream is not None or self.store.log.held is None:
             return stream.position if stream else None

@@ -44,9 +44,10 @@ async def publish_unproven(
     backlog: BacklogReader | None = None,
     polled: Callable[[], Awaitable[Unproven]] | None = None,
 ) -> tuple[Position, Progress]:
-    """Publish the rows that the relay may have missed, such as those that predate it.
+    """Publish the outbox rows that the relay may have missed.
 
-    Returns the position to store, and the row counts.
+    An example is a row written before the relay was set up. Returns the position to
+    store, and the row counts.
 
     Rows that the source has yet to deliver are omitted. A relay with a slot provides
     ``backlog``, which lists the rows that wait in the slot. A polling relay provides
@@ -82,9 +83,10 @@ async def publish_before_backlog(
     position: Position,
     backlog: BacklogReader | None,
 ) -> Progress:
-    """Publish ``rows``, except those that the sink has or the stream will deliver.
+    """Publish rows that the relay may have missed, reading them from the outbox.
 
-    ``backlog`` fills a set with the rows that still wait in the slot.
+    A row is omitted if the sink already has its event, or if the slot has yet to
+    deliver the row. ``backlog`` is a callback that lists the rows waiting in the slot.
     """
     with DiskSet() as pending:
         if backlog is not None and (rows.gaps or rows.skipped):

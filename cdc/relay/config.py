@@ -26,15 +26,18 @@ class RelayConfig:
         target: the source's connection parameters.
         source: slot, plugin, publication, tables and columns.
         mapping: how rows become events.
-        first_snapshot: the first start publishes the existing rows.
+        first_snapshot: whether the first start publishes the rows already in the
+            outbox.
         status_interval_s: the longest time between status updates.
         window_bytes: the limit on the size of events in flight.
         grace_s: how long a shutdown waits for acknowledgements.
         on_refused: the policy for an event that cannot be delivered.
         parks_key: later events with the key of a parked one are parked, too.
-        destination: where events go, which the leader shows to its standbys.
-        handover_s: how long to stand by for a leader with another destination.
-        keep_s: the age at which the relay deletes published rows; None if it does not.
+        destination: hashes of the sink's address and topic settings. A standby compares
+            its own hashes with the leader's.
+        handover_s: how long a standby waits before it fails, if the leader publishes to
+            a different destination.
+        keep_s: the age at which the relay deletes published rows; None to keep them.
         retry: the backoff and the startup timeout of a recovery.
         accepts_older_timeline: an operator has confirmed that a server on an older
             timeline is a restored backup, and not the old primary.

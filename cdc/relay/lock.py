@@ -96,9 +96,10 @@ class LockHolder:
     """The Postgres backend that holds a relay's lock.
 
     Attributes:
-        streams: it is publishing. False for an operator's command, and for a relay
-            that is still starting.
-        announced: hashes of the broker address and the route that it publishes to.
+        streams: whether the holder is publishing events. This is false for an
+            operator's command, and for a relay that is still starting.
+        announced: two hashes that identify where the holder publishes. The first is of
+            the broker's address, and the second is of the topic settings.
 
     """
 
@@ -141,7 +142,11 @@ async def take_lock(replication: Connection, name: str, *, wait_s: float) -> boo
 
 
 async def announce(replication: Connection, destination: Destination | None) -> None:
-    """Show standbys where the leader publishes, as the key of an advisory lock."""
+    """Let standby relays see where the leader publishes.
+
+    The leader takes an advisory lock whose key is the pair of hashes in
+    ``destination``. Standbys can read that key from ``pg_locks``.
+    """
     if destination is not None:
         lock = sql.SQL("SELECT pg_catalog.pg_try_advisory_lock_shared({}, {})")
         await replication.row(lock.format(*destination), limit_s=_ANSWER_LIMIT_S)

@@ -23,12 +23,16 @@ class SourceSetup(Protocol):
     def check(
         self, connection: Connection, server: ServerInfo
     ) -> AsyncIterator[CheckResult]:
-        """Run the checks specific to this source; a table may be missing."""
+        """Run this source's own checks, even if an outbox table is missing."""
 
     async def check_position(
         self, results: list[CheckResult], positions: PositionStore | None
     ) -> list[CheckResult]:
-        """Add the check of the stored position, and adjust ``results`` to match it.
+        """Check the stored position against the source; return all check results.
+
+        ``results`` holds the results of the earlier checks, which this method may
+        revise. For example, if the slot is missing but a position is stored, the advice
+        must not be to create a new slot.
 
         ``positions`` is None if the sink has failed its checks.
         """

@@ -52,11 +52,14 @@ async def changed_in(
     held: Sequence[NullIds],
     position: Position,
 ) -> list[NullIds]:
-    """Return the transactions in ``held`` in which a NULL id may have been filled in.
+    """Return the transactions in ``held`` whose rows may have been given an id since.
 
-    ``held`` counts, for each transaction, the rows that were parked or skipped because
-    their id was NULL. A transaction is returned if fewer of its rows have a NULL id
-    now. Pruning must keep those rows, but can no longer recognize them by their id.
+    A row with a NULL id is parked or skipped, so pruning must keep it. Pruning
+    recognizes such a row by its NULL id, which no longer works once someone sets the
+    id.
+
+    ``held`` says how many such rows each transaction had. A transaction is returned if
+    fewer of its rows have a NULL id now.
     """
     oids = [
         covered.table
@@ -91,9 +94,10 @@ async def changed_in(
 
 
 def may_be_one_of(changed: Sequence[NullIds], table: Table) -> sql.Composable:
-    """Return an SQL condition for rows that a ``changed`` transaction may have written.
+    """Return SQL that matches rows possibly written by the transactions ``changed``.
 
-    A row without a usable ``txid`` matches unless it is older than all of them.
+    Rows are matched by their ``txid`` column. A row without a usable ``txid`` matches
+    unless its ``xmin`` is older than all of those transactions.
     """
     if not changed:
         return sql.SQL("false")

@@ -32,7 +32,11 @@ class ConcurrencyLimit:
         self.is_slow = False
 
     def succeeded(self, request: int, *, is_slow: bool) -> None:
-        """Raise the limit; only slightly if the request came close to its timeout."""
+        """Increase the concurrency limit after a successful request.
+
+        The increase is smaller if the request came close to its timeout (``is_slow``).
+        ``request`` is the request's sequence number.
+        """
         if request > self.newest_success:  # noqa: PLR1730 - faster than max()
             self.newest_success = request
         self.is_slow = is_slow

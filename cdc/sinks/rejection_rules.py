@@ -35,17 +35,18 @@ def counts_against_event(
 ) -> bool:
     """Return whether a failed send is blamed on the event rather than on an outage.
 
-    Only these failures count toward rejecting the event.
+    Only failures that are blamed on the event count toward rejecting it. The blame
+    normally needs evidence that the destination works, such as another request that
+    succeeded.
 
     Args:
         error: why the request failed.
-        queue: the pending events of one key, the first of which has failed. Its
-            counters already include this failure.
-        recovery_parks: the event is being recovered from the outbox table, and would be
-            parked (stored for a later retry) if rejected. Streaming waits for the
-            recovery, so there may be no later request to prove that the destination
-            works. Parking is easy to undo, so it needs less evidence than skipping or
-            stopping.
+        queue: the pending events of one key. The first event is the one that failed,
+            and the queue's counters already include this failure.
+        recovery_parks: whether a recovery is sending the event, and would park it for a
+            later retry if it were rejected. Weaker evidence is accepted in this case,
+            because parking is easy to undo. Better evidence may never come, because
+            nothing is streamed during a recovery.
 
     """
     if not isinstance(error, RecordRefused | SinkUncertain):
@@ -81,9 +82,10 @@ def stays_parked(
 ) -> bool:
     """Return whether to stop retrying a parked (dead-lettered) event for now.
 
-    Even transient errors, such as a rate limit, end the retry eventually. Every start
-    retries the parked events, and the relay's checkpoint waits for them, so an event
-    that an operator parked for such an error would otherwise block it again.
+    The relay retries parked events at every start, and its checkpoint does not advance
+    meanwhile. So retries are limited even for transient errors, such as a rate limit.
+    Otherwise an event that an operator parked to unblock the relay would block the
+    relay again.
     """
     if isinstance(error, RecordRefused):
         return True

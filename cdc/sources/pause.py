@@ -24,10 +24,13 @@ _CHECK_S: Final = 0.2
 
 @asynccontextmanager
 async def relays_paused(config: RelayConfig) -> AsyncIterator[None]:
-    """Make the leader finish its sends and step down; let none lead during the block.
+    """Pause all processes of a relay for the duration of the block.
 
-    If the leader does not step down in time, as with an earlier release, the block runs
-    anyway. The caller then fails when it tries to take the leader lock.
+    The leader finishes its sends and releases the leader lock. No standby takes over.
+
+    The leader may not release the lock in time, for example if it runs an older version
+    of walferry. The block runs anyway, and the caller fails when it tries to take the
+    lock.
     """
     # Polling's lock works for every role, and through a pooler.
     async with open_connection(config) as one, open_connection(config) as other:

@@ -142,10 +142,10 @@ class Begin(NamedTuple):
 
     @property
     def timed_at_us(self) -> int:
-        """The timestamp for records and latency metrics.
+        """The time to use for the events' timestamps and for latency metrics.
 
-        It is the commit time, unless a replication origin has set that; then it is the
-        time at which the relay read the transaction.
+        Normally this is the commit time. A replication origin can set an arbitrary
+        commit time, so for its transactions the time of reading is used instead.
         """
         return self.read_at_us or self.committed_at_us
 
@@ -189,7 +189,11 @@ def skip(kind: SkipKind) -> Callable[..., Skipped]:
 
 
 class Commit(NamedTuple):
-    """The end of a transaction; ``end_lsn`` may be confirmed once it is delivered."""
+    """The end of a transaction.
+
+    Once the transaction's events are delivered, ``end_lsn`` may be confirmed to
+    Postgres.
+    """
 
     commit_lsn: Lsn
     end_lsn: Lsn

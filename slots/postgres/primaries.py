@@ -108,9 +108,10 @@ class HostList:
         return reached
 
     def _compare(self, primaries: Sequence[Primary]) -> list[SplitBrain]:
-        """Record and return the primaries whose cluster has a newer timeline.
+        """Find, remember and return the primaries that a failover has replaced.
 
-        This process's connections to them are shut down.
+        A primary has been replaced if another primary of the same cluster is on a newer
+        timeline. This process's connections to replaced primaries are shut down.
         """
         splits = superseded(primaries)
         self._superseded |= splits

@@ -24,8 +24,11 @@ class WriteCounters(NamedTuple):
     """The server's cumulative statistics, summed over the outbox tables.
 
     Attributes:
-        scope: counters are only comparable while this digest stays the same.
-        inserted: includes rollbacks, as do ``updated`` and ``deleted``.
+        scope: a hash that changes when the server restarts, its statistics are reset,
+            or the set of tables changes. Only counters with equal hashes are
+            comparable.
+        inserted: the number of inserted rows. Like ``updated`` and ``deleted``, it
+            includes changes that were rolled back.
         committed: committed inserts, updates and deletes since the last ANALYZE.
 
     """
@@ -43,16 +46,20 @@ class Tally(NamedTuple):
     If the server has counted more inserts than the relay has polled, rows were deleted
     before a poll saw them.
 
+    Postgres updates its statistics with a delay, so a row is often polled before its
+    insert is counted. Such rows are kept as *credit*, and offset against the inserts
+    that are counted later. Time is divided into ten-minute periods so that unused
+    credit can expire.
+
     Attributes:
         counters: the server's statistics when they were last read.
-        number: the next event number at that time.
-        credit: how many polled rows the counters do not include yet, because Postgres
-            sessions report their statistics with a delay.
-        old_credit: the same count for rows from the previous period. It is dropped when
-            the current period ends.
-        period_ms: when this period began, in milliseconds since 1970.
-        copies: how many rows with a copied ``txid`` were added to ``credit``. Polling
-            misses such rows, but they are not lost.
+        number: the sequence number of the relay's next event, as of that reading.
+        credit: the unused credit from the current period, in rows.
+        old_credit: the unused credit from the previous period. It expires when the
+            current period ends.
+        period_ms: when the current period began, in milliseconds since 1970.
+        copies: how many rows were added to ``credit`` because they were inserted with
+            an older row's ``txid``. No poll selects such rows, but they are not lost.
 
     """
 
@@ -65,18 +72,20 @@ class Tally(NamedTuple):
 
 
 class Receipts(NamedTuple):
-    """Says where a polling relay stores its receipts, and which rows need one.
+    """Where a polling relay stores proof of the rows it has read, and since when.
 
-    A receipt is a hash of an outbox row, stored as proof that a poll has read it. See
+    The proof for a row is a hash of the row, called a receipt. See
     :mod:`cdc.table.published.receipts`.
 
     Attributes:
-        schema: the schema of the poll table.
-        since: an xid. Rows last written by an older transaction count as published even
-            without a receipt, unless they are in a gap.
-        running: the transactions below ``since`` to which that does not apply, because
-            they were still open when it was recorded.
-        is_backfilled: receipts have since been written for those older rows.
+        schema: the schema of the table in which the relay stores its polls.
+        since: the xid at which the relay began keeping receipts. A row last written by
+            an older transaction counts as published without a receipt, unless the
+            position records that the relay may have missed the row.
+        running: the transactions older than ``since`` that were still open when the
+            relay began keeping receipts. Their rows need receipts too.
+        is_backfilled: whether receipts have been added for the rows older than
+            ``since``.
 
     """
 
@@ -88,15 +97,20 @@ class Receipts(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PollingState:
-    """A polling relay's progress. Every LSN in its position is an event number.
+    """The part of the stored position that only a polling relay uses.
+
+    A polling relay does not read the WAL. It numbers its events consecutively, and
+    stores these numbers in the position's LSN fields, such as ``end_lsn``.
 
     Attributes:
-        poll: the poll that contains event number ``end_lsn``, or ends at it; None for a
-            relay that reads a slot.
-        recounts: how often deleted rows have shifted the numbers within a poll.
+        poll: the poll that the relay was publishing, or had just finished, at
+            ``end_lsn``; None for a relay that reads a slot.
+        recounts: how many times events were renumbered because rows of a poll had been
+            deleted.
         tally: the comparison of polled rows with the server's insert count; None until
             the relay has run.
-        receipts: None in a position from 0.2.0, which wrote no receipts.
+        receipts: where the relay stores proof of the rows that it has read; None if
+            version 0.2.0 wrote the position.
 
     """
 

@@ -27,18 +27,19 @@ SortKeys: TypeAlias = list[list[int]]
 def sort_keys(row: Insert) -> SortKeys:
     """Return the highest and the lowest sort key that a row can have.
 
-    A sort key is the last ``seq`` of the row's transaction, followed by the row's own.
-    The first key counts every row with that ``txid`` as part of the transaction. The
-    second leaves out the rows that may only have copied the ``txid``.
+    A sort key is ``[highest seq in the row's transaction, the row's own seq]``. The
+    first value can be uncertain, because a later row may have copied the transaction's
+    ``txid``. The highest key counts such suspected copies as part of the transaction.
+    The lowest key ignores them.
     """
     return [[row.last_seq, row.seq], [row.last_own_seq, row.seq]]
 
 
 def is_order_uncertain(one: SortKeys, other: SortKeys) -> bool:
-    """Return whether either of two outbox rows could be the newer one.
+    """Return whether it is impossible to tell which of two outbox rows is newer.
 
-    Each argument is the highest and lowest sort key that a row can have. The two differ
-    if some row may have copied its ``txid`` column from an older row.
+    A row's sort key is known only as a range if ``txid`` values may have been copied
+    between rows. Each argument is the range of one row, from :func:`sort_keys`.
     """
     (highest, lowest), (other_highest, other_lowest) = one, other
     if highest[0] == other_highest[0]:  # one transaction, which is ordered by seq
@@ -50,11 +51,13 @@ def is_doubted_by_restart(row: Insert, last: Insert, committed_ms: int) -> bool:
     """Return whether a restart of the ``seq`` sequence leaves two rows' order unclear.
 
     After such a restart, rows are sorted by ``txid``. That order is wrong if the
-    transaction that began first committed last. Its row then has the higher ``seq``, or
-    a low one if the transaction was open across the restart.
+    transaction with the lower ``txid`` committed last. One sign of this is that the row
+    with the lower ``txid`` has the higher ``seq``. Another sign is that only that row
+    got its ``seq`` after the restart.
 
-    ``last`` is the row of the key's last record. ``committed_ms`` is that record's
-    timestamp if it was streamed, and otherwise 0.
+    Both rows have the same key. ``last`` is the row whose event is the key's latest
+    Kafka record. ``committed_ms`` is the timestamp of that record, or 0 if the record
+    did not come from the change stream.
     """
     if not (row.drawn and last.drawn) or row.xid == last.xid:
         return False
@@ -69,9 +72,12 @@ def is_doubted_by_restart(row: Insert, last: Insert, committed_ms: int) -> bool:
 def looks_older(row: Insert, other: Insert, timestamp_ms: int) -> bool:
     """Return whether a row's ``seq`` and timestamp both place it before ``other``.
 
-    ``timestamp_ms`` is the timestamp of the record that was streamed for ``other``, or
-    0. It is a better limit than the creation time of ``other``, whose transaction may
-    have begun first and then waited for a lock on the key.
+    ``timestamp_ms`` is the timestamp of the Kafka record for ``other``, or 0 if
+    ``other`` was not streamed.
+
+    The creation time of ``row`` is compared with that timestamp, because the creation
+    time of ``other`` can be misleadingly early. The transaction of ``other`` may have
+    begun first, but then waited for a lock and committed last.
     """
     if row.seq >= other.seq or not row.created_ms:
         return False
@@ -82,9 +88,11 @@ def looks_older(row: Insert, other: Insert, timestamp_ms: int) -> bool:
 def may_precede(row: Insert, other: Insert, timestamp_ms: int) -> bool:
     """Return whether ``row`` may have committed before ``other`` despite a higher seq.
 
-    That is possible only if the transaction of ``other`` inserted a further row later.
-    ``timestamp_ms`` is the timestamp of the record that was streamed for ``other``; 0
-    if there is none.
+    Transactions are ordered by their highest ``seq``. For example, a row with ``seq`` 2
+    may precede a row with ``seq`` 1 whose transaction went on to insert ``seq`` 3.
+
+    ``timestamp_ms`` is the timestamp of the Kafka record for ``other``, or 0 if
+    ``other`` was not streamed.
     """
     if (
         row.xid == other.xid
@@ -100,11 +108,13 @@ def may_follow(
 ) -> bool:
     """Return whether ``row`` may be newer than ``other``, although its seq is lower.
 
-    A later timestamp is necessary but not enough, because transactions overlap. The row
-    must also be dated after ``other`` committed, or else show signs of a copied
-    ``txid``. The signs are an ``xmin`` that differs from the ``txid``, together with
-    either another row that has the same ``txid`` and ``seq``, or a ``txid`` whose
-    transaction the relay has already published (``is_passed``).
+    ``row`` must have the later creation time. That alone is not enough, because
+    transactions overlap. Either ``row`` was also created after ``other`` committed, or
+    ``row`` seems to have copied its ``txid`` from an older row.
+
+    A ``txid`` seems copied if it differs from the row's ``xmin`` and there is a second
+    sign. One such sign is another row with the same ``txid`` and ``seq``. The other is
+    ``is_passed``: the relay has already published the transaction with that ``txid``.
     """
     if row.seq >= other.seq or not 0 < other.created_ms < row.created_ms:
         return False

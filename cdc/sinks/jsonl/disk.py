@@ -26,7 +26,9 @@ _FIRST_MODE: Final = 0o644
 
 
 class DiskWork:
-    """Runs blocking file I/O in threads, and waits briefly for them on exit.
+    """Runs blocking file I/O in threads.
+
+    Leaving the ``async with`` block waits a short time for unfinished threads.
 
     Args:
         path: the file being accessed.

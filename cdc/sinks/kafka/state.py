@@ -23,13 +23,14 @@ class SinkState:
         before_send: raises if another relay may have taken over.
         learned: limits learned from the broker's rejections, so that a retry does not
             fail in the same way.
-        taken: by topic, how many events were acknowledged, and when the last one was.
+        taken: each topic's number of acknowledged events, and the time of its latest
+            acknowledgement.
         lost_topics: when each topic was found to be deleted or truncated, in Unix
             milliseconds.
         max_message_bytes: each topic's ``max.message.bytes``; 0 if the topic's settings
             cannot be read.
-        is_silent: ``broker_silent`` was logged, and no batch has been acknowledged
-            since then.
+        is_silent: whether the relay has logged that the broker does not answer
+            (``broker_silent``). The next acknowledged batch resets this.
         unfenced_since: the event loop time at which the relay began trying to fence its
             earlier runs; None once that has succeeded.
 

@@ -38,8 +38,10 @@ class TopicWatch:
     It compares each topic's current id with the one that the relay last saw.
 
     Args:
-        topic_ids: by name; updated in place. Empty ids come from brokers before 2.8.
-        lost: receives the Unix time in milliseconds at which each loss was found.
+        topic_ids: maps each topic's name to its last seen id, and is updated in place.
+            The id is empty if the broker is older than Kafka 2.8.
+        lost: filled with each lost topic's name and the time at which the loss was
+            found, in Unix milliseconds.
 
     """
 

@@ -81,11 +81,12 @@ class BrokerSink(Sink):
             await asyncio.gather(ended, return_exceptions=True)
 
     def _restore_watermark(self) -> None:
-        """Load the stored record of what RabbitMQ confirmed to earlier runs.
+        """Load what RabbitMQ confirmed to earlier runs, if this relay is the leader.
 
-        It has the routing keys that led to a queue, or a stream's last publishing id.
-        That is needed to notice a queue or stream that has been deleted since; see
-        :mod:`cdc.sinks.rabbitmq.losses`. Does nothing unless this relay is the leader.
+        For an exchange, this loads the routing keys whose messages reached a queue. For
+        a stream, it loads the last confirmed publishing id. The relay uses these values
+        to notice that a queue or stream has since been deleted; see
+        :mod:`cdc.sinks.rabbitmq.losses`.
         """
         if self._watermarks is not None and self.is_leader:
             self._broker.losses.restore(self._watermarks.watermark)
@@ -122,11 +123,12 @@ def without_headers(
 ) -> _Encoded:
     """Encode a rejected event again, without the headers from its outbox row.
 
-    This applies only if the relay detected the headers column by itself.
+    The relay can detect a headers column without being configured to use it. The user
+    did not ask for those headers, so they must not cause the event to be rejected.
 
-    The user did not configure those headers, so they must not cause a rejection. Raises
-    ``rejection`` if there are no such headers. Also raises it for a prebuilt message,
-    such as a Celery task, which would reach no worker without its headers.
+    Raises ``rejection`` if the event has no headers from a detected column. Also raises
+    it for a prebuilt message such as a Celery task, which would reach no worker without
+    its headers.
     """
     plain = without_detected_headers(event)
     if plain is None or PREBUILT_HEADER in dict(event.headers):

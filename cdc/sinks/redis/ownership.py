@@ -50,11 +50,12 @@ async def require_unused(
 ) -> None:
     """Wait until no relay of another database uses the Redis hash ``state``.
 
-    Such a relay keeps a heartbeat in the hash. Raises StateInUse if the heartbeat has
-    not expired after ``patience_s``.
+    A running relay keeps renewing a heartbeat in the hash. Raises StateInUse if the
+    other relay's heartbeat has not expired after ``patience_s``.
 
-    ``origin`` identifies our own database. ``last_owner`` is the token of this
-    process's previous session, which has ended and so is not waited for.
+    ``origin`` identifies our own Postgres database. ``last_owner`` identifies this
+    process's previous Redis session. That session has ended, so its heartbeat is
+    ignored.
     """
     deadline = time.monotonic() + patience_s
     while True:

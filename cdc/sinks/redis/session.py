@@ -50,16 +50,16 @@ class Reply(NamedTuple):
 class Session:
     """Appends events over one connection, skipping those that Redis already has.
 
-    :mod:`cdc.sinks.redis.pipeline` schedules the appends. A *watermark* records how
-    many of them Redis has acknowledged.
+    :mod:`cdc.sinks.redis.pipeline` schedules the appends. A *watermark* counts the
+    appends that Redis has acknowledged.
 
     Args:
-        watermark: the stored one.
+        watermark: the watermark that was stored with the relay's position.
         on_deleted: called with streams that turn out to have been deleted.
 
     Attributes:
-        watermark: includes the appends that are not durable yet.
-        durable: the watermark as of the last wait for durability.
+        watermark: the current watermark, including appends that are not durable yet.
+        durable: the watermark as of the last call to :meth:`make_durable`.
 
     """
 
@@ -85,9 +85,11 @@ class Session:
     async def claim(self, owner: str, history: str) -> list[str]:
         """Fence the relay's earlier sessions in Redis, and load how far they got.
 
-        ``owner`` is this session's token. ``history`` names the period within which
-        event positions are unique. Returns the topics whose acknowledged events Redis
-        has lost.
+        Returns the topics in which Redis has lost events that it had acknowledged.
+
+        ``owner`` identifies this session. ``history`` is a token that changes whenever
+        event positions may be reused, as after a restore of Postgres. The position
+        stored in Redis is trusted only if it was stored with the same token.
         """
         self._owner, self._history = owner, history
         count, last_history, position = await self._connection.ask(
@@ -112,8 +114,9 @@ class Session:
     def is_streamed(self, batch: EventBatch) -> bool:
         """Return whether a batch comes from the change stream, in position order.
 
-        Such a batch is redelivered after a failure until a later position is stored.
-        Replayed and parked events are not.
+        After a failure, the source delivers such a batch again, unless the stored
+        position has moved past it. The source does not redeliver replayed events, or
+        parked events that are being retried.
         """
         has_position = position_of(batch.events[0].headers)
         return bool(self._owner and has_position and not batch.is_late)
@@ -134,9 +137,12 @@ class Session:
     async def append(self, chunk: Chunk, token: str, *, after: str) -> Reply | None:
         """Append a chunk's events with one Lua script call, and return its reply.
 
-        ``token`` identifies this append. If ``after`` is given and is not the token of
-        the last complete append, nothing is written and the result is None. Raises
-        OutOfMemory if Redis is full.
+        ``token`` identifies this append. To keep chunks in order, pass the token of the
+        preceding append as ``after``. Unless that append was the last to complete,
+        Redis writes nothing and the result is None. An empty ``after`` skips this
+        check.
+
+        Raises OutOfMemory if Redis is full.
         """
         own = self._keys
         keys = [self._state, own.streams, own.tasks, own.deleted, own.last, *chunk.keys]
@@ -170,7 +176,8 @@ class Session:
     async def make_durable(self) -> Watermark:
         """Wait until the appends so far are fsynced and replicated, where possible.
 
-        Returns the record of those appends, to be stored with the relay's position.
+        Returns how far the appends had got when the wait began. The caller stores this
+        with the relay's position, to notice later if Redis loses writes.
         """
         watermark = self.watermark
         if not self._owner or watermark.serial > self.durable.serial:

@@ -31,9 +31,9 @@ class TablePositions(SourceTable, PositionStore):
     """A position store in the source database; see :class:`SourceTable`.
 
     Attributes:
-        pace: the position is written every three seconds while events flow. An idle
-            relay waits for 16 MiB of WAL (one segment), so that the few hundred bytes
-            of one write never trigger the next.
+        pace: how often the position is written. While events flow, it is written every
+            three seconds. An idle relay writes it after 16 MiB of new WAL. Each write
+            itself produces a little WAL, which must not trigger another write.
 
     """
 

@@ -102,9 +102,10 @@ class SlotWatch(Watch):
     def _behind_since_s(self, view: View) -> float:
         """Return the Unix time since which the relay has been behind the server's WAL.
 
-        Each call notes the current end of the WAL. The result is the time of the oldest
-        such LSN that the relay has not reached, or now if it has reached them all or is
-        not streaming.
+        Each call remembers the server's current WAL end, together with the current
+        time. The result is the time of the oldest remembered WAL end that the relay has
+        not reached. If the relay has caught up or is not streaming, the result is the
+        current time.
         """
         ends, window, now_s = self._wal_ends, self._runtime.window, time.time()
         if window is None:
@@ -141,9 +142,9 @@ class SlotWatch(Watch):
         await super().close()
 
     def findings(self) -> list[Finding]:
-        """Return the slot's active alarms, except the one for an inactive slot.
+        """Return the slot's current alarms, except the "slot is inactive" alarm.
 
-        The relay reports by itself why it is not streaming.
+        That alarm is redundant, because the relay reports why it is not streaming.
         """
         return [
             Finding(alarm.kind, alarm.level, alarm.text, alarm.remedy)

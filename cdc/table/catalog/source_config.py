@@ -26,16 +26,15 @@ class SourceConfig:
         plugin: ``pgoutput`` or ``wal2json``; the latter needs no publication.
         publication: the name of the publication.
         tables: the outbox tables, at least one.
-        required_columns: groups of alternative names; every table must provide one
-            of each group. A group has several while a renamed column's old name is
-            still in the WAL.
-        column_settings: the setting that names each required column.
+        required_columns: the accepted names of each column that every table needs. A
+            renamed column has several names while its old name is still in the WAL.
+        column_settings: maps each required column to the setting that configures it.
         time_column: the column with a row's creation time, if a table has it. It must
             never be updated.
         time_zone: the time zone of ``time_column`` if its type has no time zone; empty
             if unknown.
-        is_takeover: an existing slot's previous consumer has delivered every row before
-            the slot's LSN.
+        is_takeover: whether the relay takes the slot over from another consumer, which
+            has delivered every row before the slot's LSN.
         moves_delayed: the relay moves delayed events into the outbox tables.
 
     """

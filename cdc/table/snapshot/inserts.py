@@ -75,26 +75,32 @@ _IN_ZONE: Final = sql.SQL("pg_catalog.timezone({}::text, {}::timestamp)")
 
 
 class Insert(NamedTuple):
-    """Evidence of when an outbox row was inserted, to check the order of its key.
+    """What is known about when an outbox row was inserted.
 
-    The columns ``txid`` and ``seq`` normally give that order. They can mislead if the
-    sequence was restarted, or if the row is a *copy*: one that was inserted with
-    another row's ``txid``.
+    It is used to check the order of rows with the same key. The columns ``txid`` and
+    ``seq`` normally give that order. They can mislead if the sequence was restarted, or
+    if the row is a *copy*, which means that it was inserted with another row's
+    ``txid``.
+
+    If the sequence was restarted, the rows are renumbered in ``txid`` order, and the
+    attribute ``seq`` holds the new number.
 
     Attributes:
         key_hash: equal for the rows with the same table and key.
-        xid: the transaction that inserted it, if its ``txid`` is its own.
-        written_by: its ``xmin``.
-        created_ms: its earliest possible creation time; 0 if that is unknown, or cannot
-            be compared with the timestamps of records.
-        last_seq: the highest seq with its ``txid``, by which it is sorted.
-        last_own_seq: the same, if the other rows that may be copies are left out.
-        has_twin: another row has its ``txid`` and seq, so one of them is a copy.
-        is_in_gap: its xid or its time is in a range that the relay may have missed.
-        drawn: its own ``seq`` if that has restarted, otherwise 0. The field ``seq`` is
-            then its rank by ``txid``.
-        is_low: ``drawn`` is below that of a row with a lower rank.
-        is_inherited: it was copied from an older table, or restored from a dump.
+        xid: the transaction that inserted the row, assuming that the row is not a copy.
+        written_by: the row's ``xmin``.
+        created_ms: the row's earliest possible creation time; 0 if the time is unknown,
+            or is not comparable with the timestamps of Kafka records.
+        last_seq: the highest ``seq`` among the rows with this ``txid``. Transactions
+            are sorted by this value.
+        last_own_seq: like ``last_seq``, but ignoring other rows that may be copies.
+        has_twin: whether another row has the same ``txid`` and ``seq``, which proves
+            that one of the two is a copy.
+        is_in_gap: whether the row's xid or time is in a range that the relay may have
+            missed.
+        drawn: the row's original ``seq`` if the rows were renumbered, otherwise 0.
+        is_low: whether a row that is earlier in ``txid`` order has a higher ``drawn``.
+        is_inherited: whether the row came from an older table or from a dump.
 
     """
 

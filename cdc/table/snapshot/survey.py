@@ -60,22 +60,28 @@ _NO_ROWS_LATEST: Final = "0001-01-02 00:00:00+00"
 
 
 class Group(NamedTuple):
-    """A summary of rows with equal ``is_published``, ``is_in_bounds``, ``is_recent``.
+    """Statistics of one category of rows in an outbox table.
+
+    The first three attributes define the category. ``last_xid``, ``latest`` and
+    ``may_have_copies`` are computed only when the whole table is scanned.
 
     Attributes:
-        is_published: the publication's row filter passes them.
-        is_in_bounds: the bounds select them.
-        is_recent: they were written by the full survey's ``recent_xid`` or later.
-        unsequenced: how many lack a ``txid`` or a ``seq``.
+        is_published: whether the rows pass the publication's row filter.
+        is_in_bounds: whether the rows are in the range that the caller asked for.
+        is_recent: whether the rows' ``xmin`` is at least the ``recent_xid`` that was
+            passed to :func:`groups_query`.
+        unsequenced: how many rows lack a ``txid`` or a ``seq``.
         oldest_s: a lower bound on their creation times; Unix time, 0 if unknown.
         first_txid: the lowest ``txid``; 0 if unknown.
         first_ctid: the lowest physical address, if our role may read ``ctid``.
-        last_ctid: the highest one.
-        first_time: the lowest value of the time column; None if a row has none.
-        last_xid: the newest transaction that wrote one of them. Full surveys only.
-        latest: their latest creation time, as text. Full surveys only.
-        restored_seq: the highest ``seq`` of a row whose ``txid`` is newer than the row.
-        may_have_copies: a row's ``txid`` may be copied. Full surveys only.
+        last_ctid: the highest physical address.
+        first_time: the lowest value of the time column; None if any value is NULL.
+        last_xid: the newest transaction that wrote one of the rows.
+        latest: the latest creation time, as text.
+        restored_seq: the highest ``seq`` of a row restored from another cluster. Such a
+            row is recognized by a ``txid`` that is higher than its ``xmin``.
+        may_have_copies: whether a row may have been inserted with another row's
+            ``txid``.
 
     """
 
@@ -104,9 +110,10 @@ class Group(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class TableSummary:
-    """Statistics of one table's rows, with a :class:`Group` for each category of row.
+    """Statistics of one outbox table, as a :class:`Group` for each category of row.
 
-    Rows that are not selected for reading are included only in a :class:`FullSurvey`.
+    Normally the groups cover only the rows that are selected for publishing. Within a
+    :class:`FullSurvey`, they cover the whole table.
     """
 
     table: OutboxTable
@@ -148,7 +155,7 @@ class TableSummary:
 
     @property
     def left_out(self) -> LeftOut:
-        """Upper limits on the xid and time of the rows outside the requested bounds.
+        """An xid and a time that no row outside the requested bounds is newer than.
 
         Rows that the publication's row filter excludes do not count.
         """
@@ -166,7 +173,10 @@ class TableSummary:
 
     @property
     def is_interleaved(self) -> bool:
-        """Whether an unselected row follows or ties with a selected one, by ``seq``."""
+        """Whether any unselected row has a ``seq`` as high as some selected row's.
+
+        For example, this is true if rows 5 and 7 are selected but row 6 is not.
+        """
         first = _numbers(group.first_seq for group in self.selected)
         others = _numbers(
             group.last_seq for group in self.groups if not group.is_selected
@@ -175,10 +185,11 @@ class TableSummary:
 
     @property
     def first_recent_seq(self) -> int:
-        """The lowest ``seq`` written by transaction ``recent_xid`` or a later one.
+        """The lowest ``seq`` among the recently written rows.
 
-        ``recent_xid`` was given when the table was scanned. If there is no such row,
-        this is the highest ``seq`` plus one.
+        A row is recent if its ``xmin`` is at least the ``recent_xid`` that was passed
+        to :func:`groups_query`. If no row is recent, the result is the table's highest
+        ``seq`` plus one.
         """
         recent = _numbers(group.first_seq for group in self.groups if group.is_recent)
         last = max(_numbers(group.last_seq for group in self.groups), default=0)
@@ -186,18 +197,26 @@ class TableSummary:
 
 
 class Survey(NamedTuple):
-    """A summary of the selected rows, valid only in the snapshot that produced it.
+    """A summary of the outbox rows that are selected for publishing.
+
+    The summary is valid only in the Postgres snapshot in which it was computed.
 
     Attributes:
-        oldest_ms: a lower bound on their insert times; Unix time, 0 if unknown.
-        disorder: why ``txid`` and ``seq`` cannot order them; empty if they can.
-        ambiguities: a message for each bounding time column whose zone is unknown.
-        first_xid: a lower bound on their ``txid``; 0 if unknown.
-        extents: see :class:`cdc.table.snapshot.query.Selection`.
+        oldest_ms: a Unix time before which no selected row was inserted; 0 if unknown.
+        disorder: why ``txid`` and ``seq`` do not give the order of the rows; empty if
+            they give it.
+        ambiguities: a warning for each time column whose time zone is unknown. The list
+            is empty unless the rows are selected by time.
+        first_xid: a lower bound on the rows' ``txid``; 0 if unknown.
+        extents: for each table oid, an SQL condition that lets Postgres find the
+            selected rows without a full scan.
         restored_seq: rows up to this ``seq`` are known to come from another cluster.
-        restarted: the tables whose ``seq`` has restarted within these rows.
-        may_have_copies: false if no row of any table can have a copied ``txid``.
-        has_unsequenced: one cause of ``disorder`` is rows without ``txid`` and ``seq``.
+        restarted: the tables whose ``seq`` sequence was restarted between two of the
+            selected rows.
+        may_have_copies: whether some row, selected or not, may have been inserted with
+            another row's ``txid``.
+        has_unsequenced: whether ``disorder`` reports rows that lack ``txid`` or
+            ``seq``.
 
     """
 
@@ -234,10 +253,10 @@ class Survey(NamedTuple):
 
 
 class FullSurvey(NamedTuple):
-    """Statistics of the rows selected for reading, and of the whole tables.
+    """Statistics of whole outbox tables, including rows not selected for publishing.
 
-    ``survey`` describes the rows of ``selection``. ``tables``, keyed by oid, also
-    describes the other rows.
+    ``selection`` says which rows are selected, and ``survey`` summarizes only those
+    rows. ``tables`` maps each table's oid to a summary of all its rows.
     """
 
     survey: Survey
@@ -246,7 +265,11 @@ class FullSurvey(NamedTuple):
 
     @property
     def left_out(self) -> dict[int, LeftOut]:
-        """Upper limits on the xid and time of rows outside the bounds, by table oid."""
+        """For each table oid, an xid and a time that no omitted row is newer than.
+
+        A row is omitted if it is outside the requested bounds and is not known to be
+        published.
+        """
         found = {oid: summary.left_out for oid, summary in self.tables.items()}
         bounds = self.selection.bounds
         # These tables' unselected rows above the horizon are published, not left out.
@@ -259,11 +282,11 @@ class FullSurvey(NamedTuple):
 def groups_query(
     table: OutboxTable, selection: Selection, recent_xid: int | None
 ) -> sql.Composed:
-    """Return the aggregate query that summarizes a table, one :class:`Group` per row.
+    """Return a query that summarizes a table; each result row is a :class:`Group`.
 
-    With ``recent_xid`` it scans the whole table, and groups the rows from that xid on
-    separately. Otherwise only the selected rows are read, for which an index may
-    suffice.
+    If ``recent_xid`` is None, the query reads only the selected rows, and may use an
+    index. Otherwise it scans the whole table, and makes separate groups of the rows
+    written by transaction ``recent_xid`` or later.
     """
     oldest_s: sql.Composable = sql.SQL("0")
     first_time: sql.Composable = _NULL

@@ -33,17 +33,18 @@ _POSITION: Final = len("EEEE-LLLLLLLLLLLLLLLL-SSSSSSSS")
 
 
 class PublishingId(NamedTuple):
-    """The number by which a stream deduplicates an event, and its publisher.
+    """The id by which a RabbitMQ stream recognizes a duplicate event.
 
-    The broker drops a message whose number is not above its publisher's last one.
+    The broker drops a message unless its number is higher than the last number from the
+    same named publisher. An event's ``cdc.position`` is too large for that number. So
+    the low bits become the number, and the high bits choose the publisher.
 
     Attributes:
-        part: the position's epoch and the high bits of its LSN, which do not fit in
-            ``number``. Each part has its own named publisher.
-        number: made of the low bits of the LSN and the event's index in its
-            transaction, so it increases within a part. Commits are at least 40 bytes of
-            WAL apart, which leaves distinct numbers for 160 million events per
-            transaction.
+        part: identifies the publisher. It consists of the position's first field (the
+            epoch) and the high bits of the LSN.
+        number: the low bits of the LSN, combined with the event's index in its
+            transaction. Commits are at least 40 bytes of WAL apart, which leaves
+            distinct numbers for 160 million events per transaction.
 
     """
 

@@ -56,7 +56,10 @@ _IN_ORDER: Final = "SELECT * FROM polled ORDER BY max_seq, txid"
 
 
 class Transaction(NamedTuple):
-    """A transaction of a large poll; ``oids`` lists its tables, separated by commas."""
+    """A summary of the outbox rows that one transaction wrote.
+
+    ``oids`` holds the oids of the tables that it wrote to, separated by commas.
+    """
 
     txid: int
     events: int
@@ -87,10 +90,10 @@ class Order:
     ) -> tuple[int, int]:
         """Count the rows that committed between two snapshots; prepare to read them.
 
-        Returns the number of rows and the highest ``seq`` among them. The same scan
-        collects the transactions that wrote the rows, in place of any collected
-        earlier. :meth:`fetch` then returns those transactions in order, starting with
-        the first.
+        Returns the number of rows and the highest ``seq`` among them.
+
+        The same scan lists the transactions that wrote the rows. Call :meth:`fetch` to
+        read that list from its start. Only the list of the latest count is kept.
         """
         selection = *tables, prev, now
         if selection == self._unread and await self.has_same_partitions():
@@ -144,7 +147,11 @@ class _Sorter:
         self._inserting: deque[Future[None]] = deque()
 
     async def add(self, parts: Sequence[Part]) -> None:
-        """Start inserting ``parts`` in the background, while the caller reads more."""
+        """Start inserting transaction summaries into SQLite, in the background.
+
+        The caller can read more from Postgres meanwhile. This waits only if too many
+        inserts are pending.
+        """
         self._inserting.append(self._thread.submit(self._insert, parts))
         if len(self._inserting) > _PENDING_STEPS:
             await _result(self._inserting.popleft())

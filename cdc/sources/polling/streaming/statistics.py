@@ -83,7 +83,7 @@ class DeletionWatch:
     """Detects rows that were deleted before a poll saw them.
 
     Attributes:
-        rows: the loss that is known so far, if any.
+        rows: how many such rows were detected, and when; None if no row was lost.
 
     """
 
@@ -96,9 +96,10 @@ class DeletionWatch:
     async def resume(
         cls, state: PollState, position: Position, newest: Poll, reading: WriteCounters
     ) -> Self:
-        """Create the watch from the insert and row counts saved in ``position``.
+        """Resume detecting deleted rows, from the counts saved in ``position``.
 
-        If it has no usable counts, start from Postgres's current counters, ``reading``.
+        If ``position`` has no usable counts, counting starts anew from ``reading``,
+        which holds Postgres's current counters.
         """
         tally = position.polling.tally
         if tally is None or not 0 <= newest.end - tally.number < TIMELINE_STEP // 2:
@@ -111,9 +112,11 @@ class DeletionWatch:
         self._polled += poll.events
 
     def note_copies(self, rows: int) -> None:
-        """Note how many rows were inserted with an earlier transaction's ``txid``.
+        """Count the rows that have a copied ``txid`` as if they had been polled.
 
-        No poll selects those rows, so they would otherwise seem to be deleted unread.
+        ``INSERT ... SELECT *`` can give a new row the ``txid`` of an old transaction.
+        Postgres counts the insert but no poll selects the row, so the row would look
+        lost. ``rows`` is how many such rows the outbox has now.
         """
         self._tally = with_copies(self._tally, rows)
 
@@ -122,10 +125,13 @@ class DeletionWatch:
         return self._tallied(reading, newest)[1] > 0
 
     def compare(self, reading: WriteCounters, newest: Poll) -> bool:
-        """Return True if further rows were deleted unread, and record that loss.
+        """Check for rows deleted before a poll saw them; return True for a new loss.
 
-        The sign is that Postgres has counted more committed inserts than rows were
-        polled. ``reading``, its counters, must have been taken before the latest poll.
+        Such rows show up as committed inserts that Postgres has counted but the relay
+        has not polled. Their number is added to ``self.rows``.
+
+        ``reading`` holds Postgres's counters. They must have been read before the
+        latest poll, or rows inserted after that poll could look lost.
         """
         self._tally, lost = self._tallied(reading, newest)
         self._polled = 0
@@ -148,11 +154,14 @@ class DeletionWatch:
 
 
 async def _count_rows(state: PollState) -> int:
-    """Count the outbox rows, up to a limit, when the detection of lost rows starts.
+    """Count the rows that are already in the outbox, up to a limit.
 
-    Postgres's statistics may report their inserts late, which would look like rows
-    deleted unread. Rows that predate the ``txid`` column count too, as they may be only
-    seconds old.
+    When the detection of deleted rows starts, these rows are treated as polled.
+    Postgres's statistics may report their inserts late, and an insert without a polled
+    row would look like a loss.
+
+    Rows that predate the ``txid`` column are counted too, because the column may have
+    been added only seconds ago.
     """
     rows = sql.SQL(" UNION ALL ").join(
         sql.SQL("SELECT FROM {}").format(table.source) for table in state.outbox.tables

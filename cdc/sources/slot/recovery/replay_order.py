@@ -111,8 +111,11 @@ async def _note_newest_rows(
 ) -> set[str]:
     """Find the newest xid among the rows to be replayed, for each key and topic.
 
-    The xids are stored in ``known``. On entry, that holds the rows that the slot has
-    yet to deliver; those are ignored. Returns the topics for which an xid was stored.
+    ``known`` is both input and output. The caller fills it with the rows that the slot
+    has yet to deliver, and this function ignores those rows. The xids that are found
+    are stored in ``known`` under ``("newest", key)``.
+
+    Returns the topics for which an xid was stored.
     """
     topics = set()
     ranges = set().union(*gaps.values())

@@ -46,10 +46,11 @@ def limit_buffer(descriptor: int, size_bytes: int, *, within_s: float) -> None:
 
 
 def set_wake_threshold(descriptor: int, size_bytes: int) -> None:
-    """Have a socket count as readable only once it holds this many bytes.
+    """Set ``SO_RCVLOWAT``, so that a socket wakes its reader only at ``size_bytes``.
 
-    Only Linux still returns fewer bytes to a non-blocking read, so this does nothing
-    elsewhere. Unix sockets ignore it.
+    A non-blocking read must still be able to return fewer bytes. Only Linux allows
+    that, so this function does nothing on other systems. Unix sockets ignore the
+    option.
     """
     if sys.platform == "linux":
         with _borrowed(descriptor) as sock:

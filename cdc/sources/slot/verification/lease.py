@@ -102,8 +102,10 @@ class Lease(SlotState, LeaderLease):
         Raises:
             SourceMismatch: the server disagrees with the stored position.
             SlotBusy: another consumer is streaming from the slot and advancing it.
-            FirstStart: no position is stored, and the slot needs a first snapshot.
-            RequirementMissing: likewise, but the slot already exists.
+            FirstStart: no position is stored, and the relay is configured to publish
+                the existing rows first.
+            RequirementMissing: the existing rows are to be published first, but the
+                slot already exists.
 
         """
         known, server = self.position(), self.server
@@ -141,11 +143,11 @@ class Lease(SlotState, LeaderLease):
         return known is not None and known.identity.server_started_us != started_us
 
     def unverified(self, position: Position) -> Position:
-        """Return ``position`` with the previously stored start time of the server.
+        """Return ``position`` with the server start time reset to the stored value.
 
-        Storing the current start time would record that the server was merely
-        restarted, and not restored from a backup. That must wait until the stream has
-        confirmed it.
+        A changed start time means that Postgres was either restarted or restored from a
+        backup. Only reading the stream can rule out a restore. Keeping the old start
+        time until then makes the next run repeat the check if this run crashes.
         """
         proven_us = (self.position() or position).identity.server_started_us
         return position.with_identity(server_started_us=proven_us)
@@ -167,7 +169,8 @@ class Lease(SlotState, LeaderLease):
     def has_new_tables(self, first: Position, tables: Collection[int]) -> bool:
         """Return whether any of ``tables`` is not yet listed in the stored position.
 
-        If no position is stored, ``first`` is used instead.
+        If no position is stored yet, the tables are looked up in ``first``, the
+        position with which the relay is about to start.
         """
         covered = (self.position() or first).coverage.covered
         return not {coverage.table for coverage in covered}.issuperset(tables)
@@ -185,9 +188,10 @@ class Lease(SlotState, LeaderLease):
     async def begin(
         self, position: Position, tables: Mapping[TableName, int]
     ) -> Position:
-        """Store and return the leader's first position, once streaming has started.
+        """Store and return the position from which this leader starts.
 
-        Until then, the slot and its position may belong to another consumer.
+        Call this only after streaming has started. Before that, another consumer may
+        still be using the slot.
 
         Raises SlotBusy if the slot has moved since the lock was acquired.
         """
@@ -227,10 +231,13 @@ async def lead(
 
     Opens and closes the position store. Waits up to ``wait_s`` for the lock.
 
-    A restarted or promoted server may be a copy of one on which the relay still runs,
-    so this also waits for signs of such a relay. ``has_run`` skips that wait: the
-    process has already been the leader or a standby, and has merely followed a
-    failover.
+    A server that seems restarted or promoted may really be a copy, and the relay may
+    still be running on the original. The lock cannot exclude that relay. So on such a
+    server, this function watches the stored position for a while, and raises NameTaken
+    if another relay writes it.
+
+    Pass ``has_run`` to skip that check if this process was already the leader or a
+    standby, and has merely reconnected after a failover.
 
     Raises:
         SlotBusy: a relay with this name is running; the message says where.
