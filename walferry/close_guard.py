@@ -69,9 +69,10 @@ class PendingRow:
 def run_after_pending_rows(
     connection: Any, steps: Steps[Any], *, autocommit: bool
 ) -> Any:
-    """Run ``steps``, first flushing an ``AsyncSession`` with unwritten outbox rows.
+    """Run the queries in ``steps``, and return their result.
 
-    Returns their result, or a coroutine for it if the connection is asynchronous.
+    If ``connection`` is a SQLAlchemy ``AsyncSession`` with unflushed outbox rows, it is
+    flushed first. For any asynchronous connection, the result must be awaited.
     """
     session = resolved(connection)
     if not hasattr(session, "sync_session"):
@@ -86,7 +87,7 @@ def run_after_pending_rows(
 
 
 class _Guard:
-    """Replaces a connection's ``close``, to report uncommitted outbox rows it loses."""
+    """Wraps a connection's ``close()``, to report outbox rows left uncommitted."""
 
     def __init__(self, connection: Any) -> None:
         # A reference cycle would keep a dropped session's connection out of the pool.
@@ -132,9 +133,12 @@ class _Guard:
     async def would_lose_rows(self, connection: Any) -> bool:
         """Return whether closing would discard uncommitted outbox rows by mistake.
 
-        If the transaction also wrote to other tables, closing counts as an intended
-        rollback. The exception is a session that has committed before, because the
-        outbox rows may belong to that earlier commit.
+        A transaction that wrote only outbox rows suggests a forgotten commit. If it
+        also wrote to other tables, closing counts as an intended rollback.
+
+        Writes to other tables are ignored if the SQLAlchemy session has committed
+        before. The application may have meant the outbox rows to be part of that
+        earlier commit.
         """
         # A failed transaction or a lost connection has already raised to the caller.
         with suppress(Exception):
@@ -221,9 +225,9 @@ def watch_request() -> Iterator[None]:
 def _leave_psycopg2_scope(connection: Any, guard: _Guard) -> None:
     """Check a psycopg2 connection for uncommitted outbox rows as ``tasks_in()`` ends.
 
-    If it has some, it is checked again when the web request ends; outside a request, a
-    warning is logged. The check cannot wait for ``close``, which cannot be replaced on
-    psycopg2's C type.
+    Other drivers are checked in ``close()``, but psycopg2's C type does not allow that
+    method to be replaced. If rows are at risk, the connection is checked again when the
+    web request ends. Outside a request, a warning is logged instead.
     """
     is_at_risk = complete(connection, guard.would_lose_rows(connection))
     guard.tables.clear()

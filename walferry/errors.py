@@ -12,7 +12,11 @@ class NoTransaction(UsageError):
 
 
 class NoTransactionWarning(UserWarning):
-    """Only a test's own transaction keeps this call from raising NoTransaction."""
+    """Only a test's own transaction keeps this call from raising NoTransaction.
+
+    Django's ``TestCase`` wraps each test in a transaction. Production code has no such
+    wrapper, so the same call needs ``transaction.atomic()`` there.
+    """
 
 
 class TransientError(Exception):
@@ -32,4 +36,8 @@ class VersionMissing(RuntimeError):
 
 
 class TopicReplaced(RuntimeError):
-    """A partition no longer contains the record that was last applied from it."""
+    """A partition no longer contains the record that was last applied from it.
+
+    The inbox stores the offset and event id of the last Kafka record that the consumer
+    processed. Finding a different record there suggests that the topic was recreated.
+    """

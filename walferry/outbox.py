@@ -184,7 +184,8 @@ def cancel(
 
     Args:
         connection: as for :func:`emit`. Await the call if it is asynchronous.
-        name: the event's name, the id of an event without one, or a task's id.
+        name: the ``name`` that was passed to :func:`emit`. For an unnamed event or a
+            task, pass its id.
         table: the schema-qualified outbox table.
         autocommit: allow the call outside a transaction.
 
@@ -208,10 +209,11 @@ def checked_row(
     headers: Mapping[str, object] | None,
     event_id: UUID | str | None,
 ) -> tuple[OutboxRow, bytes | None]:
-    """Validate the arguments of ``emit()``; return ``(row, bytes payload or None)``.
+    """Validate the arguments of ``emit()``, and return ``(row, raw)``.
 
-    A bytes payload is left out of the row, because how it is stored depends on the type
-    of the payload column.
+    If the payload is bytes, it is returned as ``raw`` and left out of the row. How
+    bytes are stored depends on the payload column's type, which is not known yet. For
+    any other payload, ``raw`` is None.
     """
     if is_serialized(payload):
         warn(
@@ -268,7 +270,10 @@ def insert_event(
 
 
 def json_payload_sql(table: str) -> Steps[str]:
-    """Return the SQL that converts JSON text in ``$5`` for the payload column."""
+    """Return the SQL expression that converts JSON text to the payload column's type.
+
+    The expression reads the text from query parameter ``$5``.
+    """
     name = quoted(table)
     if (yield Query(_HAS_DOMAINS, (name,), is_cached=True)) == [(False,)]:
         return _COLUMN_TYPE.format(table=name)
@@ -282,8 +287,9 @@ def columns_for(
 ) -> Steps[dict[str, str]]:
     """Return the columns of an INSERT, each with the SQL for its value.
 
-    Debezium's table has no headers column. Trace headers, which the caller did not ask
-    for, are omitted there.
+    A table may lack the headers column, as Debezium's outbox table does. For such a
+    table, ``needs_headers`` causes a UsageError. Without ``needs_headers``, the
+    automatically added tracing headers are silently dropped.
     """
     name, columns = quoted(table), _COLUMNS | {"payload": payload}
     if sets_headers and (yield Query(_HAS_HEADERS, (name,), is_cached=True)):
@@ -338,9 +344,12 @@ def insert(
 def create_table(table: str = TABLE) -> str:
     """Return the statement that creates the outbox table, as ``cdc init`` does.
 
-    It is a single statement, so that drivers can prepare it. It does not index an
-    existing table, which would block writers. The index avoids Postgres' default name
-    if it can, because a later migration of the application may use that.
+    The SQL is a single statement, so that drivers can prepare it.
+
+    A new table gets an index on ``created_at``. An existing table is left alone,
+    because building an index would block writers. Where possible, the index gets a
+    custom name, since a later migration of the application may need Postgres' default
+    name.
     """
     return _script("outbox.sql", table=quoted(table))
 

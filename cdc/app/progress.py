@@ -119,6 +119,6 @@ class RecentProgress:
         self._samples.append(Sample(self._clock(), rate, latency_s, waits_s))
 
     def samples(self) -> list[tuple[float, Sample]]:
-        """Return how long ago each sample was taken, and the sample; oldest first."""
+        """Return an ``(age in seconds, sample)`` pair per measurement, oldest first."""
         now = self._clock()
         return [(now - sample.at_s, sample) for sample in self._samples]

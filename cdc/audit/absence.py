@@ -26,10 +26,10 @@ class Absent(NamedTuple):
     """An outbox event for which the sink has no record.
 
     Attributes:
-        xid: the transaction that inserted its row; None if that cannot be told, so that
-            any record of its key may be a later one.
-        time_ms: a lower bound on its commit time; 0 if unknown.
-        column_ms: the value of its timestamp column, if one is mapped.
+        xid: the transaction that inserted the event's row; None if unknown. Without an
+            xid, any record with the same key may be newer than the event.
+        time_ms: a lower bound on the row's commit time; 0 if unknown.
+        column_ms: the value of the row's timestamp column, if such a column is mapped.
 
     """
 
@@ -40,7 +40,11 @@ class Absent(NamedTuple):
 
 
 class LastOfKey(NamedTuple):
-    """A key's last record in a partition. ``xid`` is None for a replayed record."""
+    """The last record with a given key in one partition.
+
+    ``xid`` is the Postgres transaction that wrote the event. It is None if the event
+    was replayed from the outbox table.
+    """
 
     xid: int | None
     time_ms: int
@@ -49,9 +53,9 @@ class LastOfKey(NamedTuple):
 class Explanation(NamedTuple):
     """Why the sink has no record of an event.
 
-    ``is_in_doubt`` means that the row was last written too recently for retention or
-    compaction to explain the absence. If that write was an UPDATE of an old row, the
-    verdict holds. If it was the INSERT, the event is lost.
+    ``is_in_doubt`` means that the verdict assumes the row's last write to be an UPDATE
+    of an old row. If that write was in fact the INSERT, the event is too recent to have
+    expired or been compacted, and so it is lost.
     """
 
     verdict: Verdict
@@ -75,10 +79,10 @@ class Retention:
     skew_ms: int = 0
 
     def explain(self, event: Absent, lasts: Collection[LastOfKey] | None) -> Verdict:
-        """Return whether an event without a record is compacted, expired or missing.
+        """Classify an event that the sink lacks as compacted, expired or missing.
 
-        ``lasts`` holds the last record of the event's key in each partition. It is None
-        if the event has no key.
+        ``lasts`` holds each partition's last record with the event's key. Pass None if
+        the event has no key.
         """
         if lasts is not None and self.may_be_compacted(event, lasts):
             return Verdict.COMPACTED
@@ -91,12 +95,14 @@ class Retention:
         xid: int,
         earliest_ms: Callable[[int], int],
     ) -> Explanation:
-        """Explain an absent event whose row transaction ``xid`` may have updated.
+        """Classify an event that the sink lacks, when its row may have been updated.
 
-        The row's time may be that of the UPDATE, so the INSERT may be much older. The
-        event is judged for both extremes: inserted by ``xid``, and inserted as early as
-        ``earliest_ms`` allows for its original transaction. The result is in doubt if
-        only the earlier time explains the missing record.
+        Transaction ``xid`` last wrote the row. If that write was an UPDATE, the event
+        may be much older than the row's time suggests.
+
+        The row's time is tried first. If neither retention nor compaction explains the
+        absence, the earliest possible insert time is tried, using ``earliest_ms``. A
+        verdict that needs this earlier time is marked as in doubt.
         """
         own = None if event.xid == xid else event.xid
         newest = self.explain(event._replace(xid=own or xid), lasts)
@@ -162,11 +168,11 @@ class Retention:
 
 
 class Timeline:
-    """Estimates the commit time of a row without a timestamp from its xid.
+    """Estimates commit times from xids, for rows that have no timestamp.
 
-    ``marks`` are pairs of a transaction id and a time before which neither that
-    transaction nor a later one had committed. ``newest`` is a 64-bit transaction id at
-    or above all others, used to resolve wraparound.
+    ``marks`` holds ``(xid, time)`` pairs. For example, a mark for xid 100 at noon means
+    that no transaction from 100 on committed before noon. ``newest`` is a 64-bit xid at
+    or above all others, and is used to resolve wraparound.
     """
 
     def __init__(self, marks: Iterable[tuple[int, int]], newest: int) -> None:
@@ -176,6 +182,6 @@ class Timeline:
         self._times = [0, *accumulate((at for _, at in ordered), max)]
 
     def earliest_ms(self, xid: int) -> int:
-        """Return a time before which a transaction had not committed; 0 if unknown."""
+        """Return a lower bound on a transaction's commit time; 0 if unknown."""
         full = xids.full_at_or_before(xid, self._newest)
         return self._times[bisect_right(self._xids, full)]

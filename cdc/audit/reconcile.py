@@ -224,7 +224,7 @@ class Reconciliation:
         self._on_progress("comparing", self._report.rows, self._report.rows)
 
     def _explain(self, row: Row) -> Verdict:
-        """Classify a published row without a record: compacted, expired or missing."""
+        """Classify a row whose event the sink lacks: compacted, expired or missing."""
         return self._explanation(row).verdict
 
     def _note_unchecked(self, spots: BlindSpots, verdict: Verdict, row: Row) -> None:

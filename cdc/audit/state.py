@@ -52,9 +52,10 @@ SELECT {xid}, {digest} FROM {rows}
 
 
 class SentinelRow(NamedTuple):
-    """An outbox row whose presence shows that Postgres was not restored to before it.
+    """An outbox row that is remembered in order to detect a restore from backup.
 
-    It is identified by the transaction that wrote it and a digest of its values.
+    If the row still exists later, Postgres was not restored to a time before the row
+    was written. The row is identified by its xid and a digest of its values.
     """
 
     xid: int
@@ -63,15 +64,16 @@ class SentinelRow(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AuditState:
-    """Where the next incremental audit starts; saved by an audit without findings.
+    """Where the next incremental audit starts. Only a clean audit saves this state.
 
     Attributes:
         relay: the relay's name.
-        history: changes when the relay moves to another server, timeline or source.
-        horizon: every row below this transaction id is audited.
+        history: a token that changes when the relay moves to another server, timeline
+            or source.
+        horizon: every row with an xid below this value has been audited.
         server_started_us: the server's start time; None in a file from release 0.2.0.
-        anchor: the newest row below the horizon, which shows after a restart that the
-            server was not restored to an earlier point; None if there was no such row.
+        anchor: the newest row below ``horizon``, if any. Finding this row after a
+            Postgres restart shows that the server was not restored to an earlier point.
 
     """
 

@@ -73,11 +73,12 @@ def move(
 def _values(table: DelayedTable, age_column: str) -> dict[str, sql.Composable]:
     """Return the SQL value for each outbox column when a delayed row is moved there.
 
-    Columns that are left out get the outbox's defaults.
+    ``txid``, ``seq`` and ``age_column`` are omitted if the outbox has defaults for
+    them. With an old ``txid``, polling would miss the row. With an old creation time,
+    retention could delete the row at once.
 
-    A copied creation time would let retention delete the row at once, and polling
-    would miss a copied ``txid``. A column that the outbox lacks is kept, so that the
-    move fails instead of dropping its values.
+    The result also includes columns that exist only in the delayed table. Such a column
+    makes the move fail, so that its values are not silently lost.
     """
     values: dict[str, sql.Composable] = {
         name: sql.Identifier(name) for name in table.columns
@@ -108,7 +109,10 @@ def seconds_until_due(tables: Sequence[DelayedTable]) -> bytes:
 
 
 def due_rows(table: DelayedTable, limit: int) -> bytes:
-    """Return SQL for ``due_name`` and ``due_seq`` of the next due rows to move."""
+    """Return SQL that lists the delayed rows to move into the outbox next.
+
+    Each row is identified by its ``due_name`` and ``due_seq`` columns.
+    """
     return statement(
         "SELECT due_name, due_seq FROM {} WHERE due_error IS NULL AND due_at <= now()"
         " ORDER BY due_at, due_seq LIMIT {}",
@@ -118,9 +122,10 @@ def due_rows(table: DelayedTable, limit: int) -> bytes:
 
 
 def failed_rows(table: DelayedTable, after_seq: int, limit: int) -> bytes:
-    """Return SQL for the delayed rows after ``after_seq`` that the outbox rejected.
+    """Return SQL that lists the due rows whose move into the outbox has failed.
 
-    It selects ``due_name`` and ``due_seq``.
+    Each row is identified by its ``due_name`` and ``due_seq`` columns. Only rows with a
+    ``due_seq`` above ``after_seq`` are listed.
     """
     return statement(
         "SELECT due_name, due_seq FROM {} WHERE due_error IS NOT NULL"

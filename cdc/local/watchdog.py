@@ -23,7 +23,11 @@ _EXIT_TIMEOUT_S = 5.0
 
 
 def still_registered(lines: Iterable[str]) -> tuple[dict[int, int], list[str]]:
-    """Read the parent's lines; return the processes and folders still registered."""
+    """Return the processes and folders that the parent process has left behind.
+
+    ``lines`` holds the parent's messages, such as ``start PID SIGNAL`` and ``end PID``.
+    In the result, each pid maps to the signal that stops the process.
+    """
     processes: dict[int, int] = {}
     folders: list[str] = []
     for line in lines:

@@ -156,10 +156,10 @@ class RowMapper:
     def event(
         self, values: Sequence[Value], headers: TransactionHeaders, ordinal: int
     ) -> Event:
-        """Build the event for a transaction's outbox row number ``ordinal``, from 0.
+        """Build the event for an outbox row; raise MappingError if the row is invalid.
 
-        Whether it is the last row is not known yet; :func:`mark_last` adds that later.
-        Raises MappingError if the row cannot be mapped.
+        ``ordinal`` is the row's index among its transaction's outbox rows, from 0. A
+        transaction's last event is not known yet, so :func:`mark_last` marks it later.
         """
         # TransactionHeaders.of(), inlined to save a call per event.
         _, prefix, xid, committed, timestamp_ms = headers
@@ -219,7 +219,7 @@ class RowMapper:
         )
 
     def type_of(self, values: Sequence[Value]) -> bytes | None:
-        """Return the type of an unmappable row; None if it has none."""
+        """Return the event type, if any, of a row that could not become an event."""
         value = self._pick((*values, None))[2]
         return value if isinstance(value, bytes) else None
 
@@ -282,9 +282,10 @@ class RowMapper:
         return picked
 
     def _length(self, event_id: Value, key: Value, *others: Value) -> int:
-        """Return the total size of a row's values when one is NULL or was not streamed.
+        """Return the total size of a row's values, counting NULL as zero bytes.
 
-        Raises MappingError if the missing value is required.
+        Raises MappingError if the id is NULL, if both key and payload are NULL, or if
+        Postgres left a value out of the stream.
         """
         if not isinstance(event_id, bytes):
             raise InvalidRowValue(
@@ -326,7 +327,8 @@ class RowMapper:
 class TransactionHeaders(NamedTuple):
     """The headers shared by all events of a transaction.
 
-    ``position`` is the prefix of their ``cdc.position``, without the ordinal.
+    ``position`` is the shared start of the ``cdc.position`` header. Each event appends
+    its own index within the transaction.
     """
 
     transaction: Begin

@@ -66,7 +66,10 @@ def any_name(name: str) -> str | None:
 
 
 def escaped(prefix: str) -> str:
-    """Percent-encode ``/`` and ``%`` in a topic's prefix, since ``/`` ends it."""
+    """Percent-encode ``/`` and ``%`` in the first half of ``prefix/topic``.
+
+    An unescaped slash would be mistaken for the end of the prefix.
+    """
     return prefix.replace("%", "%25").replace(SEPARATOR, "%2F")
 
 
@@ -75,10 +78,12 @@ class Template:
     """Text with column placeholders: ``orders.{tenant}``.
 
     Attributes:
-        text: as the user wrote it.
-        parts: pairs of literal text and the following field name, or None.
+        text: the template as the user wrote it.
+        parts: the template split into ``(literal text, placeholder name)`` pairs. The
+            name is None if no placeholder follows the text.
         rule: the sink's naming rule, for a topic template.
-        prefix_parts: the number of parts before the separator.
+        prefix_parts: in a template of the form ``prefix/topic``, how many of ``parts``
+            belong to the prefix; otherwise 0.
 
     """
 
@@ -106,7 +111,7 @@ class Template:
         return cls(text, tuple((literal, name) for literal, name, _, _ in parsed), rule)
 
     def prefixed(self, prefix: Template) -> Template:
-        """Return the template of ``prefix/topic``."""
+        """Return this template with ``prefix`` and a slash in front of it."""
         parts = tuple((escaped(literal), name) for literal, name in prefix.parts)
         return replace(
             self,
@@ -155,19 +160,20 @@ def constant_topics(template: Template, tables: Iterable[TableName]) -> list[str
 
 
 class RowTemplate:
-    """A topic template bound to one table layout.
+    """A topic template whose placeholders are resolved to one table's column indexes.
 
     Args:
         template: the topic template, with the table's name already substituted.
         place: returns a column's index in the row.
-        prebuilt_rejection: why the sink rejects prebuilt messages, if it does.
+        prebuilt_rejection: the error text for a row that holds a ready-made broker
+            message, such as a Celery task. It is empty if the sink accepts such rows.
 
     Attributes:
         constant: the topic, if it is legal and references no column.
         places: the indexes of the referenced columns, in order.
-        place: the index of the only such column; -1 for none or several.
-        topics: a cache of validated topics, keyed by that column's value, or by the
-            tuple of values if there are several.
+        place: the column's index if exactly one column is referenced; otherwise -1.
+        topics: a cache of validated topics. The key is the referenced column's value,
+            or a tuple of values if the template references several columns.
 
     """
 

@@ -15,18 +15,20 @@ an aggregate's events in order across several routing keys.
 
 
 def by_topic(topic: str, _headers: object) -> str:
-    """Return the topic, which is the default scope within which a key is ordered."""
+    """Return ``topic``: by default, a key's events are ordered only within a topic."""
     return topic
 
 
 class Keys:
     """A set of event keys, used to find the events that must stay in order.
 
-    Each key is stored with its scope, usually the topic. A key whose scope is unknown
-    matches every scope.
+    Events with the same key are ordered only within a scope, which is usually their
+    topic. Each key is therefore stored with its scope. A key whose scope is unknown
+    matches that key in every scope.
 
     Args:
-        are_ordered: False if the events of a key are independent; the set stays empty.
+        are_ordered: False if events with the same key may be reordered. In that case
+            the set stays empty.
 
     """
 
@@ -38,15 +40,14 @@ class Keys:
         return bool(self._topics)
 
     def add(self, head: ParkedHead) -> None:
-        """Add an event's key, if it has one."""
+        """Add an event's key to the set; do nothing for an event without a key."""
         if head.key is not None and self._are_ordered:
             self._topics.setdefault(head.key, set()).add(head.topic)
 
     def has(self, head: ParkedHead) -> bool:
-        """Return whether the set has an event's key, in the event's scope (topic).
+        """Return whether an event with the same key and topic has been added.
 
-        If so, the event must stay in order with one that was added. An unknown scope
-        matches every scope.
+        Two such events must stay in order. An unknown topic matches every topic.
         """
         if head.key not in self._topics:
             return False
@@ -55,17 +56,18 @@ class Keys:
 
 
 class RetrySchedule:
-    """Hands out the events that are due for a retry, in order within each key.
+    """Ensures that parked events with the same key are retried in stream order.
 
-    The parking store's log may have them in another order: after a crash, an event can
-    be parked later than events that follow it in the stream.
+    The caller reads the log of parked events, and calls :meth:`take` for each entry.
+    That log may be out of order: after a crash, an event can be parked later than the
+    events that follow it in the stream.
 
     Args:
-        due: events by position. Each is removed when the log reaches it.
+        due: the events to retry, by position. :meth:`take` removes them from this dict.
 
     Attributes:
-        late: events that appear in the log before an earlier event of their key. They
-            need another pass.
+        late: events that were passed over because an older event with the same key had
+            not been taken yet. They need another pass over the log.
 
     """
 
@@ -77,7 +79,11 @@ class RetrySchedule:
         self.late: dict[str, ParkedHead] = {}
 
     def take(self, position: str) -> ParkedHead | None:
-        """Return an event if it is due and next in line for its key; else None."""
+        """Return the parked event at ``position`` if it may be retried now.
+
+        Returns None if the event is not due, or must wait for an older event with the
+        same key.
+        """
         head = self._due.pop(position, None)
         if head is None:
             return None
@@ -92,14 +98,15 @@ class RetrySchedule:
 class ParkedHead(NamedTuple):
     """The facts about a parked event that decide which other events it blocks.
 
-    The relay keeps these in memory for every parked event. Equal ones share an
-    instance.
+    The relay keeps these facts in memory for every parked event. Events with equal
+    facts share one instance.
 
     Attributes:
-        topic: the scope in which the sink orders the event; None for a row that could
-            not be mapped.
-        key: None for an event that is not ordered.
-        is_behind: it is parked only because an earlier event with its key is.
+        topic: the topic, or other scope, within which the sink orders the key's events.
+            It is None if the row could not be mapped to an event.
+        key: the event's key; None if the event need not stay in order.
+        is_behind: the event was parked only to keep it behind an earlier parked event
+            with the same key.
 
     """
 

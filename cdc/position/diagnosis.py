@@ -39,7 +39,7 @@ class Step(enum.StrEnum):
 
     @property
     def effect(self) -> str:
-        """What the step does, for an operator."""
+        """A description of what the step does, to show to an operator."""
         return _EFFECTS[self]
 
 
@@ -57,18 +57,18 @@ class RecoveryDiagnosis:
     """What is known about a relay that may need recovery.
 
     Attributes:
-        cause: why it cannot continue; None if it can.
+        cause: why the relay cannot continue; None if nothing is wrong.
         is_same_history: the server has the WAL that the relay has read.
-        polls: it reads the outbox by polling.
-        has_slot: its slot exists and can be read.
-        slot_has_all: that slot has every event that is not published yet.
+        polls: the relay reads the outbox by polling.
+        has_slot: the relay's slot exists and can be read.
+        slot_has_all: the slot has every event that is not published yet.
         deletes_rows: the application seems to delete outbox rows, so the slot may have
             events that the table lacks.
         is_promoted: a standby was promoted since the relay last streamed.
-        is_repeated: the relay has already recovered from this by itself, and it would
-            happen again.
-        has_unproven: the outbox has rows that the relay has passed without proof that
-            they were published.
+        is_repeated: the relay has already recovered from the same problem by itself,
+            and the problem would recur after another recovery.
+        has_unproven: the relay has moved past some outbox rows, but cannot prove that
+            those rows were published.
 
     """
 
@@ -107,12 +107,13 @@ def steps_for(found: RecoveryDiagnosis, *, skips: bool = False) -> tuple[Step, .
 def needs_operator(found: RecoveryDiagnosis) -> bool:
     """Return whether an operator must decide, despite ``CDC_ON_SLOT_LOSS=resnapshot``.
 
-    The relay recovers by itself only if its slot is lost, the server has the same WAL
-    history, the loss is not a recurring one, and a resnapshot is the only step.
+    The relay recovers by itself only from a lost slot, and only if a resnapshot is
+    enough. The server must have the same WAL history as before, and the loss must not
+    be a recurring one.
 
-    A slot that is ahead of the relay does not count as lost, because it may be another
-    consumer's. The exception is after a promotion, when a failover manager has created
-    it in place of the lost slot.
+    A slot that is ahead of the relay may belong to another consumer, so it normally
+    needs an operator. After a promotion, however, such a slot is taken to be a failover
+    manager's replacement for the lost slot.
     """
     is_lost = found.cause in (
         MismatchCause.DROPPED,

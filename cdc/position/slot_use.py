@@ -35,9 +35,9 @@ class SlotPlace:
     def can_resume(self, position: Position) -> bool:
         """Return whether the relay that stored ``position`` could use this slot.
 
-        The database's name must match as well as its oid. Renaming a database changes
-        the default relay name, and the position stored under the old name must not be
-        mistaken for that of another relay.
+        Databases are compared by name as well as by oid. Renaming a database changes
+        the default relay name, which leaves a position behind under the old name. By
+        oid alone, that position would look like a second relay using this slot.
         """
         known = position.identity
         return (
@@ -49,11 +49,11 @@ class SlotPlace:
         )
 
     def is_ahead_of(self, position: Position) -> bool:
-        """Return whether the slot is ahead of where the position's relay left it.
+        """Return whether something other than the relay has advanced this slot.
 
-        A relay never confirms its slot beyond its stored LSN, though an unfinished
-        recovery may have recreated the slot at a later one. If the slot is past both,
-        something else has moved it.
+        ``position`` is the relay's stored position. The relay never confirms its slot
+        beyond the stored LSN. However, an unfinished recovery may have recreated the
+        slot at a later LSN, so the slot is compared with the higher of the two LSNs.
         """
         unfinished = position.recovery.unfinished
         end = max(position.end_lsn, unfinished.slot_at if unfinished else 0)
@@ -72,7 +72,10 @@ class OutboxTable(NamedTuple):
 
 
 class PublishedTables(NamedTuple):
-    """A publication; ``is_open_ended`` if it covers all tables or whole schemas."""
+    """A publication and the tables that it lists.
+
+    ``is_open_ended`` is True if the publication covers all tables or whole schemas.
+    """
 
     name: str
     listed: Sequence[int]
@@ -104,13 +107,15 @@ class SlotUse:
     tables: Sequence[OutboxTable] = ()
 
     def unserved(self) -> list[OutboxTable]:
-        """Return the outbox tables of other services that may depend on this slot.
+        """Return other services' outbox tables that no other slot seems to stream.
 
-        These are the tables that no other slot seems to stream.
+        Those services may depend on this slot.
 
-        A slot is assumed to read the publication of the same name. Each remaining slot
-        with our plugin can account for one more publication (with wal2json, one more
-        table). If there are enough slots for all, the result is empty.
+        The catalog does not say which slot reads which publication, so this is a guess.
+        A slot that is named like a publication is assumed to read that publication.
+        Every further slot with our plugin is assumed to read one of the remaining
+        publications, or one table under wal2json. If there are enough such slots to
+        cover what remains, the result is empty.
         """
         theirs = [table for table in self.tables if not table.is_ours]
         names = {slot.name for slot in self.other_slots}
@@ -140,14 +145,14 @@ class SlotUse:
         return [table for table in theirs if table.oid in needed]
 
     def foreign_because(self, *, streams_other_tables: bool = False) -> str:
-        """Return why the slot may be another consumer's; empty if nothing suggests it.
+        """Return a reason to suspect that the slot belongs to another consumer.
 
-        ``streams_other_tables`` means that a relay is streaming from the slot right
-        now, and reads none of our tables.
+        Returns an empty string if there is no such reason. ``streams_other_tables``
+        means that a relay is streaming from the slot now, but reads none of our tables.
 
-        If the slot has been read before, pending events from :meth:`unserved` tables
-        are evidence too. They are not checked here, because that requires decoding the
-        WAL.
+        One sign is not checked here, because it requires decoding the WAL: a slot that
+        has been read before may hold pending events of other services' tables. See
+        :meth:`unserved` for those tables.
         """
         slot, ours = self.slot, [table for table in self.tables if table.is_ours]
         by_name = {publication.name: publication for publication in self.publications}

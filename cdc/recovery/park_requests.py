@@ -46,8 +46,8 @@ class ParkRequests:
     async def poll(self) -> bool:
         """Return whether an operator has asked this recovery to park the failing rows.
 
-        Each new request is answered in the parking store, where the command waits. Once
-        True, the result stays True.
+        The operator's command writes its request to the parking store, and waits for a
+        reply. This method writes that reply. Once True, the result stays True.
         """
         if time.monotonic() - self._polled_at >= REQUEST_POLL_S:
             with suppress(CdcError):  # most recoveries need no parking store

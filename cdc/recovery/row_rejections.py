@@ -22,8 +22,9 @@ if TYPE_CHECKING:
 class RowRejections:
     """Handles the rows that a ``Sender``, such as the HTTP sink, rejects in a recovery.
 
-    It is the sender's ``RejectionHandler`` during a ``with`` block. A rejection only
-    marks the row, which is parked or skipped once the rest of its chunk is delivered.
+    Inside a ``with`` block, this object is the sender's ``RejectionHandler``. A
+    recovery sends rows in chunks. A rejected row is only marked at first, and is parked
+    or skipped once the rest of its chunk is delivered.
     """
 
     def __init__(self, sender: Sender, triage: Triage) -> None:
@@ -56,7 +57,7 @@ class RowRejections:
             del self._rows[id(row.event)]
 
     async def park_waiting_if_asked(self) -> None:
-        """Park the rows that keep failing, if an operator has asked for that."""
+        """On an operator's request, park the rows that the sender keeps retrying."""
         if self._sender.troubles and await self._requests.poll():
             self._triage.park_from_now_on()
             self._sender.reject_waiting()
@@ -67,16 +68,20 @@ class RowRejections:
         return self._triage.settings.policy != "stop"
 
     def reject(self, event: Event, reason: str) -> None:
-        """Mark a row as rejected; if it is to be parked, block its key."""
+        """Mark an event's row as rejected.
+
+        If the row will be parked and key order must be kept, later events with the same
+        key are held back.
+        """
         triage, (row, number) = self._triage, self._rows[id(event)]
         row.reason = reason
         if triage.parks(row) and triage.settings.parks_key and event.key is not None:
             self._blocked_after[triage.head(row)] = number
 
     def withhold(self, event: Event) -> bool:
-        """Hold an event back if an earlier one with its key is parked.
+        """Hold an event back if an earlier event with the same key is parked.
 
-        Returns True if the sender must not send it.
+        Returns True if the event is held back, and so must not be sent.
         """
         if not self._blocked_after:
             return False
@@ -88,8 +93,8 @@ class RowRejections:
         return is_blocked
 
     async def flush(self) -> None:
-        """Do nothing, because rejected rows need not be durable yet.
+        """Do nothing, because rejections need not be durable yet.
 
-        They are recorded with their chunk, and a recovery stores its position only
-        after the last chunk.
+        A recovery sends rows in chunks, and saves the rejections after each chunk. The
+        relay's position is stored only after the last chunk.
         """

@@ -77,7 +77,10 @@ def _because(stop: LastStop, cause: str, process: str) -> LastStop:
 
 
 def summarized(stop: LastStop | None) -> LastStop | None:
-    """Shorten the record of the last stop, since every position write repeats it."""
+    """Return a shortened description of why the relay last stopped.
+
+    The description is stored again with every position, so it should be small.
+    """
     if stop is None:
         return None
     short = stop.because(stop.cause[:_SUMMARY_LIMIT], stop.process[:_SUMMARY_LIMIT])
@@ -87,11 +90,11 @@ def summarized(stop: LastStop | None) -> LastStop | None:
 
 
 async def claim_term(positions: PositionStore, position: Position) -> None:
-    """Store a position with a new leader's term, to fence earlier leaders.
+    """Store a new leader's position, to fence earlier leaders.
 
-    The term is a counter that the caller has incremented; the highest one wins. The
-    position keeps its timestamp, if it has one, because that marks the start of a
-    possible outage.
+    ``position.term`` counts the leaders, and the position with the highest term wins.
+    The caller must already have incremented the term. An existing ``stored_at_ms`` is
+    left unchanged, because that time marks the start of a possible outage.
     """
     at_ms = position.stored_at_ms or time.time_ns() // 1_000_000
     document = replace(position, stored_at_ms=at_ms).document()

@@ -11,12 +11,12 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RetryPolicy:
-    """The supervisor's time limits, in seconds.
+    """How long the relay waits and retries after a failure. Times are in seconds.
 
     Attributes:
-        startup_timeout_s: for the first successful connection. Later outages are
-            retried indefinitely.
-        slot_wait_s: for a slot that is in use; 0 means no limit.
+        startup_timeout_s: how long to try to make the first connection. Later outages
+            are retried indefinitely.
+        slot_wait_s: how long to wait for a slot that is in use; 0 means no limit.
         backoff_initial_s: the first delay after a failure.
         backoff_max_s: the longest delay.
         parks: when an operator is needed, stay up and report "not ready" instead of
@@ -36,8 +36,8 @@ def delays(
 ) -> Iterator[float]:
     """Yield exponential backoff delays with jitter.
 
-    ``chance`` returns a number in [0, 1). Each delay is between half and all of its
-    step, so that many relays do not reconnect at the same moment.
+    Each delay is scaled by a random factor between 0.5 and 1, so that many relays do
+    not reconnect at the same moment. ``chance`` returns a random number in [0, 1).
     """
     step = initial_s
     while True:

@@ -98,13 +98,15 @@ class Retention:
     """The retention settings.
 
     Attributes:
-        keep_s: rows younger than this stay; seconds.
-        age_column: holds the time from which a row's age is counted.
-        time_zone: the zone of that column, if its type has none; empty if unknown.
-        id_columns: the first of these that a table has holds the event id.
+        keep_s: rows younger than this many seconds are kept.
+        age_column: the column with the time from which a row's age is counted.
+        time_zone: the time zone of ``age_column``, if its type has no time zone; empty
+            if unknown.
+        id_columns: candidate names for the event id column. The first name that exists
+            in a table is used.
         batch_rows: how many rows are deleted in one transaction.
-        publication: rows that this publication filters out are kept; empty for a plugin
-            without one.
+        publication: rows that this publication filters out are kept. The name is empty
+            if the output plugin uses no publication.
 
     """
 
@@ -271,10 +273,10 @@ class _TablePruner:
     ) -> list[tuple[Partition, Route | None]]:
         """Decide whether to query each partition directly or through its root table.
 
-        Each partition is paired with None for direct access, or with a Route if the
-        role lacks privileges on it: a new partition inherits no grants, but those on
-        the root apply to all its rows. An empty partition that would need a Route is
-        omitted. Raises PermissionDenied if neither way is allowed.
+        A new partition inherits no grants, but its rows can be reached with the grants
+        on the root table. A partition that the role may prune directly is paired with
+        None. Any other partition is paired with a Route through the root, or omitted if
+        it is empty. Raises PermissionDenied if neither way is allowed.
         """
         routes: list[tuple[Partition, Route | None]] = []
         for partition in partitions:

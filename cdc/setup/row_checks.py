@@ -41,12 +41,13 @@ class RowChecks:
 
     Args:
         settings: the relay's settings.
-        position: None if the relay has never run, in which case every row counts as
-            representative of future ones.
+        position: the relay's stored position; None if the relay has never run. Without
+            a position, any invalid sampled row is taken as a sign that future rows will
+            be invalid too.
         max_event_bytes: the sink's size limit.
 
     Attributes:
-        rows: the sample, once :meth:`run` has returned.
+        rows: the sampled rows, once :meth:`run` has returned.
 
     """
 
@@ -170,11 +171,11 @@ class RowChecks:
         return row.problem and f"event {row.event_id}: {row.problem}"
 
     def _is_ahead(self, row: SampledRow) -> bool:
-        """Return whether the relay has yet to reach an invalid row, and stop there.
+        """Return whether this invalid row is still ahead of the relay.
 
-        Getting past an invalid row takes a restart, and every start records the
-        server's next xid (xmax) in the relay's checkpoint. So a row whose xid is at or
-        above every recorded xmax is still to come.
+        An invalid row stops the relay, so getting past the row takes a restart. Every
+        start saves the server's next xid in the stored position. If the row's xid is at
+        or above all saved xids, the relay cannot have passed the row yet.
         """
         position = self._position
         if position is None:

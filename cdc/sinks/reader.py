@@ -64,10 +64,11 @@ class Retained(NamedTuple):
 
 
 class PartitionStart(NamedTuple):
-    """The start of a partition: whether records were deleted, and what is left.
+    """Describes the oldest end of a partition.
 
-    ``first_ms`` is the timestamp of its oldest remaining event; None if there is none
-    or it was not looked up.
+    ``is_truncated`` is True if records were deleted from the start. ``first_ms`` is the
+    timestamp of the oldest remaining event. It is None if no event remains, or if the
+    timestamp was not looked up.
     """
 
     is_truncated: bool
@@ -78,11 +79,11 @@ class Cleanup(NamedTuple):
     """What retention and compaction may have removed from a topic, in detail.
 
     Attributes:
-        partitions: in the order of their numbers.
+        partitions: where each partition now starts, indexed by partition number.
         partition_of: maps a partition key and a partition count to a partition.
         expiry_limit_ms: the topic's retention settings cannot have removed a record
             with a later timestamp than this.
-        may_compact: a record may be removed once its key has a later one.
+        may_compact: whether a record may be removed once a later record has its key.
         tombstone_limit_ms: compaction cannot have removed a tombstone with a later
             timestamp than this.
 
@@ -114,13 +115,14 @@ class RecordReader(ABC):
     ) -> AsyncGenerator[list[Record], None]:
         """Yield records up to the topic's current end, in chunks of bounded size.
 
-        Each partition is in offset order. Duplicates are included, parked events are
-        not, and another producer's open transaction hides nothing.
+        Each partition's records come in offset order. Duplicates are included, but
+        parked events are not. Reading continues past another producer's open
+        transaction.
 
         Args:
             topic: a topic that does not exist yields nothing.
             since_ms: Unix time; older records may be omitted.
-            partition: read only this one; None reads all.
+            partition: the only partition to read; None reads all partitions.
 
         """
 

@@ -171,9 +171,9 @@ def has_failover_slots(connection: Connection) -> bool:
 async def failover_flag(connection: Connection, *, wanted: bool | None) -> bool:
     """Return whether a new slot should be created as a failover slot.
 
-    If ``wanted`` is None, it should be on a primary of Postgres 17 or later, unless
-    Patroni copies the slots instead. Raises ServerRefused if ``wanted`` is true on an
-    older server.
+    ``wanted`` is the user's choice, or None for the default. The default is True on a
+    primary of Postgres 17 or later, unless Patroni copies the slots itself. Raises
+    ServerRefused if ``wanted`` is True on an older server.
     """
     if has_failover_slots(connection):
         return (

@@ -105,7 +105,7 @@ def all_causes(found: Diagnosis) -> tuple[Cause, ...]:
 
 
 def describe_risk(found: Diagnosis) -> str:
-    """Say how much WAL a slot retains, how much more it may, and when that runs out."""
+    """Describe a slot's retained WAL, and the space and time left until its limit."""
     if found.slot.is_lost:
         return "the slot is invalidated, retains no WAL and cannot be resumed"
     if found.slot.restart_lsn is None:
@@ -338,7 +338,7 @@ def _is_old(blocker: Blocker) -> bool:
 
 
 def _is_main_cause(reading: Reading, slot: Slot, held: Holder) -> bool:
-    """Whether a transaction is known to account for half of the retained WAL."""
+    """Whether a transaction is known to hold back at least half of the slot's WAL."""
     # The upper bound is close only if the times of the WAL segments went into it.
     is_dated = reading.written and held.blocker.open_s is not None
     size = held.most_bytes if held.least_bytes and is_dated else held.least_bytes

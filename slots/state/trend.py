@@ -68,11 +68,11 @@ class Trend:
     """How a slot has changed over time; None means unknown.
 
     Attributes:
-        growth_bytes_s: the growth of retained WAL over 5 minutes or an hour, whichever
-            is faster; negative if it shrinks.
-        is_still: whether the consumer is absent or confirms nothing, so that the slot
-            grows as fast as WAL is written. A forecast is then possible at once.
-        is_settled: whether the forecast is reliable enough for an alarm.
+        growth_bytes_s: how fast the retained WAL grows; negative if it shrinks. This is
+            the higher of the rates over the last 5 minutes and the last hour.
+        is_still: whether the consumer is absent or confirms nothing. Such a slot grows
+            as fast as the server writes WAL, so its growth can be forecast at once.
+        is_settled: whether the growth forecast is reliable enough for an alarm.
         inactive_s: how long the slot has had no consumer.
         stuck_s: how long the consumer has been lagging without confirming anything.
             A reconnect does not reset it.
@@ -282,13 +282,16 @@ def _keep(samples: deque[Sample], fresh: Sample) -> None:
 
 
 def _growth(samples: deque[Sample], step_s: float = 0.0) -> float | None:
-    """Return the growth in bytes/s over 5 minutes or an hour, whichever is faster.
+    """Return the higher of the 5-minute and one-hour growth rates, in bytes/s.
 
-    Returns None if the samples span too little time. For a slot that is not advancing,
-    pass samples of the server's WAL position: the slot's own samples from before its
-    consumer stopped would understate the growth. An advancing slot releases WAL in
-    steps, so pass ``step_s`` to compare the minima of the first and last ``step_s``
-    seconds.
+    Returns None if the samples span too little time.
+
+    For a stalled slot, pass samples of the server's WAL position. The slot's own
+    samples include the time before the stall, and would understate the growth.
+
+    For an advancing slot, pass ``step_s``, because its retained WAL rises and falls in
+    a sawtooth. The lowest sample of the first ``step_s`` seconds is then compared with
+    the lowest sample of the last ``step_s`` seconds.
     """
     rates = [_rate(samples, window_s, step_s) for window_s in WINDOWS_S]
     known = [rate for rate in rates if rate is not None]

@@ -106,9 +106,10 @@ def read(message: Any) -> Message:  # noqa: PLR0911 - one for each client
 
 
 def _mapping(message: Mapping[Any, Any]) -> Message:
-    """Build a Message from a mapping: a Redis stream entry, or else plain headers.
+    """Build a Message from a mapping that holds a Redis stream entry or plain headers.
 
-    An entry may be in FastStream's wrapper, or be only its fields.
+    A stream entry may be given as FastStream's raw message, or as a dict of the entry's
+    fields.
     """
     match message:
         case {"type": "stream", "data": fields, "message_ids": [entry_id]}:
@@ -251,10 +252,14 @@ def _amqp(
 def _aggregate_scope(routing_key: str, event_type: Any) -> str:
     """Return the routing key without the event type, as a prefix for the message key.
 
-    A failed message holds back later ones with the same prefixed key, so the prefix
+    For example, ``invoice.Paid`` with event type ``Paid`` gives ``"invoice "``.
+
+    A failed message holds back later messages with the same prefixed key. The prefix
     keeps customer 1 from blocking invoice 1. The event type is removed because it
-    varies between the events of one entity. If that part cannot be identified, the
-    prefix is empty: this may hold back too many events, but never reorders them.
+    varies between the events of one entity.
+
+    If it is unclear which part of the routing key is the event type, the prefix is
+    empty. An empty prefix may hold back too many events, but never reorders them.
     """
     if not event_type:
         return ""

@@ -37,10 +37,11 @@ if TYPE_CHECKING:
 class Origin(Enum):
     """Why recovery has selected an outbox row.
 
-    This hints whether the row's ``txid`` column names the inserting transaction, or was
-    copied from an older row, as by ``INSERT ... SELECT *``.
+    The reason hints at whether the row's ``txid`` column can be trusted. The column
+    normally names the inserting transaction, but ``INSERT ... SELECT *`` copies the
+    value from an older row.
 
-    A gap is a range of xids whose rows the relay may have missed.
+    In the members below, a gap is a range of xids whose rows the relay may have missed.
     """
 
     UNPOLLED = auto()
@@ -69,24 +70,25 @@ _PASSED: Final = Origin.UNPOLLED, Origin.GAP_OF_COPIES, Origin.REWRITTEN
 
 
 class Comparison(NamedTuple):
-    """Evidence of whether an outbox row is newer than its key's last topic record.
+    """Evidence of whether an outbox row is newer than a record in the topic.
 
-    It is needed if the row's ``txid`` column may have been copied from an older row.
+    The record is the topic's last one with the row's key. Normally the row's ``txid``
+    column tells which is newer, but that value may have been copied from an older row.
 
     Attributes:
-        has_higher_seq: the row's ``seq`` is higher than that of the record's row; None
-            if they are equal, or the record's row has been deleted.
+        has_higher_seq: the row has a higher ``seq`` than the outbox row that produced
+            the record. It is None if the values are equal, or that other row is gone.
         later_ms: how much later the row's timestamp is than the record's; 0 if that is
             unknown.
         began_earlier: the row's ``xmin`` precedes the record's transaction.
         is_overlapped: the record's transaction may have committed after the row's,
             although the row has the higher ``seq``.
         looks_older: the row's ``seq`` and timestamp both place it before the record.
-        copied_by: the row's ``xmin``, which is the inserting transaction if its
-            ``txid`` was copied.
-        has_successor: the table still has a row with this key and the record's
-            ``txid``, whose ``seq`` is at least this row's. Its id may differ from the
-            record's.
+        copied_by: the row's ``xmin``. If ``txid`` was copied, this is the transaction
+            that really inserted the row.
+        has_successor: the table still has a row with this key from the record's
+            transaction, and that row's ``seq`` is at least this row's. That row need
+            not have the record's event id.
         has_twin: another row has the same key, ``txid`` and ``seq``, so one of the two
             was copied from the other.
 
@@ -106,19 +108,19 @@ class Comparison(NamedTuple):
 class Copies:
     """Compares rows that may have a copied ``txid`` with a compacted topic's records.
 
-    ``INSERT ... SELECT *`` gives a new outbox row the ``txid`` column of an old one, so
-    that it looks older than it is.
+    ``INSERT ... SELECT *`` copies an old outbox row's ``txid`` column into a new row.
+    The new row then looks older than it is.
 
-    Give it the outbox rows first (:meth:`note_row`), and then the records
-    (:meth:`note_last`).
+    First pass the outbox rows to :meth:`note_row`, and then the topic's records to
+    :meth:`note_last`.
 
     Args:
         known: a temporary set on disk, for the rows and records.
         gaps: the xid ranges whose rows may be unpublished.
         horizon: the xid from which a resnapshot selects rows, if any.
-        selects_gaps: whether rows are selected for being in a gap.
-        selects_unpolled: whether rows are selected for lacking a receipt, the proof
-            that a poll has read them.
+        selects_gaps: whether the recovery selects the rows in ``gaps``.
+        selects_unpolled: whether the recovery selects rows that no poll is known to
+            have read.
 
     """
 
@@ -148,17 +150,19 @@ class Copies:
     def note_last(self, topic: str, last: Record | Event, xid: int = 0) -> None:
         """Remember ``last`` as the latest record of its key in a topic.
 
-        ``xid`` is the record's transaction id; 0 unless it came from the live stream.
+        ``xid`` is the Postgres transaction that wrote the event. Pass 0 if the event
+        was replayed from the table rather than streamed.
         """
         if self._index.has_rows:
             record = LastRecord(last.event_id, xid, last.timestamp_ms)
             self._index.add_record(topic, last.key, record)
 
     def may_misplace(self, table: str, event: Event) -> bool:
-        """Return whether it is unclear if this row is newer than its key's records.
+        """Return whether recovery might publish this row out of order for its key.
 
-        Recovery sorts rows by ``txid`` and ``seq``. That order can be wrong if one of
-        the key's rows has a copied ``txid``, or the sequence of ``seq`` was restarted.
+        Recovery sorts rows by their ``txid`` and ``seq`` columns. That order can be
+        wrong if a row with this key has a ``txid`` copied from an older row, or if the
+        Postgres sequence behind ``seq`` was restarted.
         """
         if not self._index.has_rows:
             return False
@@ -166,11 +170,13 @@ class Copies:
         return row is not None and self._is_in_doubt(row, event)
 
     def compare(self, table: str, event: Event, xid: int) -> Comparison | None:
-        """Collect evidence of whether a row is newer than its key's last topic record.
+        """Collect evidence of whether an outbox row is newer than a topic record.
 
-        ``xid`` is the row's ``txid`` column. Returns None if that cannot have been
-        copied from an older row, if the key has no record, or if its last record has
-        this row's id.
+        The record is the topic's last one with the row's key. ``xid`` is the value of
+        the row's ``txid`` column.
+
+        Returns None if ``xid`` cannot have been copied from an older row. Also returns
+        None if the key has no record, or if the record has this row's event id.
         """
         index = self._index
         row = index.has_rows and index.possible_copy(table, event.event_id, xid)

@@ -39,7 +39,11 @@ _ZERO_UUID: Final = "00000000-0000-0000-0000-000000000000"
 def check_columns(
     report: Report, router: Router, tables: Sequence[Table], converters: dict[str, str]
 ) -> None:
-    """Reject columns that Debezium encodes differently, and set Connect schemas."""
+    """Reject columns that Debezium would encode differently from the relay.
+
+    If the connector embeds Kafka Connect schemas in its JSON, also add the settings
+    that make the relay embed the same schemas.
+    """
     if not tables or not {"ID", "KEY", "PAYLOAD"} <= router.columns.keys():
         return
     _require(report, router.option_of("ID"), tables, router.columns["ID"], _VERBATIM)
@@ -95,11 +99,13 @@ def _require(
 
 
 def _set_schema(report: Report, side: str, schemas: set[str]) -> None:
-    """Add the setting with the Kafka Connect schema of keys or values (``side``).
+    """Add the setting that holds the Kafka Connect schema of record keys or values.
 
-    The relay cannot derive the schema, since the WAL has no column nullability or
-    defaults. ``schemas`` has each table's schema; the import is rejected if they differ
-    or one is unknown (empty).
+    ``side`` is "key" or "value". The relay needs the setting because the WAL has no
+    column nullability or defaults.
+
+    ``schemas`` has each table's schema, with an empty string for an unknown schema. The
+    connector's configuration is rejected unless all tables have the same, known schema.
     """
     option, setting = f"{side} schema", f"CDC_RECORD__{side.upper()}_SCHEMA"
     if len(schemas) > 1:

@@ -18,10 +18,10 @@ _IS_VERSION: Final = re.compile(r"[vV]\d+a?").fullmatch
 
 
 def encoded_keys(secrets: str) -> list[str]:
-    """Return the base64 part of each secret in a list.
+    """Return the base64 part of each comma- or space-separated secret.
 
-    Supabase writes a secret as ``v1,whsec_...``. The version is valid base64, and must
-    not become a key that everybody knows.
+    Supabase writes a secret as ``v1,whsec_...``. The ``v1`` is dropped. Otherwise it
+    would be decoded as a separate secret, giving a signing key that everybody knows.
     """
     words = secrets.replace(",", " ").split()
     return [word.removeprefix("whsec_") for word in words if not _IS_VERSION(word)]

@@ -26,11 +26,12 @@ if TYPE_CHECKING:
 
 
 class Sender:
-    """Sends events to topics that are ready for them.
+    """Packs events into Kafka record batches, and submits them to the producer.
 
     Attributes:
         once: prevents duplicates across restarts; None under at-least-once delivery.
-        lock: hold it around :meth:`send`, so that calls do not interleave.
+        lock: callers must hold this lock around :meth:`send`, so that calls do not
+            interleave.
 
     """
 

@@ -57,7 +57,10 @@ def named_exchange(route: str) -> str | None:
 
 
 def described(route: str) -> str:
-    """Describe an ``exchange/routing key``, or a bare routing key, for a message."""
+    """Describe a destination in words, for a log line or an error.
+
+    For example, ``shop/paid`` becomes "routing key 'paid' of exchange 'shop'".
+    """
     exchange, routing_key = parts_of(route, "")
     if exchange:
         return f"routing key '{routing_key}' of exchange '{exchange}'"

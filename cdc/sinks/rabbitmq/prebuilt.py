@@ -78,10 +78,11 @@ def prebuilt_message(event: Event) -> PrebuiltMessage:
 
 
 def _restore(headers: Any, typed: Any) -> None:
-    """Restore the header values that JSON cannot represent exactly.
+    """Restore the bytes, timestamps and decimals in ``headers``, in place.
 
-    These are bytes, timestamps and decimals. ``typed`` has a ``[path, type, value]``
-    for each, and the AMQP encoding of that value is put at that path in ``headers``.
+    JSON cannot represent these values exactly, so ``typed`` lists them separately as
+    ``[path, type, value]``. Each value is encoded for AMQP, and replaces the item at
+    ``path`` in ``headers``.
     """
     try:
         for (*parents, last), kind, exact in typed:

@@ -203,11 +203,12 @@ class RabbitmqSink(BrokerSink):
             )
 
     def _accepted_form(self, event: Event) -> Event:
-        """Return the event, without its row's headers if the broker has rejected it.
+        """Return the event to send, with fewer headers if RabbitMQ rejected it before.
 
-        Headers are dropped only if the relay detected their column by itself. If a
-        rejected event has no such headers, or is rejected again without them, this
-        raises RecordRefused.
+        A rejected event is retried without the headers from its row's headers column.
+        This applies only if that column was auto-detected rather than configured.
+        Raises RecordRefused if there are no such headers to drop, or if the retry was
+        rejected too.
         """
         reference = reference_of(event.headers)
         if reference in self._stripped:

@@ -20,14 +20,14 @@ class Keys(NamedTuple):
     Attributes:
         streams: a set of the streams that the relay has appended to.
         tasks: a set of the topics that carry Celery tasks, and so are not streams.
-        sent: a list with the digests of the most recent tasks, which cannot be read
-            back from their queues.
-        deleted: a set of the streams that a command such as ``cdc replay`` found
-            deleted, until the relay reports them.
-        barrier: a key with an expiry that is written before each ``WAIT`` or
-            ``WAITAOF``, so that they cover all earlier writes.
-        last: a hash with the token of the last complete append, by the relay and by
-            a command that runs beside it.
+        sent: a list with the digests of the most recent tasks. The tasks themselves
+            cannot be read back from their queues.
+        deleted: a set of the streams that a command such as ``cdc replay`` found to be
+            deleted. A stream stays in the set until the relay reports the deletion.
+        barrier: an expiring key that is written before each ``WAIT`` or ``WAITAOF``.
+            This write makes the command wait for all earlier writes too.
+        last: a hash with the random id of the last append request that completed. The
+            relay has one field, and a command that runs beside the relay has another.
 
     """
 
@@ -44,9 +44,10 @@ def keys_of(relay: str) -> Keys:
 
 
 def state_key(relay: str, state_id: str) -> str:
-    """Return the key of the hash that holds a relay's progress.
+    """Return the key of the Redis hash that holds a relay's progress.
 
-    Relays of different Postgres servers may have the same name, hence the id.
+    ``state_id`` tells apart relays that have the same name but read different Postgres
+    servers.
     """
     return f"{_PREFIX}{relay}:state:{state_id}"
 

@@ -39,7 +39,10 @@ if TYPE_CHECKING:
 async def findings(
     state: PollState, backlog: Backlog, active: Sequence[Finding] = ()
 ) -> list[Finding]:
-    """Return the alarms for a backlog, and for a slot that was left behind."""
+    """Return the alarms about a polling relay's backlog of unpublished events.
+
+    Also warn if the relay still has a replication slot, which polling does not use.
+    """
     waiting = counted(backlog.events, "event is", "events are")
     found = backlog_alarm(state.config, waiting, backlog.age_s, active)
     if await has_slot(state.connection, state.config):

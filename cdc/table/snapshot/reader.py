@@ -219,13 +219,15 @@ class Snapshot:
         piece_bytes: int = PIECE_BYTES,
         survey: Survey | None = None,
     ) -> AsyncGenerator[Piece, None]:
-        """Yield the rows inside the bounds as events, in order, in bounded memory.
+        """Yield the rows within ``bounds`` as event lists of about ``piece_bytes``.
 
-        Tables are read in their configured order, and a piece ends at ``piece_bytes``.
-        If this is closed early, the connection cannot be used again. The events carry
-        ``run_id`` as ``cdc.replay``, and a row that cannot be mapped becomes a
-        :class:`cdc.parking.log.RejectedEvent`. A ``survey`` of the same bounds may
-        allow a shorter scan and a cheaper sort.
+        Events come in order, and tables are read in their configured order. Each event
+        has ``run_id`` in its ``cdc.replay`` header. An invalid row is yielded as a
+        :class:`cdc.parking.log.RejectedEvent`.
+
+        Passing the result of :meth:`survey` for the same bounds may allow a shorter
+        scan and a cheaper sort. Closing the generator early makes the connection
+        unusable.
         """
         selection = await self.select(config, mapping, bounds)
         if survey is not None:
@@ -291,7 +293,10 @@ class Snapshot:
     async def _place(
         self, tables: list[OutboxTable], end: Since | None
     ) -> EventPlace | None:
-        """Find the row named by ``--since`` or ``--until``; None if not an event id."""
+        """Find the row whose event id was given as ``--since`` or ``--until``.
+
+        Returns None if the option is absent, or holds something else, such as a time.
+        """
         if end is None or not isinstance(end.value, EventId):
             return None
         for table in tables:

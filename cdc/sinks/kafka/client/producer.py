@@ -77,21 +77,23 @@ class _Broker:
 
 
 class Producer(KafkaClient):
-    """An idempotent producer. It cannot be restarted once it is discarded.
+    """An idempotent Kafka producer. It cannot be restarted after :meth:`discard`.
 
-    A permanent failure stops it, so that no later batch overtakes the failed one.
+    A permanent failure stops the producer, so that no later batch overtakes the failed
+    batch.
 
     Attributes:
         batches: the unacknowledged record batches.
         before_send: called right before a request is written. If it raises, the
             request's batches fail unsent.
-        error_messages: by partition, why its batch is being retried.
+        error_messages: maps each partition that is being retried to its error.
         log_ends: the last known log end offset of each partition where earlier
-            producers were fenced. If the broker acknowledges a batch at a lower offset,
-            it may have dropped the batch as a duplicate.
+            producers were fenced. An acknowledgement with a lower offset suggests that
+            the broker dropped the batch as a duplicate.
         acknowledged_at: the loop time of the last acknowledgement.
         quota: how the brokers throttle this producer.
-        max_throttle_s: a longer throttle time is cut to this, by reconnecting.
+        max_throttle_s: the longest pause that the producer accepts from a broker. If a
+            broker asks for a longer pause, the producer reconnects to end it early.
 
     """
 
@@ -167,9 +169,11 @@ class Producer(KafkaClient):
     async def submit(self, batch: RecordBatch, answered: Answered) -> None:
         """Queue a batch; ``answered`` is later called with its base offset or error.
 
-        This waits while the partition's queue is full. The caller enforces the timeout
-        by calling :meth:`halt` once the batch is past its :meth:`deadline`; halting
-        also ends that wait. Raises SinkUncertain after :meth:`fail_queued`.
+        Waits while the partition's queue is full. Raises SinkUncertain if
+        :meth:`fail_queued` has been called.
+
+        The caller must enforce the delivery timeout, by calling :meth:`halt` once a
+        batch is past its :meth:`deadline`. Halting also ends the wait for queue space.
         """
         await self.wait_for_room(batch.place)
         if self._is_abandoned:
@@ -184,11 +188,14 @@ class Producer(KafkaClient):
         return self.waits_since(batch) + self.settings.delivery_timeout_s
 
     def waits_since(self, batch: RecordBatch) -> float:
-        """Return the loop time from which a batch's delivery timeout counts.
+        """Return the event loop time from which a batch's delivery timeout counts.
 
-        The timeout starts at submission, and restarts with each acknowledgement in the
-        batch's partition. Unless that partition is being retried, it also restarts
-        after each response of its leader, once the throttle time has passed.
+        The timeout starts when the batch is submitted. Each acknowledgement in the
+        batch's partition restarts the timeout.
+
+        Any response from the partition's leader also restarts the timeout, counting
+        from the end of the response's throttle time. This second rule does not apply
+        while the partition is being retried.
         """
         place = batch.place
         since = max(batch.waits_since, self._progress_at.get(place, -math.inf))

@@ -155,8 +155,8 @@ class ExactlyOnce:
     def has_taken_over(self, topic: Topic) -> bool:
         """Return whether events can be sent to a topic without causing duplicates.
 
-        They can once earlier producers are fenced in all of its partitions, and their
-        latest records have been read.
+        The relay's earlier producers must have been fenced in every partition of the
+        topic. The latest records of those producers must also have been read.
         """
         return self._taken_over.get(topic.name, 0) >= topic.partitions
 
@@ -190,8 +190,8 @@ class ExactlyOnce:
     ) -> dict[str, str]:
         """Fence earlier producers in the ``wanted`` topics, and read what they wrote.
 
-        ``wanted`` maps topic names to partition counts. Returns the reason for each
-        topic that could not be finished.
+        ``wanted`` maps topic names to partition counts. The result maps each topic that
+        could not be fenced or read to the reason.
         """
         try:
             async with asyncio.timeout(limit_s):
@@ -301,10 +301,13 @@ class ExactlyOnce:
     async def _read_back(
         self, starts: dict[TopicPartition, int], compressed: set[str], limit_s: float
     ) -> set[str]:
-        """Read back each partition up to the marker that fenced earlier producers.
+        """Read each partition to find the events that earlier producers have written.
 
-        Finished partitions are removed from ``starts``. Returns the topics that must
-        wait because we may not read them.
+        Reading goes from the offset in ``starts`` to the transaction marker that fenced
+        those producers. Finished partitions are removed from ``starts``.
+
+        If exactly-once delivery is required, returns the topics that lack a Read ACL;
+        their events must wait. Otherwise such topics fall back to at-least-once.
         """
         reading = ReadBack(
             self._producer, self._fence, self.offsets.producer_ids, self._published
@@ -360,11 +363,10 @@ class ExactlyOnce:
         return set()
 
     def accept(self, batch: EventBatch) -> None:
-        """Record that a batch is about to be published.
+        """Note a batch's last Postgres transaction before the batch is published.
 
-        This notes its last Postgres transaction, and whether its events come out of
-        order because they had been set aside (parked). Call it before any of the
-        batch's events is sent or queued.
+        If the batch retries parked events, those events are noted too, because they
+        arrive out of order. Call this before any event of the batch is sent or queued.
         """
         self.offsets.send(batch.events[-1].headers)
         if batch.is_late:
@@ -387,9 +389,10 @@ class ExactlyOnce:
         return self._published.has(event)
 
     async def touch(self) -> NoReturn:
-        """Keep writing transaction markers, so that no broker forgets this producer.
+        """Write transaction markers periodically, so brokers remember this producer.
 
-        A rebuilt replica knows only the producers that still appear in its log.
+        When a partition's replica is rebuilt, the broker learns of producers only from
+        the log. A producer whose records have all expired would be forgotten.
         """
         touched_at = time.monotonic()
         while True:

@@ -30,14 +30,14 @@ class Visibility(NamedTuple):
         return f"{self.xmin}:{self.xmax}:{','.join(map(str, self.running))}"
 
     def including(self, xids: Collection[int]) -> Visibility:
-        """Return a snapshot that also shows these later transactions (32-bit ids)."""
+        """Return a copy of this snapshot in which the 32-bit ``xids`` are visible."""
         ended = {full_at_or_after(xid, self.xmin) for xid in xids}
         xmax = max([self.xmax, *(xid + 1 for xid in ended)])
         running = sorted({*self.running, *range(self.xmax, xmax)} - ended)
         return Visibility(min(running, default=xmax), xmax, tuple(running))
 
     def excluding(self, xids: Collection[int]) -> Visibility:
-        """Return a snapshot that does not show these transactions (64-bit ids)."""
+        """Return a copy of this snapshot in which the 64-bit ``xids`` are invisible."""
         running = sorted({*self.running, *xids})
         return Visibility(min([self.xmin, *running]), self.xmax, tuple(running))
 
@@ -59,18 +59,18 @@ REQUEUED: Final = Visibility(REQUEUED_TXID + 1, REQUEUED_TXID + 1)
 class Poll:
     """The batch of outbox rows that committed between two snapshots.
 
-    It is recorded as one row of the poll table. Events are numbered consecutively
+    Each poll is stored as one row of the poll table. Events are numbered consecutively
     across polls, and these numbers take the place of LSNs.
 
     Attributes:
-        first: the number of its first event.
+        first: the number of the poll's first event.
         events: how many rows are visible in snapshot ``now`` but not in ``prev``.
-        tables: the outbox tables that were counted: their oids by name.
+        tables: maps the name of each polled outbox table to its oid.
         max_seq: the highest ``seq`` in this poll or an earlier one.
         timeline: the server's timeline; 0 if the server hides it.
-        at_us: when it was recorded, in microseconds since 1970.
-        confirmed: events below this number are acknowledged; 0 if no event of this poll
-            is.
+        at_us: when the poll was stored, in microseconds since 1970.
+        confirmed: the sink has acknowledged all events below this number. The value is
+            0 until an event of this poll is acknowledged.
         is_restored: this row of the poll table came from a dump or through logical
             replication, so its transaction ids may be another cluster's.
 
@@ -94,15 +94,19 @@ class Poll:
 
     @property
     def end(self) -> Lsn:
-        """The number after its last event; an empty poll uses up one number."""
+        """The event number just past this poll's last event.
+
+        Events are numbered consecutively across polls. Three events starting at 10 give
+        an end of 13. An empty poll counts as one event.
+        """
         return Lsn(self.first + max(self.events, 1))
 
     @property
     def sample(self) -> TransactionSample:
-        """The poll's snapshot and next event number, for the relay's stored position.
+        """The poll's snapshot and :attr:`end`, in the form that a position stores.
 
-        Once all events below :attr:`end` are acknowledged, every transaction that the
-        snapshot shows is published.
+        Once the sink has acknowledged all events up to the end of this poll, every
+        transaction that is visible in the snapshot has been published.
         """
         return TransactionSample(
             self.now.xmin, self.now.xmax, self.end, self.at_us // 1000, self.now.running
@@ -112,8 +116,9 @@ class Poll:
     def is_settled(self) -> bool:
         """Whether every row polled so far has a txid below this poll's snapshot xmin.
 
-        Retention counts only rows below that xmin as published. If this is False,
-        another poll is needed, even an empty one, before all of them can be pruned.
+        Retention deletes only rows below that xmin. If this property is False, some
+        polled rows may not be deletable until a later poll raises the xmin. An empty
+        poll is enough for that.
         """
         return not self.events or not self.now.running
 

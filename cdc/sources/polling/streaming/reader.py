@@ -111,7 +111,7 @@ Such a cast may give a different text than the type's output function.
 class PollReader:
     """Reads polled outbox rows with COPY.
 
-    It has a connection of its own, so that it can abandon a COPY by closing that.
+    The reader has its own connection, so that it can abandon a COPY by disconnecting.
     """
 
     def __init__(self, target: Target, receipts: ReceiptStore) -> None:
@@ -124,14 +124,17 @@ class PollReader:
     async def rows(
         self, page: Page, done: int, *, is_slow: bool = False
     ) -> AsyncGenerator[Rows, None]:
-        """Yield a page's rows in chunks, skipping the first ``done`` rows of its poll.
+        """Yield the rows of a page, the part of a poll that one query reads, in chunks.
 
-        A page is the part of a poll that one query reads. A hash of each row is
-        committed first, to record that polling has read it.
+        Before reading, a hash of each row is stored in Postgres as proof that polling
+        has seen the row.
 
-        Only whole transactions are skipped, and never the last one, so the caller must
-        drop the remaining duplicates. The server holds a snapshot and table locks until
-        the generator is exhausted or closed. ``is_slow`` lifts the statement timeout.
+        ``done`` is the number of rows at the start of the poll that the caller already
+        has. The query skips only whole transactions, and never the page's last
+        transaction. The caller must therefore drop any rows that it receives again.
+
+        The server holds a snapshot and table locks until the generator is exhausted or
+        closed. ``is_slow`` lifts the statement timeout.
         """
         connection, tables, span = await self._connected(), page.tables, page.span
         if is_slow:

@@ -60,10 +60,11 @@ class PollLease(LeaderLease):
 
     @property
     def history(self) -> str:
-        """A token that changes whenever an event number may come to mean another row.
+        """A token that changes whenever polled events may have been renumbered.
 
-        That can happen after a server restart or failover, or when ``cdc adopt`` has
-        renumbered events because rows were deleted.
+        Polling numbers its events consecutively. The same number may refer to a
+        different row after a server restart or failover, or after ``cdc adopt`` has
+        accounted for deleted rows.
         """
         server, stored = self.state.server, self.state.stored
         start = f"{server.system_id}.{server.timeline}.{server.started_us}"
@@ -97,9 +98,10 @@ class PollLease(LeaderLease):
         return oldest, newest
 
     async def next_position(self) -> tuple[Position, Poll]:
-        """Verify the poll table; return a new leader's position and the newest poll.
+        """Return the position from which a new leader starts, and the newest poll.
 
-        The caller stores the position.
+        The table of recorded polls is verified first. The caller must store the
+        returned position.
         """
         state = self.state
         oldest, last = await self.verify()
@@ -138,7 +140,11 @@ class PollLease(LeaderLease):
         return position, newest
 
     def _with_dropped_tables(self, position: Position, last: Poll) -> Position:
-        """Record a possible loss if an outbox table was replaced and then dropped."""
+        """Add a possible loss to ``position`` if an old outbox table was dropped.
+
+        This applies when a new table has replaced the old one. Unpublished rows that
+        were not copied to the new table are lost.
+        """
         found, names = self.state.comparison, self.state.catalog.names
         if found.change is not Change.REPLACED or all(
             table.oid in names for table in found.tables
@@ -154,7 +160,11 @@ class PollLease(LeaderLease):
         return position.with_losses(deleted_rows=known._replace(until_ms=now_ms))
 
     async def _add_tables(self, last: Poll) -> Poll:
-        """Record a poll for the existing rows of newly configured tables."""
+        """Schedule the existing rows of newly configured tables for publishing.
+
+        This adds a poll that covers those rows to the poll table. Returns the newest
+        poll, which is ``last`` if no table is new.
+        """
         state = self.state
         polled = set(state.outbox.of(last))
         added = [table for table in state.outbox.tables if table not in polled]

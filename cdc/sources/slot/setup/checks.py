@@ -117,7 +117,7 @@ async def check_replication(
 
 
 def _asynchronous(reading: Reading, application: str) -> CheckResult:
-    """Fail if commits could wait for the relay in place of a replica."""
+    """Fail if Postgres could choose the relay as a synchronous standby."""
     name, server = "postgres.synchronous_standby_names", reading.server
     risk = synchronous_risk(server.synchronous_standby_names, application)
     if risk and not server.is_in_recovery:

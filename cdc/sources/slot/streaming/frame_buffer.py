@@ -45,17 +45,20 @@ _SKIMMED_RECORDS: Final = 16
 
 
 class FrameBuffer:
-    """The frames that have been received and not yet passed to the relay.
+    """Buffers replication messages (frames) until the relay takes them.
 
     Args:
         pgconn: a connection in COPY mode.
-        note_keepalive: records a frame that may be a keepalive, and returns it.
+        note_keepalive: called with each frame that may be a keepalive. The callback
+            must return the frame.
 
     Attributes:
-        frames: in the order of arrival.
-        size_bytes: their size on the wire.
-        has_leftover: libpq may hold further frames, which the socket does not report.
-        failure: set from outside to end the stream; :meth:`fill` then raises it.
+        frames: the buffered frames, in order of arrival.
+        size_bytes: the size of those frames on the wire.
+        has_leftover: libpq's own buffer may hold more frames, even if the socket is not
+            readable.
+        failure: an error that the caller sets to end the stream. :meth:`fill` raises
+            this error.
 
     """
 
@@ -89,11 +92,12 @@ class FrameBuffer:
             self._gap_at = len(self.frames)
 
     def skim_keepalives(self) -> bool:
-        """Read past keepalives without parsing them; return True if nothing else came.
+        """Skip the keepalives that request no reply, without parsing them.
 
-        Only the last routine keepalive is kept, for the next :meth:`fill`. On False,
-        which is also the result if nothing came at all, the caller must call
-        :meth:`fill` immediately.
+        The last skipped keepalive is saved for the next :meth:`fill`.
+
+        Returns True if at least one such keepalive arrived, and nothing else. If the
+        result is False, the caller must call :meth:`fill` immediately.
         """
         pgconn, latest = self._pgconn, None
         # OpenSSL returns one record per read, and each keepalive is a record.

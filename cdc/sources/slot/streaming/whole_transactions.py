@@ -112,10 +112,11 @@ class WholeTransactions:
             raise
 
     def _take_parts(self) -> list[Frame]:
-        """Return the queued frames that are ready, and spool the uncommitted ones.
+        """Return the queued frames of committed transactions, and spool the others.
 
-        Stops when a spooled transaction commits. Its Begin is then the last frame
-        returned, and :meth:`_hand_on` supplies the rest.
+        Stops at the commit of a transaction that was spooled. The result then ends with
+        that transaction's Begin frame, and :meth:`_hand_on` returns the transaction's
+        remaining frames.
         """
         ready: list[Frame] = []
         while self._parts and self._due is None:
@@ -163,11 +164,11 @@ class WholeTransactions:
 
     @property
     def failure(self) -> CdcError | None:
-        """Why the stream has ended; None while it runs.
+        """The error that ended the stream; None while the stream runs.
 
-        While earlier frames still wait to be read, a decoding error is reported as
-        StreamLost, which only causes a reconnect. Otherwise the relay would blame the
-        earlier transaction that it is still reading.
+        The relay blames a decoding error on the transaction that it is reading. While
+        earlier frames are still queued, the relay would blame the wrong transaction. In
+        that case the error is reported as StreamLost, which only causes a reconnect.
         """
         failure = self._stream.failure
         if isinstance(failure, DecodingFailed) and (self._parts or self._due):
