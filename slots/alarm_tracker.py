@@ -138,13 +138,15 @@ class Alarms:
     ) -> tuple[Change, ...]:
         """Update the alarms and ``history`` from the slots' state; return the changes.
 
-        ``consumer`` holds the findings that consumers report about themselves, each
-        with its slot name. With ``may_lack``, a named slot that has never been seen
-        does not count as missing. With ``is_recovering``, a lost or missing slot is
-        only a warning, because its consumer is about to replace it.
+        ``consumer`` lists the problems that the slots' consumers have reported, each
+        with its slot name. With ``may_lack``, a watched slot counts as missing only if
+        it was seen before. With ``is_recovering``, a lost or missing slot is only a
+        warning, because its consumer is about to replace it.
 
-        A recreated slot starts a new history. Raised alarms precede cleared ones:
-        losing a slot clears its lag alarm, which must not look like a recovery.
+        If a slot was recreated, its history is reset.
+
+        The result lists raised alarms before cleared alarms. Losing a slot clears its
+        lag alarm, and reporting that first would look like a recovery.
         """
         now = reading.server.at
         self._compare(reading, history)

@@ -162,12 +162,15 @@ def upgrade_statements(connection: Any, tables: Sequence[str] = (TABLE,)) -> Any
     tables' owner. After an interruption, call this again for the remaining ones.
 
     Args:
-        connection: any that ``emit`` accepts; await the call if it is asynchronous.
-        tables: all outbox tables of one relay. Several tables, and the partitions of
-            one, share a sequence that every role may use.
+        connection: any connection that ``emit`` accepts. If the connection is
+            asynchronous, await the result.
+        tables: all outbox tables of one relay. If there are several tables or
+            partitions, one shared sequence fills ``seq`` in all of them. Every role may
+            use that sequence.
 
     Raises:
-        UsageError: a table is missing, or uses one of the names for another column.
+        UsageError: a table is missing, or has an unrelated column named ``txid`` or
+            ``seq``.
 
     """
     return run(connection, _plan(tables), autocommit=True)
@@ -197,8 +200,8 @@ def age_index_migration(
 ) -> list[str]:
     """Return the statements that index the tables' time column, for use in a migration.
 
-    The application's timeouts could abort the build, so the list raises shorter ones to
-    an hour first, and restores them at the end.
+    The session's timeouts could abort the index build. So the first statements raise
+    each timeout to at least an hour, and the last statements restore the old values.
     """
 
     def plan() -> Steps[list[str]]:

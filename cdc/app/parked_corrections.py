@@ -74,7 +74,8 @@ def _is_erased(
 ) -> bool:
     """Return whether the row's payload was set to NULL after its event was parked.
 
-    That is taken for a cleanup, not a correction: a retry would publish a tombstone.
+    Such an update is assumed to be a cleanup, not a correction of the event. Publishing
+    the updated row would produce a tombstone.
     """
     before = [value for name, _, value in members.get("row", ()) if name in payload]
     now = zip(mapper.columns, values, strict=True)

@@ -78,8 +78,10 @@ class Ledger:
     """Holds hashes of an audit's outbox rows and sink records in SQLite.
 
     Attributes:
-        topics: a number for each topic that a row maps to.
-        oldest_ms: by topic, the time of its oldest row; 0 if any row has no time.
+        topics: maps each topic of the outbox rows to the number that represents the
+            topic in SQLite.
+        oldest_ms: maps each topic to the timestamp of its oldest row. The value is 0 if
+            any row of the topic has no timestamp.
 
     """
 
@@ -184,9 +186,10 @@ class Ledger:
         )
 
     def lasts(self, stream: int | None) -> Iterator[LastOfKey]:
-        """Yield a key's last record in each partition that has one.
+        """Yield the xid and timestamp of a key's last record, for each partition.
 
-        ``stream`` is the hash of the topic and the key.
+        ``stream`` is the hash of the topic and the key. Partitions without that key are
+        omitted.
         """
         query = "SELECT xid, time_ms FROM lasts WHERE stream = ?"
         yield from map(LastOfKey._make, self._database.execute(query, [stream]))
@@ -196,7 +199,7 @@ class Ledger:
         return self._database.execute(_XIDS_BY_MINUTE).fetchall()
 
     def newest_ms(self) -> int | None:
-        """Return the time of the newest row that has one."""
+        """Return the latest timestamp of any outbox row, or None if no row is dated."""
         query = "SELECT max(time_ms) FROM outbox"
         newest: int | None = self._database.execute(query).fetchone()[0]
         return newest
@@ -218,8 +221,10 @@ class Ledger:
     def unusual(self) -> Iterator[tuple[list[Row], list[Copy]]]:
         """Yield the outbox rows and sink records of each event id that may be faulty.
 
-        Every other row has exactly one record, which matches it and is in order. This
-        also clears the results of the previous comparison.
+        A row is left out if it has exactly one record, and that record matches the row
+        and is in order.
+
+        This also deletes what :meth:`add_first` and :meth:`add_missing` have stored.
         """
         query = self._database.execute
         query("DELETE FROM firsts")
@@ -241,14 +246,15 @@ class Ledger:
             yield list(group), found
 
     def skews(self) -> tuple[dict[int, int], set[int]]:
-        """Find clock skew and updated tables by comparing row and record times.
+        """Find clock skew and updated rows by comparing row and record timestamps.
 
-        Returns two things: for each topic, the most by which a row's time is ahead of
-        its record's timestamp; and the tables that were updated.
+        An outbox row should be older than its record in the sink. If the row is newer,
+        either the clocks differ or the row was updated after it was published. An
+        update is recognized by the row's xid, which differs from the record's xid. This
+        works even after a crash has reset Postgres's statistics.
 
-        A row that is newer than its record and has another xid was updated, so it is
-        not counted as clock skew. This reveals an update even after a crash has reset
-        Postgres's statistics.
+        Returns the largest clock skew of each topic in milliseconds, and the set of
+        tables with updated rows.
         """
         skews_ms: dict[int, int] = {}
         updated = set()
@@ -272,7 +278,10 @@ class Ledger:
         self._insert("firsts", [(*row, *copy, verdict)])
 
     def firsts(self) -> Iterator[tuple[Row, Copy, str]]:
-        """Yield each event's first record, sorted by key, partition and offset."""
+        """Yield the (row, sink record, verdict) tuples stored by :meth:`add_first`.
+
+        The tuples are grouped by topic and key, then sorted by partition and offset.
+        """
         query = "SELECT * FROM firsts ORDER BY stream, copy_partition, copy_offset"
         for values in self._database.execute(query):
             yield _row(values[:_ROW_WIDTH]), _copy(values[_ROW_WIDTH:-1]), values[-1]

@@ -108,10 +108,12 @@ class EmbeddedRelay:
     def start(self) -> None:
         """Start the relay's thread.
 
-        With ``init=True``, this waits for one attempt to create what the relay needs,
-        and raises if the setup is wrong. The relay waits out a server outage in the
-        background, so that the application can start. The exception is a broker outage
-        during the first setup, which raises unless ``CDC_SNAPSHOT`` is ``outbox``.
+        With ``init=True``, this blocks until the first attempt at ``cdc init`` has
+        ended, and raises if the setup is wrong.
+
+        If a server is down, the relay normally retries in the background, so that the
+        application can start. But if the broker is down during the very first setup,
+        this call raises, unless ``CDC_SNAPSHOT`` is ``outbox``.
         """
         try:
             self._begin().result()
@@ -316,9 +318,10 @@ class _Run(threading.Thread):
     def _may_wait_for(self, exc: CdcError | SlotError) -> bool:
         """Return whether the application may start while the failed setup is retried.
 
-        It may during a Postgres outage. If only the broker is down, the application
-        could write events before the relay is set up. So it may start only if the relay
-        is configured to publish existing rows (``CDC_SNAPSHOT=outbox``).
+        During a Postgres outage the application may start, because it cannot write
+        events. During a broker outage, it could write events before the relay is set
+        up. Starting is then allowed only with ``CDC_SNAPSHOT=outbox``, which makes the
+        relay publish existing rows.
         """
         is_postgres = isinstance(exc, SlotError)
         return exc.retryable and (is_postgres or self._settings.snapshot == "outbox")

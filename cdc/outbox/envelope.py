@@ -33,15 +33,15 @@ class Member(NamedTuple):
 class Envelope:
     """Combines a row's payload and other columns in one value, as Debezium does.
 
-    Each field of that value is a member; the payload is the first.
-
     Args:
-        members: in the order of the output.
+        members: the fields of the value, in output order. The payload comes first.
         value_format: as in ``CDC_RECORD__VALUE_FORMAT``.
-        schema: the Connect schema for ``json_schema``; empty to derive one.
-        route: reads the aggregate type.
-        keeps_nulls: an expanded payload keeps its null members.
-        has_tombstones: a row whose payload reads as None gets a null value.
+        schema: the Kafka Connect schema for the ``json_schema`` format. If empty, the
+            schema is derived from ``members``.
+        route: reads a row's aggregate type, which fills a placeholder in the schema.
+        keeps_nulls: whether the ``json_expanded`` format keeps the payload's null
+            fields.
+        has_tombstones: whether a row without a payload becomes a tombstone.
 
     """
 
@@ -74,7 +74,7 @@ class Envelope:
             self._schema = connect_json.compact_schema(schema).encode()
 
     def read(self, values: Sequence[Value]) -> bytes | None:
-        """Return the record's value for a row."""
+        """Encode a row as a message value, or return None for a tombstone."""
         found = [member.read(values) for member in self._members]
         if self._has_tombstones and found[0] is None:
             return None

@@ -17,14 +17,15 @@ async def load_outcomes(
 ) -> Outcomes:
     """Read which of a relay's events were parked, skipped or discarded.
 
-    This needs no lock, and writes nothing.
+    This needs no lock, and writes nothing. Details are loaded only for the first
+    ``detailed`` parked events.
 
-    The position must have been read first, because a parked or skipped event is
-    recorded before the position passes it. Only the first ``detailed`` parked events
-    get an entry.
+    Read ``position`` before calling this. The relay records a parked or skipped event
+    before it stores a later position, so the result then covers all events up to
+    ``position``.
 
-    Raises OperatorNeeded if the parking store is lost or in a newer format, and
-    SinkDenied if it is needed and cannot be read.
+    Raises OperatorNeeded if the store of parked events is lost or has a newer format.
+    Raises SinkDenied if the store is needed, but access to it is denied.
     """
     async with ParkingStore(sink, relay, detailed=detailed) as store:
         store.verify(position)

@@ -12,15 +12,15 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True)
 class Candidate:
-    """An outbox row as an event, with what recovery has decided about sending it.
+    """An event that a recovery has read from the outbox table, and may publish.
 
     Attributes:
-        xid: the transaction that inserted it.
-        entry: its record in the parking store, if it was parked, skipped or discarded
-            earlier.
-        reason: why it is withheld from the sink; empty if it is not.
-        is_undecided: it might overwrite a newer value in a compacted topic, so it is
-            skipped whatever ``CDC_ON_REFUSED`` says.
+        xid: the transaction that inserted the row.
+        entry: the event's entry in the parking store, if the event was parked, skipped
+            or discarded earlier.
+        reason: why the event must not be sent; empty if it may be sent.
+        is_undecided: whether the event might overwrite a newer value in a compacted
+            topic. Such an event is skipped, regardless of ``CDC_ON_REFUSED``.
 
     """
 

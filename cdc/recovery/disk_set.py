@@ -91,7 +91,10 @@ class DiskSet:
         return count > 0
 
     def put(self, member: Member, note: list[Any]) -> None:
-        """Store a list of JSON values under a member; its count does not change."""
+        """Attach a list of JSON values to a member, replacing any previous list.
+
+        This does not add the member to the set.
+        """
         query = "REPLACE INTO notes VALUES (?, ?)"
         self._database.execute(query, (_digest(member), json.dumps(note)))
 
@@ -108,9 +111,10 @@ def _digest(member: Member) -> bytes:
 
 @contextlib.contextmanager
 def temporary_database(cache_kib: int, needs: str) -> Iterator[sqlite3.Connection]:
-    """Open a database in an unlinked file, which even SIGKILL cannot leak.
+    """Open a temporary SQLite database that leaves no file behind, even on SIGKILL.
 
-    If the disk is full, the block raises RequirementMissing, with ``needs`` as a hint.
+    If the disk is full, the ``with`` block raises RequirementMissing. ``needs``
+    completes the error's hint, "set SQLITE_TMPDIR to ...".
     """
     try:
         with contextlib.closing(sqlite3.connect("")) as database:

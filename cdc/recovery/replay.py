@@ -42,13 +42,17 @@ class ReplayRequest:
     """The rows that ``cdc replay`` was asked to republish.
 
     Attributes:
-        since: a time, an id or an LSN; None from the oldest row on.
-        until: a time or an id; None up to now.
-        key: only events with this key.
-        ids: only these events, even if they were discarded.
-        table: only rows of this outbox table.
-        unproven: instead of these bounds, rows that nothing proves to be published.
-        dry_run: only count.
+        since: the start of the range, as a time, an event id or an LSN. If None, the
+            replay starts at the oldest row.
+        until: the end of the range, as a time or an event id. If None, the replay
+            continues to the newest row.
+        key: limits the replay to events with this key.
+        ids: limits the replay to these events. They are published even if an operator
+            has discarded them.
+        table: limits the replay to this outbox table.
+        unproven: selects the rows that were skipped or may never have been published.
+            It cannot be combined with the filters above.
+        dry_run: counts the rows without publishing them.
 
     """
 
@@ -96,9 +100,11 @@ async def replay(
     on_progress: Callable[[Progress], None],
     unproven: Callable[[RowPublisher], Awaitable[Progress]],
 ) -> tuple[str, Progress]:
-    """Publish rows again; return their ``cdc.replay`` header value, and the counts.
+    """Publish outbox rows again; return the replay's id and its row counts.
 
-    ``unproven`` is the source's implementation of ``cdc replay --unproven``, which
+    Each event carries the id in its ``cdc.replay`` header.
+
+    For ``cdc replay --unproven``, the work is done by the callback ``unproven``, which
     needs the relay's lock. Any other replay can run alongside the relay.
     """
     config = config if request.table is None else _only(request.table, config)
@@ -193,10 +199,10 @@ async def _bounds(run: RowPublisher, request: ReplayRequest) -> Bounds:
 
 
 def horizon_since(position: Position | None, lsn: Lsn, command: str) -> int:
-    """Return the xid from which to read rows that committed at ``lsn`` or later.
+    """Return a lower bound for the xids that committed at ``lsn`` or later.
 
-    Raises SettingsError if the snapshots recorded in the stored position do not reach
-    back that far.
+    The bound comes from past Postgres snapshots, which the relay keeps in its stored
+    position. Raises SettingsError if all those snapshots are newer than ``lsn``.
     """
     horizon = None if position is None else horizon_at(position, lsn)
     if horizon is None:

@@ -49,10 +49,10 @@ class NameTaken(OperatorNeeded):
 
 
 async def require_original(sink: Sink, *, wait_s: float = 0.0) -> None:
-    """Raise OperatorNeeded if this database is a copy of the one that feeds the sink.
+    """Raise OperatorNeeded if this database is a copy and the original feeds the sink.
 
-    The evidence comes from the sink. If that cannot be checked now, the relay finds out
-    when it tries to become the leader.
+    The sink performs the check. If the sink is unavailable or denies access, nothing is
+    raised. The check is repeated when the relay tries to become the leader.
     """
     with suppress(SinkUnavailable, SinkUncertain, SinkDenied, RequirementMissing):
         await sink.check_takeover(wait_s=wait_s)
@@ -60,9 +60,10 @@ async def require_original(sink: Sink, *, wait_s: float = 0.0) -> None:
 
 @asynccontextmanager
 async def reporting_copy(sink: Sink) -> AsyncIterator[None]:
-    """If the block fails because this database is a copy, raise an error that says so.
+    """Replace SourceMismatch with a clearer error if this database is a copy.
 
-    A copy lacks the original's slot, but the usual advice to recover would be wrong.
+    A copied database lacks the original's replication slot, so the slot appears to be
+    lost. The usual error would advise a recovery, which is wrong for a copy.
     """
     try:
         yield
@@ -72,7 +73,7 @@ async def reporting_copy(sink: Sink) -> AsyncIterator[None]:
 
 
 def name_taken(config: RelayConfig, found: Comparison, evidence: str = "") -> NameTaken:
-    """Return the error for a stored position that belongs to other tables."""
+    """Return the error for a relay name that is in use for other outbox tables."""
     both = [*(table.name for table in found.tables), *map(str, config.source.tables)]
     hint = (
         f"for a second relay, set {own_names(config)} and run `cdc init`; to move this"
@@ -91,7 +92,10 @@ def name_taken(config: RelayConfig, found: Comparison, evidence: str = "") -> Na
 
 
 def refuse_foreign(config: RelayConfig, found: Comparison) -> None:
-    """Raise NameTaken if a relay of this name reads other tables of this database."""
+    """Raise NameTaken if this relay's name is in use for different outbox tables.
+
+    ``found`` compares the configured tables with the tables recorded under that name.
+    """
     if found.change is Change.FOREIGN:
         raise name_taken(config, found)
 
@@ -203,7 +207,8 @@ async def unused_names(
 ) -> str:
     """Suggest settings that give a second relay its own name, slot and publication.
 
-    Unlike :func:`own_names` alone, this avoids the slot names that the server has.
+    The suggested slot name differs from the names of all slots on the server. See
+    :func:`own_names` for ``keeps_name``.
     """
     taken = [name for (name,) in await connection.rows(_SLOT_NAMES)]
     return own_names(config, keeps_name=keeps_name, taken=taken)
@@ -214,8 +219,9 @@ def own_names(
 ) -> str:
     """Suggest settings for a name, slot and publication that no other relay uses.
 
-    With ``keeps_name``, the relay's present name is spelled out instead, because the
-    default would change with the slot.
+    With ``keeps_name``, the suggestion sets ``CDC_NAME`` to the relay's current name.
+    The default name is derived from the slot name, so a new slot would otherwise rename
+    the relay.
     """
     source = config.source
     name = stem = _named_after_table(config)

@@ -98,8 +98,9 @@ class Supervisor:
     A session is one attempt to connect, become the leader and publish.
 
     Args:
-        new_session: creates a session. The session reports each state that it reaches
-            to the given callback, with the reason if it is not streaming.
+        new_session: creates a session, given a callback. The session calls the callback
+            with each new state. If the session is not streaming, it also passes the
+            reason.
         policy: time limits and backoff.
         runtime: records the state and counts errors.
         recovery: returns the automatic recovery for a session's error, or None if an
@@ -144,7 +145,7 @@ class Supervisor:
 
     @property
     def has_begun(self) -> bool:
-        """Whether the relay has got past connecting, or has stopped for an operator."""
+        """Whether the relay has finished connecting, or is waiting for an operator."""
         return self._unconnected_since is None or self.state in OPERATOR
 
     @property

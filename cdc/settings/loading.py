@@ -47,9 +47,9 @@ class RawSettings:
     """What the user has set, not yet validated.
 
     Attributes:
-        values: by variable name.
+        values: the value of each variable, by name.
         origins: where each variable was set: a file's path, or ``environment``.
-        warnings: about what is valid, but probably not what was meant.
+        warnings: messages about settings that are valid, but probably a mistake.
         toml: the TOML file, which need not exist.
 
     """

@@ -43,7 +43,10 @@ _RESERVED_SHARE: Final = 8
 
 
 class Queued(NamedTuple, Generic[BatchT]):
-    """An event, its place in commit order, and the batch that waits for it."""
+    """An event that waits to be delivered.
+
+    ``number`` increases in commit order. ``batch`` is the batch that the event came in.
+    """
 
     number: int
     event: Event
@@ -52,19 +55,22 @@ class Queued(NamedTuple, Generic[BatchT]):
 
 @dataclass(slots=True, eq=False)
 class Topic(Generic[BatchT]):
-    """One topic's scheduling state: its ready event keys, limits and recent failures.
+    """The state that decides when a topic may send, and which key goes next.
+
+    Each event key has its own queue, of which only the first event can be sent.
 
     Attributes:
-        fresh: a heap of the keys whose first event has not been tried.
-        retries: a heap of the keys whose backoff has ended.
-        keys: the number of its queues, ready or not.
-        failing: identifies the new events that have failed since the last success.
+        fresh: a heap of the queues whose first event has not been tried.
+        retries: a heap of the queues whose backoff has ended.
+        keys: the number of the topic's queues, ready or not.
+        failing: one identifier for each independent failure since the last success.
+            Failed retries are not included.
         has_failed: whether the latest request to finish failed.
-        asked_until: until when the latest new events were told to wait, if no request
-            has succeeded since.
+        asked_until: the retry times that the last few ``Busy`` responses asked for.
+            Only responses to first attempts count, and a success clears the times.
         paused_until: the end of a pause that the sink has demanded.
-        requested_at: when its latest request started.
-        is_offered: whether it is in the heap of topics that are ready.
+        requested_at: when the topic's latest request started.
+        is_offered: whether the topic is among the candidates for the next request.
 
     """
 
@@ -113,19 +119,26 @@ class Topic(Generic[BatchT]):
 
 @dataclass(slots=True, eq=False)
 class KeyQueue(Generic[BatchT]):
-    """The unsent events of one key. Only the first is ever in flight.
+    """The undelivered events of one key. Only the first event is ever in flight.
+
+    Requests are numbered in the order in which they start. If an event keeps failing
+    while other requests to its topic succeed, the event is probably at fault. ``since``
+    and ``follows_success`` detect this case.
 
     Attributes:
-        topic: that of the first event.
+        topic: the topic of the first event.
         request: the number of the key's latest request.
-        since: the first event's first request, or the latest that followed a success.
-        follows_success: whether a request of the same topic that is later than
-            ``since`` had succeeded when the latest one started.
-        failures: failed attempts to send the first event.
-        own_failures: those of them that are blamed on the event.
-        failed_at: the time of the first of them.
-        was_just_refused: whether the latest was ``Busy``, and the backoff is short.
-        backoff_s: the backoff after the latest, before the sender's limit and jitter.
+        since: a request number. Only the success of a later request counts as evidence
+            against the event. It is set at the event's first attempt, and again at each
+            attempt for which ``follows_success`` is true.
+        follows_success: whether there was such evidence when the latest attempt
+            started.
+        failures: how many attempts to send the first event have failed.
+        own_failures: how many failures are blamed on the event, not on the destination.
+        failed_at: when the event first failed.
+        was_just_refused: whether the latest failure was ``Busy`` with a short backoff.
+        backoff_s: the delay before the next attempt. The sender caps the delay and adds
+            jitter.
 
     """
 
@@ -147,15 +160,18 @@ class KeyQueues(Generic[BatchT]):
 
     The oldest event goes first, so that the relay's checkpoint advances steadily.
 
-    A key from :meth:`take` is in flight until :meth:`succeed`, :meth:`fail` or
-    :meth:`release`. It is handed out again after :meth:`advance` or :meth:`retry`.
+    The caller gets a key's queue from :meth:`take`, and sends its first event. The
+    caller then reports the outcome with :meth:`succeed`, :meth:`fail` or
+    :meth:`release`. The key is not chosen again until :meth:`advance` or :meth:`retry`
+    is called.
 
     Attributes:
-        limit: on the requests of all topics together.
-        in_flight: the number of those requests.
+        limit: the limit on concurrent requests, across all topics.
+        in_flight: the number of requests in flight, across all topics.
         events: the number of queued events.
-        waiting: the topics that :meth:`take` has passed over because it was too early.
-            The caller removes each, and calls :meth:`offer` at the given time.
+        waiting: the paused or rate-limited topics that :meth:`take` has skipped, each
+            with the time at which it may send again. The caller must remove each entry,
+            and pass the topic to :meth:`offer` at that time.
 
     """
 
@@ -240,9 +256,10 @@ class KeyQueues(Generic[BatchT]):
     ) -> None:
         """Record a failed attempt to send a key's first event, and set its backoff.
 
-        A topic is down after enough independent failures. Failures with the same
-        ``witness`` value count as one, and those with None do not count. Neither do
-        failed retries, which say nothing new about the topic.
+        A topic is considered down after ``OUTAGE_KEYS`` independent failures in a row.
+        The caller gives related failures the same ``witness`` value, so that they count
+        only once. A failure is not counted if ``witness`` is None. A failed retry is
+        not counted either, because it says nothing new about the topic.
         """
         topic = queue.topic
         if not queue.failures:
@@ -283,8 +300,9 @@ class KeyQueues(Generic[BatchT]):
     ) -> list[KeyQueue[BatchT]]:
         """Remove ``queues`` from a topic's pending retries; return those removed.
 
-        The caller gives up on their first events. If the topic was paused because the
-        destination told such events to wait, that pause ends too.
+        Call this when giving up on the first event of each of these queues. The topic
+        may be paused because several ``Busy`` responses asked for a delay. This call
+        ends such a pause too.
         """
         topic.asked_until = (0.0,) * len(topic.asked_until)
         cancelled = [queue for _, queue in topic.retries if queue in queues]
@@ -357,11 +375,11 @@ class KeyQueues(Generic[BatchT]):
         return None
 
     def _next_responsive_topic(self, now: float) -> Topic[BatchT] | None:
-        """Return a ready topic that timeouts have not slowed down, or None.
+        """Return a ready topic whose own concurrency limit is not reduced, or None.
 
-        When timeouts have lowered the overall concurrency limit, such a topic may
-        exceed it by one request. Otherwise another topic's hanging request could hold
-        the only connection.
+        Timeouts reduce both their topic's limit and the limit that all topics share. A
+        hanging request could then occupy the only permitted connection. So an
+        unaffected topic may exceed the shared limit by one request.
         """
         passed = []
         while (

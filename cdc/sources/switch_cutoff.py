@@ -48,8 +48,9 @@ class CutoffFilter(UntilFilter):
     def begin(self, transaction: Begin) -> None:
         """Note a streamed transaction, so that polling does not publish it again.
 
-        It needs noting only if it commits before the cutoff LSN, but is not visible in
-        the snapshot that was taken just before that LSN was read.
+        Polling will continue from a snapshot that was taken just before the cutoff LSN
+        was read. A transaction that committed between those two moments is streamed,
+        but is missing from the snapshot. Only such transactions are noted.
         """
         super().begin(transaction)
         if not self.is_reached and not self._cut.shows(transaction.xid):

@@ -82,7 +82,11 @@ class _Outbox:
         return str(ids[0])
 
     async def verify(self, *, blocked: Sequence[str] = ()) -> int:
-        """Wait for the events and check their order; count the duplicates."""
+        """Wait for the committed events, and return how many duplicates arrived.
+
+        Asserts that each key's events arrived in commit order, and that the events
+        whose ids are in ``blocked`` did not arrive.
+        """
         expected = [event_id for event_id in self.expected if event_id not in blocked]
 
         async def complete() -> Sequence[str]:

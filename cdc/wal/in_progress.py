@@ -99,14 +99,18 @@ class Demultiplexer:
 
     @property
     def is_in_block(self) -> bool:
-        """Whether the server was last sending changes that may not be committed."""
+        """Whether a Stream Start has arrived, but its Stream Stop has not.
+
+        The changes between these two messages may still be rolled back.
+        """
         return self._block_xid is not None
 
     def split(self, frames: list[Frame]) -> Iterator[Part]:
-        """Split frames into ordinary ones and those of in-progress transactions.
+        """Separate the frames of in-progress transactions from ordinary frames.
 
-        Yields, in order, lists of ordinary frames and Uncommitted, Committed or
-        Aborted.
+        Ordinary frames are yielded as lists. An in-progress transaction's messages are
+        yielded as Uncommitted objects, and its end as Committed or Aborted. Everything
+        is yielded in stream order.
 
         Raises DecodeError if a message of a streamed transaction is malformed or out of
         sequence.
@@ -135,9 +139,10 @@ class Demultiplexer:
         yield from self._content(frames[start:])
 
     def _content(self, frames: list[Frame]) -> Iterator[Part]:
-        """Yield frames that contain no Stream Start, Stop, Commit or Abort.
+        """Yield a run of frames, as Uncommitted if their transaction is still open.
 
-        Between a Start and a Stop, all but keepalives are wrapped in Uncommitted.
+        ``frames`` must contain no Stream Start, Stop, Commit or Abort message.
+        Keepalives are always yielded as ordinary frames.
         """
         if self._block_xid is not None:
             messages = [frame for frame in frames if isinstance(frame, bytes)]

@@ -152,14 +152,17 @@ def belongs_to_relay(slot: Slot, relay_slots: Collection[str] = ()) -> bool:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Server:
-    """The server's state at one instant; settings that it lacks are None.
+    """The server's state at one instant.
+
+    A setting is None if this version of Postgres does not have it.
 
     Attributes:
         version: ``server_version_num``, such as 150020 for 15.20.
         wal_position: the current WAL position, or the replay position on a standby.
         max_slot_wal_keep_bytes: None if there is no limit.
         idle_replication_slot_timeout_s: 0 if disabled (18 and later).
-        synchronized_standby_slots: what failover slots wait for (17 and later).
+        synchronized_standby_slots: the physical slots whose standbys must receive a
+            change before a failover slot may send it (17 and later).
         synchronous_standby_names: the setting's text; see :mod:`.synchronous`.
         sees_sessions: whether the role can see other roles' sessions (pg_monitor).
         free_disk_bytes: free space on the WAL's disk; None if the server is on another
@@ -193,11 +196,12 @@ class Server:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Blocker:
-    """An open write transaction, which restart_lsn of a logical slot cannot pass.
+    """An open write transaction, which holds back the restart_lsn of logical slots.
 
     Attributes:
         xid: its transaction id.
-        age_transactions: the age of its xid; the oldest is the one that blocks.
+        age_transactions: the age of its xid. Of several open transactions, the oldest
+            determines how far restart_lsn can advance.
         pid: the backend's pid; None for a prepared transaction, or if the role cannot
             see the session.
         gid: the identifier of a prepared transaction.
@@ -268,7 +272,11 @@ class Reading:
         return _distance(self.server.wal_position, slot.restart_lsn)
 
     def lag_bytes(self, slot: Slot) -> int | None:
-        """Return the unconfirmed WAL, or all retained WAL for a physical slot."""
+        """Return how many bytes a slot is behind the end of the WAL.
+
+        A logical slot is measured from its confirmed LSN, and a physical slot from its
+        restart_lsn. Returns None if the slot is lost or has no position.
+        """
         if slot.is_lost:
             return None
         return _distance(self.server.wal_position, slot.position)

@@ -141,9 +141,10 @@ class ParkedMessage(Message):
 
 
 def keys_of(arrivals: Sequence[Arrival], *, by_key: bool) -> list[str]:
-    """Return the keys within which these messages must stay in order.
+    """Return the messages' ordering keys, sorted and without duplicates.
 
-    The list is empty without ``by_key``, when a failed message blocks no other.
+    With ``by_key``, a failed message blocks later messages that have the same ordering
+    key. Without ``by_key``, nothing is blocked, so the list is empty.
     """
     if not by_key:
         return []
@@ -157,10 +158,13 @@ def count_failure(
 ) -> Steps[bool]:
     """Record a handler's failure, and return whether the message may be acknowledged.
 
-    True means that it is now parked (set aside for a later retry) or was already
-    applied. Transient errors are not counted. Raises UsageError if called in the
-    transaction that stored the event's id, where the event would wrongly appear to be
-    applied.
+    The message may be acknowledged if it is now parked (set aside for a later retry),
+    or if it was already applied. A message is parked after at most ``attempts``
+    failures. Transient errors do not count as failures.
+
+    Roll back the handler's transaction before calling this. That transaction has stored
+    the event's id in the inbox, so the event would appear to be applied. A call from
+    inside that transaction raises UsageError.
     """
     if is_transient(error):
         return False
@@ -213,10 +217,11 @@ def park_behind(
 def release(
     tables: Tables, consumer: str, arrival: Arrival, *, by_key: bool
 ) -> Steps[bool]:
-    """Remove a message from the table of failures, and record its id as applied.
+    """Claim a failed message for a retry; return whether the caller should apply it.
 
-    Returns whether the caller should now apply it: False if it was already applied, or
-    an earlier message with its key is still waiting there.
+    This removes the message from the table of failures and stores its id in the inbox.
+    Returns False if the message was already applied. With ``by_key``, also returns
+    False if that table still holds an earlier message with the same key.
     """
     values = (consumer, arrival.event_id, keys_of([arrival], by_key=by_key))
     return bool((yield Query(_RELEASE.format(**tables._asdict()), values)))

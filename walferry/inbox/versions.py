@@ -29,9 +29,13 @@ SELECT version FROM {versions} WHERE consumer = $1 AND aggregate = $2
 def expect_version(
     tables: Tables, consumer: str, aggregate: str, version: int, *, skip_gap: bool
 ) -> Steps[bool]:
-    """Store the next version and return True, or return False for an old version.
+    """Check that ``version`` is an aggregate's next version, and store it if so.
 
-    Raises VersionMissing if earlier versions are missing.
+    Returns True if the version was stored. Returns False if the consumer has already
+    applied this version or a later one.
+
+    Raises VersionMissing if a version was left out, as when 5 arrives after 3. With
+    ``skip_gap``, version 5 is accepted instead.
     """
     if version < 1:
         raise UsageError(

@@ -16,10 +16,11 @@ _TOOL_HEADERS: Final = ("cdc.", "__debezium.")
 
 
 class Shape(NamedTuple):
-    """The parts of a record that the shadow audit compares, with the value cut short.
+    """The parts of a record that are compared with another publisher's record.
 
     Attributes:
-        partition: None if any will do, as for an event without a key.
+        partition: the partition number. None matches any partition, as for an event
+            without a key.
         value: the beginning of the value.
         digest: a hash of the whole value.
         headers: sorted by name, because consumers look them up by name.
@@ -35,7 +36,11 @@ class Shape(NamedTuple):
 
 
 class Difference(NamedTuple):
-    """One part of a record, as walferry would write it and as it was found."""
+    """A difference between the record that walferry would write and the actual one.
+
+    ``part`` names what differs, such as ``key``. ``walferry`` and ``found`` show the
+    two values.
+    """
 
     part: str
     walferry: str

@@ -13,14 +13,16 @@ from slots.lsn import ZERO, Lsn
 
 
 class Overlap(NamedTuple):
-    """The transactions that a resnapshot has published, and its new slot will resend.
+    """Identifies already published transactions that a new slot will stream again.
 
-    There are some only if the slot could not export its snapshot, so that the
-    resnapshot had to use a later one.
+    A resnapshot normally publishes the outbox rows in the snapshot that the new slot
+    exports. If the slot cannot export its snapshot, a later snapshot is used.
+    Transactions that commit between the two snapshots are then both read from the table
+    and streamed.
 
-    They commit before ``until`` and are visible in ``snapshot``, which uses Postgres'
-    notation ``xmin:xmax:xip,xip``. Only top-level xids can be tested, because a
-    snapshot does not list subtransactions.
+    These transactions commit before ``until`` and are visible in ``snapshot``, which
+    uses Postgres' notation ``xmin:xmax:xip,xip``. Only top-level xids can be tested,
+    because a snapshot does not list subtransactions.
     """
 
     snapshot: str
@@ -47,11 +49,13 @@ class Unfinished:
         run_id: the value in the ``cdc.replay`` header of its events.
         bounds: the options that select the rows, such as ``--since``; kept for resuming
             after a crash.
-        began_at_ms: this run published nothing before that time.
-        slot_at: the start LSN of the slot that it created; 0 until then. A slot still
-            at that LSN may be dropped and recreated without confirmation.
-        had_other_bounds: an earlier attempt used different bounds, so events outside
-            these bounds carry the run id too.
+        began_at_ms: when the resnapshot began. None of its events was published
+            earlier.
+        slot_at: the start LSN of the new slot, or 0 until the resnapshot has created
+            the slot. A resumed attempt may drop and recreate the slot without asking,
+            provided that the slot is still at this LSN.
+        had_other_bounds: whether an earlier attempt used different bounds. If so,
+            events outside the current bounds may carry ``run_id`` too.
 
     """
 
@@ -62,7 +66,7 @@ class Unfinished:
     had_other_bounds: bool = False
 
     def resumed(self, bounds: Mapping[str, str]) -> Self:
-        """Return the record for resuming this resnapshot with the given bounds."""
+        """Return a copy with the given bounds, noting whether they have changed."""
         had_others = self.had_other_bounds or bounds != self.bounds
         return replace(self, bounds=bounds, had_other_bounds=had_others)
 
@@ -77,18 +81,22 @@ class FailedTransaction(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RecoveryState:
-    """Interruptions of the stream, and what was decided about them.
+    """The part of the stored position that tracks failures and their recovery.
+
+    A resnapshot recovers from a lost slot. It creates a new slot, and publishes the
+    missed rows from the outbox table.
 
     Attributes:
         unfinished: a resnapshot that has not completed.
         overlap: transactions that the new slot streams although a resnapshot has
             published them.
-        given_up: undelivered events that commit below this LSN are skipped. Advancing
-            the slot is not enough, because a server restart may move it back.
-        doubt: why the server's WAL history may differ from the one that the relay has
-            read; empty if nothing suggests that.
-        recovered: causes of slot loss that were recovered from automatically.
-        failed: the transaction that stopped the last session, if one did.
+        given_up: the LSN below which undelivered events are skipped. Advancing the slot
+            would not skip them reliably, because a server restart may move the slot
+            back.
+        doubt: the reason to suspect that the server's WAL is not the WAL that the relay
+            has read; empty if there is no such reason.
+        recovered: the causes of the slot losses that the relay handled automatically.
+        failed: the transaction at which the last session failed, or None.
         skipped: commit LSNs of the transactions that an operator has skipped.
 
     """

@@ -58,9 +58,10 @@ class Router:
 
     Attributes:
         prefix: the prefix of its options.
-        columns: the column for each role, keyed as in walferry's settings.
+        columns: the column that supplies each part of an event. The parts are named as
+            in walferry's settings, such as ``KEY``.
         headers: the column for each header name.
-        envelope: the column for each envelope member.
+        envelope: the column for each extra field in the message value.
 
     """
 
@@ -214,8 +215,9 @@ def translate_placements(
 ) -> None:
     """Translate ``table.fields.additional.placement`` into walferry settings.
 
-    That option maps extra columns to headers, envelope fields or the partition.
-    ``existing`` has the outbox tables' column names, or is None if they are unknown.
+    This Debezium option maps extra columns to headers, envelope fields or the Kafka
+    partition. ``existing`` lists the column names of the outbox tables. It is None if
+    the columns are unknown.
     """
     option = router.prefix + PLACEMENT
     is_strict = _requires_placed_columns(report, router)

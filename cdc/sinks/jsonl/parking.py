@@ -146,12 +146,13 @@ def _record(line: bytes) -> tuple[str, bytes | None] | None:
 
 
 def _long(part: bytes, file: BinaryIO) -> tuple[str, bytes | None] | None:
-    """Read the rest of a line that starts with ``part``; return its key and document.
+    """Finish reading a long line of the parking file; return its key and document.
 
-    Returns None for a line torn by a crash. The document may be large, so it is copied
-    only once.
+    ``part`` is the beginning of the line, which has already been read. The document may
+    be large, so it is copied only once.
 
-    Raises EOFError if the line is unterminated.
+    Returns None if a crash has left the line with invalid JSON. Raises EOFError if the
+    file ends before the newline.
     """
     head, out = _HEAD.match(part), io.BytesIO()
     out.write(part[head.end() if head else 0 :])

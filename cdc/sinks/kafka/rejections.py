@@ -94,8 +94,8 @@ class LearnedLimits:
     def stall(self, batch: RecordBatch, message: BaseException | None) -> None:
         """Mark a topic as stalled: its batch timed out while others succeeded.
 
-        ``message`` is the broker's last error. UNKNOWN_SERVER_ERROR does not count,
-        because :meth:`silence` handles it.
+        ``message`` is the broker's last error. If the error is UNKNOWN_SERVER_ERROR,
+        the topic is not marked. :meth:`silence` tracks that error separately.
         """
         if not isinstance(message, kafka_errors.UnknownError):
             last = "no answer" if message is None else one_line(message)

@@ -67,15 +67,17 @@ class MessageEncoder:
     """Encodes messages for one connection.
 
     Args:
-        exchange: empty if each row names its own.
+        exchange: the exchange for all messages; empty if each row names its exchange.
         content_type: the content type of every message; empty for none.
         frame_max: the broker's frame size limit.
-        max_message_bytes: a larger body is rejected here. The broker would close the
-            channel, and all events in flight would be redelivered.
+        max_message_bytes: the largest body that the encoder accepts. Sending a larger
+            body would make the broker close the channel, and all events in flight would
+            be redelivered.
         scope_of: given an event's topic and headers, returns the part of the routing
             key that all events of its aggregate share.
-        virtual_host: the connection's virtual host. A prebuilt message for another one
-            is rejected.
+        virtual_host: the connection's virtual host. A row can hold a ready-made AMQP
+            message, such as a Celery task. Such a message is rejected if it is meant
+            for a different virtual host.
 
     """
 

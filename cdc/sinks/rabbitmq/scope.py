@@ -30,8 +30,9 @@ class OrderScopes:
 
     For ``order.placed`` and ``order.paid``, the shared part is ``order``.
 
-    That part consists of the aggregate type, the table, and any columns in the exchange
-    name other than the event type.
+    The topic template decides what is shared. Its placeholders for the aggregate type
+    and the table count as shared. Placeholders in the exchange name also count as
+    shared, except for the event type.
 
     Args:
         template: the template from which topics are built.
@@ -86,9 +87,13 @@ class OrderScopes:
 def _shared_prefix(text: str, between: list[str], is_shared: list[bool]) -> str:
     """Return the start of a topic, up to the first field that varies by event.
 
-    ``between`` has the template's literal text between its fields. ``is_shared`` says
-    for each field whether all events of an aggregate have the same value in it. If a
-    value contains the literal that follows it, the result is too short, never too long.
+    For ``order.placed``, built from an aggregate type and an event type, the result is
+    ``order``.
+
+    ``between`` lists the separators between the fields of the topic template.
+    ``is_shared`` says for each field whether all events of an aggregate have the same
+    value in it. If a field's value contains the next separator, the result is too
+    short, but it is never too long.
     """
     end = start = 0
     for literal in between[: is_shared.index(False)]:

@@ -37,7 +37,9 @@ class Message:
             unroutable.
         frames: the encoded AMQP frames.
         delivery: the ``BatchDelivery`` that tracks its batch.
-        aggregate: None if it is only ordered within its route.
+        aggregate: identifies the entity that the event is about, such as one order. An
+            aggregate's messages stay in order across routing keys. If None, the message
+            keeps its order only among messages with the same routing key.
         headers: the event's headers, to identify the event if the broker rejects it.
         is_mandatory: the AMQP ``mandatory`` flag. If set, an unroutable message waits
             until a queue is bound.
@@ -64,19 +66,22 @@ class Message:
 
 
 class WaitingMessages:
-    """Keeps the messages that cannot be sent yet in order, for one connection.
+    """Holds back one connection's messages until they can be sent in order.
 
-    Each message waits in two lines: one for its route (exchange and routing key), and
-    one for its aggregate (the entity that the event is about).
+    Each message waits in two in-memory queues. One queue is for its route, which is its
+    exchange and routing key. The other is for its aggregate, which is the entity that
+    the event is about.
 
     Args:
-        held: a live view of the routes that the broker does not accept.
+        held: the routes for which the broker currently accepts no messages. The caller
+            keeps this container up to date.
 
     Attributes:
-        messages: by number.
+        messages: the waiting messages, keyed by ``Message.number``.
         counts: the number of waiting messages for each route that has any.
-        by_route: each route's line, as a heap of numbers. Empty lines are removed.
-        by_aggregate: each aggregate's line, in the same form.
+        by_route: each route's queue, as a heap of message numbers. Empty queues are
+            removed.
+        by_aggregate: each aggregate's queue, in the same form.
 
     """
 
@@ -105,9 +110,11 @@ class WaitingMessages:
     def next(self, is_open: Callable[[str], bool]) -> Message | None:
         """Return the oldest message that may be sent now, or None.
 
-        ``is_open`` must be true for its routing key, and no earlier message may be
-        waiting for that routing key or for its aggregate. The later messages of its
-        aggregate keep waiting until it is passed to :meth:`remove`.
+        A message may be sent if ``is_open`` returns True for its routing key, and no
+        earlier message is queued for the same routing key or aggregate.
+
+        The returned message blocks the later messages of its aggregate until the caller
+        passes it to :meth:`remove`.
         """
         while self._candidates:
             number, route = heappop(self._candidates)
@@ -150,9 +157,11 @@ class WaitingMessages:
             heappush(self._candidates, (line[0], route))
 
     def stall(self, route: str) -> None:
-        """Mark the aggregates whose next message is for a newly paused routing key.
+        """Keep a newly paused routing key from blocking unrelated aggregates.
 
-        Other aggregates may then overtake their later messages on other routing keys.
+        An aggregate is marked as stalled if its next message is for ``route``. A
+        stalled aggregate may also have messages waiting for other routing keys. Other
+        aggregates may overtake those messages.
         """
         for number in self.by_route.get(route, ()):
             self._stall_if_held(self.messages[number])

@@ -57,9 +57,10 @@ class Connection:
             return await self._link.read_response()
 
     async def ask_if_allowed(self, *command: str | bytes | int) -> Any:
-        """Send a command and return its reply; None if it is unknown or forbidden.
+        """Send a command and return its reply, or None if Redis replies with an error.
 
-        Other error replies give None too, except ``BUSY``, which is raised.
+        Use this for commands that the server may forbid or lack. A ``BUSY`` error is
+        raised instead, because it only means that a script is blocking the server.
         """
         try:
             return await self.ask(*command)
@@ -72,7 +73,10 @@ class Connection:
             return None
 
     async def server(self) -> Server:
-        """Return the parsed ``INFO``, which hosted servers allow, unlike ``CONFIG``."""
+        """Describe the server by parsing its ``INFO`` reply.
+
+        ``CONFIG`` is not used, because hosted servers often forbid that command.
+        """
         return Server.parse(self.where, await self.ask("INFO"))
 
     async def keep_alive(self) -> None:

@@ -36,13 +36,14 @@ SELECT pg_catalog.current_database()::pg_catalog.text,
 
 
 class RedisPositions(WatermarkPositions[Watermark]):
-    """Stores the relay's position in Postgres, once Redis has made its events durable.
+    """Stores the relay's position in Postgres, once the events are durable in Redis.
 
-    The wait for that happens in ``next_watermark``, a callback that the leader's sink
-    sets.
+    Each write first awaits the callback ``next_watermark``, which waits for Redis to
+    persist the events. The leader's sink sets that callback.
 
     Attributes:
-        is_takeover: the current write begins a term, and does not move the position.
+        is_takeover: whether the current write only registers a new leader, without
+            moving the position.
         origin: identifies the database that the position was read from.
 
     """
@@ -88,8 +89,11 @@ class RedisPositions(WatermarkPositions[Watermark]):
     async def remove_position(self, name: str) -> None:
         """Delete the relay's keys in Redis, and then its stored position.
 
-        The keys go first, because only the position records the state key's name.
-        They stay if this database is a copy, and the original's relay is using them.
+        The position is deleted last, because it is needed to find the Redis key that
+        holds the relay's state.
+
+        This database may be a copy of another. If the original database's relay is
+        using the keys, only the position is deleted.
         """
         if name == self._relay:
             with suppress(StateInUse):

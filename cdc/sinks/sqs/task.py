@@ -43,7 +43,11 @@ class Task(NamedTuple):
 
     @property
     def group_id(self) -> str:
-        """The message group; on a FIFO queue, kombu's default is one for all tasks."""
+        """The task's SQS message group id; empty if the task has no group.
+
+        On a FIFO queue, all tasks that name no group share the group ``default``, as in
+        kombu.
+        """
         return self.transport.group_id or ("default" if self.address.is_fifo else "")
 
     def message(self, event: Event, relay: str) -> Message:
@@ -71,7 +75,10 @@ class Task(NamedTuple):
 
 
 def _attribute(stored: dict[str, str]) -> tuple[dict[str, str | bytes], int]:
-    """Return a message attribute and its size. In the row, binary data is base64."""
+    """Convert an attribute from the outbox row for SQS; return it and its size.
+
+    The row stores binary values as base64, so they are decoded here.
+    """
     kind = stored.get("DataType", "String")
     if "BinaryValue" in stored:
         data = b64decode(stored["BinaryValue"])

@@ -27,16 +27,18 @@ _Watermark = TypeVar("_Watermark")
 
 
 class WatermarkPositions(TablePositions, Generic[_Watermark]):
-    """A position store that also saves a watermark and lost topics in the same write.
+    """A position store that also saves what is needed to detect lost events.
 
-    The watermark records what the broker has acknowledged. Comparing it with the
-    broker's state later reveals whether the broker has lost events.
+    Each write includes a watermark, which describes what the broker has acknowledged.
+    Comparing the watermark with the broker's state later reveals whether the broker has
+    lost events. The topics with known losses are saved in the same write.
 
     Attributes:
         member: the watermark's name in the stored JSON object.
-        watermark: the watermark, a dataclass, that was last read or stored.
-        next_watermark: returns the one to store. While it is None, as in a command
-            that publishes nothing, the stored watermark is kept.
+        watermark: the watermark that was last read or stored. It is a dataclass.
+        next_watermark: a callback that returns the watermark for the next write.
+            Without a callback, as in a command that publishes nothing, the stored
+            watermark is kept.
         losses: when each topic was found to have lost events, in Unix milliseconds.
 
     """
@@ -72,16 +74,17 @@ class WatermarkPositions(TablePositions, Generic[_Watermark]):
     async def write(self, kept: StoredPosition) -> None:
         """Store a position with a fresh watermark of what the broker has acknowledged.
 
-        A record under another name than this relay's is stored unchanged.
+        If ``kept.name`` is not this relay's name, no watermark is added.
         """
         async with self._turn:
             await (self._store if kept.name == self._relay else super().write)(kept)
 
     async def store_losses(self) -> None:
-        """Store the last position again now, if the broker has lost further events.
+        """Store newly detected event losses now, by rewriting the last position.
 
-        A relay that is idle, or whose events wait, writes no position. `cdc status`
-        would not see the losses, and a crash would erase them.
+        Losses are normally stored with the next position, but an idle or blocked relay
+        writes no position. Without this call, `cdc status` would not see the losses,
+        and a crash would erase them.
         """
         async with self._turn:
             if self._last is not None and self.losses != self._stored_losses:

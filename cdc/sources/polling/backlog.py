@@ -43,9 +43,11 @@ async def measure(state: PollState, acknowledged: int = 0) -> Backlog:
 
     This works whether or not the relay runs.
 
-    A row that the relay has not polled yet is dated by its time column. It counts as no
-    older than the last poll, because it had not committed by then. Events numbered
-    below ``acknowledged`` are left out, even if the poll table still lists them.
+    The age of a row that has not been polled comes from its time column. That age is
+    capped at the time since the last poll, because the row committed after that poll.
+
+    Polled events are numbered consecutively. Events with a number below
+    ``acknowledged`` are not counted, even if the database still lists them as pending.
     """
     ends = await state.polls.ends()
     if ends is None:

@@ -88,12 +88,14 @@ class Partition:
     which tells when and how the partition joined its parent.
 
     Attributes:
-        root: the oid of the partitioned table, or its own.
-        upper: the upper bound of a time range partition, as text; None for DEFAULT,
-            MAXVALUE and any other table.
+        root: the oid of the partitioned table. An unpartitioned table is its own root.
+        upper: the upper bound of a time range partition, as text. It is None for a
+            DEFAULT partition, for a MAXVALUE bound, and if the table is not partitioned
+            by time.
         row_estimate: from the planner's statistics.
-        may_prune: the role may read and delete its rows without going through the root.
-        may_lock: the role may lock individual rows, through the root if it has to.
+        may_prune: whether the role may read and delete rows directly in the partition.
+        may_lock: whether the role may lock rows. The privilege is checked on the
+            partition if ``may_prune`` is true, and otherwise on the root.
         role: the current role.
 
     """
@@ -129,5 +131,8 @@ class Partition:
 
 
 async def read_partitions(connection: Connection, table: int) -> list[Partition]:
-    """Return a table's leaf partitions, or the table itself, oldest bound first."""
+    """Return a table's leaf partitions, sorted by the end of their time range.
+
+    For an unpartitioned table, the list holds only the table itself.
+    """
     return await connection.records(Partition, _PARTITIONS, {"root": table})

@@ -215,7 +215,7 @@ class Column(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class Table:
-    """A configured table's catalog entry, and what the publication sends of it.
+    """A configured table's catalog entry, and how the publication covers the table.
 
     Attributes:
         oid: None if the table does not exist; most other fields are then empty.
@@ -224,7 +224,8 @@ class Table:
         children: the schema and name of each inheritance child, excluding partitions.
         leaves_outside_wal: partitions that are unlogged, temporary or foreign.
         column_rows: the raw data for :attr:`columns`.
-        identity: the replica identity; also ``n`` for DEFAULT without a primary key.
+        identity: the replica identity, as in ``pg_class.relreplident``. DEFAULT without
+            a primary key is reported as ``n`` (NOTHING).
         all_tables: the publication is FOR ALL TABLES.
         is_listed: the publication includes it directly or through its schema.
         is_published: rows are streamed under this table's name.
@@ -303,9 +304,10 @@ async def read_tables(
 async def read_candidates(
     connection: Connection, tables: Iterable[Table]
 ) -> list[TableName]:
-    """Return the names from which to suggest a replacement for a missing table.
+    """Return all table names of the database if one of ``tables`` is missing.
 
-    These are all the database's tables, or none if each of ``tables`` exists.
+    The names are used to suggest what the user may have meant. The list is empty if no
+    table is missing.
     """
     if all(table.oid is not None for table in tables):
         return []
@@ -329,9 +331,10 @@ async def may_have_been_partition(
 ) -> bool:
     """Return whether a table may have been a partition when ``xid`` wrote to it.
 
-    True if the table is gone, or if all its columns' rows in ``pg_attribute`` have
-    changed since. ATTACH and DETACH update all those rows; GRANT, TRUNCATE, VACUUM and
-    most forms of ALTER TABLE do not.
+    ATTACH and DETACH update all of the table's rows in ``pg_attribute``. GRANT,
+    TRUNCATE, VACUUM and most forms of ALTER TABLE do not. So the result is True if all
+    those rows have changed since ``xid``. It is also True if the table no longer
+    exists.
     """
     named = {"schema": schema, "name": name, "xid": xid}
     row = await connection.row(_COLUMNS_CHANGED, named)

@@ -53,17 +53,21 @@ async def unpublished_rows(
 ) -> Bounds:
     """Return a filter for possibly unpublished rows after a move to another server.
 
-    The position's horizon (the xid below which everything is published) belongs to the
-    old server, so an equivalent is derived from the rows' ``txid`` and times.
+    The stored position has a horizon: the xid below which everything is published. That
+    xid applies only to the old server. So a horizon for the new server is derived from
+    the rows' ``txid`` values and timestamps.
 
     Args:
-        connection: has the snapshot of ``selection`` open.
+        connection: a connection to the new server, with the snapshot of ``selection``
+            open.
         selection: the outbox tables.
-        position: from the other server; it must have a horizon.
+        position: the position that was reached on the old server. Its horizon must not
+            be None.
         oldest_open: the snapshot's xmin.
-        own_from: this server assigned the xids from here on; None if it has done so
-            since the tables were created, as in another cluster or database.
-        is_copy: the tables are known to descend from the ones that the relay read.
+        own_from: the xid from which transactions ran on the new server. None means all
+            transactions since the tables were created, as when a dump was restored into
+            another cluster or database.
+        is_copy: whether the tables are known to be copies of the old server's tables.
 
     """
     horizon, copied = oldest_open, await _last_copied(connection, selection, position)
@@ -91,9 +95,10 @@ async def unpublished_rows(
 async def _last_copied(
     connection: Connection, selection: Selection, position: Position
 ) -> int:
-    """Return the xid that copied the last published event's row to this server.
+    """Return the ``xmin`` that the last published event's row has on this server.
 
-    That is the row's ``xmin`` as a 64-bit id, or 0 if the row is not found.
+    If the row was copied from another server, its ``xmin`` identifies the transaction
+    that copied it. The result is a 64-bit xid, or 0 if the row is not found.
     """
     last, found = position.last_transaction, [0]
     if last is None or not last.event_id:

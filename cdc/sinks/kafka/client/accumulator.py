@@ -54,12 +54,15 @@ limit of Azure Event Hubs, which closes the connection above 1,046,528 bytes.
 class _Partition:
     """The unacknowledged batches of a partition, oldest first.
 
+    Several batches may be in flight only while the broker remembers this producer's
+    sequence numbers. Otherwise the batches could be reordered.
+
     Attributes:
-        sent: for each batch in flight, its request and the value that ``known_until``
-            gets when the batch is acknowledged.
+        sent: a (request, deadline) pair for each batch in flight. When a batch is
+            acknowledged, its deadline becomes the new ``known_until``.
         leader: the broker that got the latest batch.
-        known_until: the time until which that broker is sure to remember our sequence
-            numbers, so that several batches can be in flight without being reordered.
+        known_until: the time until which ``leader`` is sure to remember the sequence
+            numbers.
 
     """
 
@@ -83,11 +86,13 @@ class Accumulator:
 
     Args:
         request_bytes: the size limit of a request, which a single batch may exceed.
-        close: gives a batch its sequence numbers and encodes it.
+        close: a callback that finishes a batch by assigning its sequence numbers and
+            encoding it.
 
     Attributes:
-        open: by topic and partition, the queued batches that take further records. The
-            caller adds them, and they are removed when they are closed.
+        open: the queued batches that still accept records, by topic and partition. The
+            caller adds each batch to this dictionary. The accumulator removes the batch
+            after calling ``close``.
 
     """
 
@@ -105,10 +110,12 @@ class Accumulator:
         return bool(self._waiting)
 
     def batch_limit(self, topic: str, limit_bytes: int) -> int:
-        """Return ``limit_bytes``, reduced to leave room for a request's overhead.
+        """Return a batch size limit that leaves room for a request's overhead.
 
-        One more full batch then fits in a request. The limit stays as it is if it would
-        have to shrink by 10% or more.
+        For example, if ``limit_bytes`` is a quarter of the request size, only three
+        full batches fit beside the overhead. A slightly lower limit lets four batches
+        fit. ``limit_bytes`` is returned unchanged if it would have to shrink by 10% or
+        more.
         """
         count = max(1, self._request_bytes // limit_bytes)
         share = (self._request_bytes - _HEADROOM_BYTES) // count

@@ -30,8 +30,9 @@ stored position from advancing.
 
 
 class PublishedEvents:
-    """The events that are already in Kafka, by Postgres transaction and index in it.
+    """Remembers which events are already in Kafka, so that they are not sent again.
 
+    An event is looked up by its Postgres transaction and its index in that transaction.
     A transaction is identified by its position and its commit time, because a restore
     can give another transaction the same position.
 
@@ -41,11 +42,13 @@ class PublishedEvents:
     covers key and value, since each table may have a row with id 1.
 
     Attributes:
-        last: the latest transaction found, as a prefix of ``cdc.position``.
-        forgotten: the earliest transaction that was not remembered because ``limit``
-            was reached; empty if there is none. It and all later ones are treated as
+        last: the latest transaction found in Kafka, given as the prefix that its
+            ``cdc.position`` headers share.
+        forgotten: the earliest transaction that did not fit within ``limit``; empty if
+            all transactions fit. Events from this transaction on are treated as
             unpublished, so that resent events stay in order.
-        incomplete: topics that lost records before they were read back.
+        incomplete: the topics from which Kafka removed records before the relay could
+            read those records back.
         compacted: the incomplete topics that lost records to compaction.
 
     """
@@ -90,10 +93,10 @@ class PublishedEvents:
             self._newest[stream] = dict(record.headers)["cdc.position"] or b""
 
     def add_late(self, events: Iterable[Event]) -> None:
-        """Record events that were set aside (parked) and are now sent out of order.
+        """Note the events that were set aside (parked) and are now sent out of order.
 
-        Finding a later event of the same key in the log does not prove that they were
-        delivered.
+        Kafka may already hold a later event with the same key. For a parked event,
+        :meth:`must_send` must not take that as proof of delivery.
         """
         if self and self.incomplete:
             self._late.update(position_of(event.headers) for event in events)
@@ -103,11 +106,15 @@ class PublishedEvents:
     ) -> bool:
         """Return whether to send an event. Call it once per event, in order.
 
-        Normally an event is sent unless it was found in Kafka. A topic that has lost
-        records needs two more rules, so that no key ends up with a stale value. An
-        event is not resent if compaction has replaced it with a later one. And once an
-        event that retention may have deleted is resent, the later events of its key are
-        resent too.
+        Normally an event is sent unless it was found in Kafka. But if Kafka has removed
+        records from the topic, resending an old event could leave its key with a stale
+        value. Two more rules prevent that.
+
+        If compaction has replaced an event with a later event, the old event is not
+        resent.
+
+        If retention may have deleted an event, the event is resent. All later events of
+        its key are then resent too.
         """
         if (
             event.topic not in self.incomplete
@@ -168,8 +175,8 @@ class Published(Protocol):
 def _place(event: Published) -> tuple[bytes, int, int]:
     """Return an event's transaction, its index in that transaction, and a checksum.
 
-    The checksum is never 0, except that an event without a ``cdc.position`` header
-    gives ``(b"", 0, 0)``.
+    Returns ``(b"", 0, 0)`` for an event without a ``cdc.position`` header. All other
+    events have a nonzero checksum.
     """
     known = dict(event.headers)
     position = known.get("cdc.position")

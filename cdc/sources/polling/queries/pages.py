@@ -46,9 +46,11 @@ _SLICE: Final = sql.SQL(
 
 
 class Page(NamedTuple):
-    """Consecutive polled rows for one query: whole transactions, or a slice of one.
+    """A range of polled rows that is small enough for one query.
 
-    ``rows`` builds the query that selects them from some of ``tables``.
+    A page holds either whole transactions or a part of one large transaction. ``rows``
+    is a function that takes a subset of ``tables``, and returns the query for the
+    page's rows in those tables.
     """
 
     span: Span
@@ -58,9 +60,11 @@ class Page(NamedTuple):
 
 
 class _Slice(NamedTuple):
-    """The rows of a large transaction whose ``seq`` is from ``low`` to ``high``.
+    """A range of rows in a transaction that is too large for one query.
 
-    There are ``events`` such rows, and ``before`` rows of the transaction precede them.
+    The range covers the ``seq`` values from ``low`` to ``high``. ``events`` is the
+    number of rows in the range. ``before`` is the number of earlier rows in the
+    transaction.
     """
 
     before: int
@@ -78,12 +82,13 @@ class Pages:
     A poll is the batch of outbox rows that committed between two snapshots. Call
     :meth:`close` when done.
 
-    Pass the ``order`` that has counted the poll, if any, to save a scan.
+    If an ``Order`` object has already counted the poll's rows, pass it as ``order`` to
+    avoid a second scan.
 
     Attributes:
-        steps: holds the size of the next page, if the poll needs more than one.
-        with_receipts: the span of the upcoming page, if its receipts are already
-            written.
+        steps: holds the maximum number of rows for the next page.
+        with_receipts: the range of events whose receipts were stored in advance, or
+            None. A receipt is a hash of a row, which proves that polling found the row.
 
     """
 
@@ -113,16 +118,16 @@ class Pages:
         self._fetched = 0
 
     def shrink(self, slow: Page) -> None:
-        """Make the following pages smaller than one whose query has timed out."""
+        """Reduce the page size, because the query for the page ``slow`` timed out."""
         self._is_divided = True
         self._sliced = self._sliced._replace(events=0, high=self._sliced.low - 1)
         self.steps.shrink(min(slow.span.events, self.steps.size))
 
     async def after(self, done: int) -> Page:
-        """Return the page to read once ``done`` events of the poll have been read.
+        """Return the next page, given that ``done`` events of the poll have been read.
 
-        Raises PollMismatch if the poll no longer has the number of rows that it
-        counted.
+        The poll's rows were counted when the poll was made. Raises PollMismatch if a
+        recount gives a different number.
         """
         poll = self._poll
         if not self._is_divided:
@@ -167,10 +172,10 @@ class Pages:
             self._fetched += sum(transaction.events for transaction in more)
 
     def _whole_transactions(self, start: int) -> Page | None:
-        """Return a page of whole transactions that begins after ``start`` events.
+        """Return a page of whole transactions, skipping the first ``start`` events.
 
-        Returns None if no further transaction is known, or if the next one is too large
-        for a page.
+        This runs no query. Returns None if the next transaction's size has not been
+        fetched, or if that transaction is too large for a page.
         """
         end, limit, by_oids = self._start, start + self.steps.size, defaultdict(list)
         for txid, events, _, oids in self._next:
@@ -224,9 +229,10 @@ class Pages:
     async def _measure(
         self, tables: Sequence[PolledTable], txid: str, low: int, size: int
     ) -> tuple[int, int]:
-        """Return the count and highest ``seq`` of a transaction's next ``size`` rows.
+        """Return the row count and the highest ``seq`` of a slice of a transaction.
 
-        The rows start at ``seq`` ``low``.
+        The slice consists of the first ``size`` rows with ``seq >= low``. It has fewer
+        rows if the transaction ends sooner.
         """
         firsts = [
             _FIRST_ROWS.format(table=table.polled, txid=txid, low=low, size=size)

@@ -45,15 +45,18 @@ def committed_inserts(before: WriteCounters, after: WriteCounters) -> int:
 def tallied(
     tally: Tally, counters: WriteCounters, *, polled: int, number: int, now_ms: int
 ) -> tuple[Tally, int]:
-    """Compare the number of polled rows with the inserts that Postgres has counted.
+    """Detect outbox rows that were deleted before the relay could poll them.
 
-    Returns the updated running counts, and how many more rows were deleted unread.
+    Such rows show up in Postgres's statistics: there are more inserts than the relay
+    has polled, and there are deletes. Returns the updated running totals, and the
+    number of newly lost rows.
 
     Args:
-        tally: the result of the previous comparison.
-        counters: read before the latest poll, so that they include no later row.
-        polled: how many rows were polled since the previous tally.
-        number: the next event number.
+        tally: the running totals from the previous call.
+        counters: the table statistics. They must have been read before the latest poll,
+            or rows that still await polling could look lost.
+        polled: how many rows were polled since the previous call.
+        number: the sequence number that the next polled event will get.
         now_ms: the current time.
 
     """
@@ -80,7 +83,7 @@ def with_copies(tally: Tally, copies: int) -> Tally:
 
 
 def with_loss(known: DeletedRows | None, lost: int, now_ms: int) -> DeletedRows | None:
-    """Add newly lost rows to the recorded loss."""
+    """Add ``lost`` to the total of rows that were deleted before they were polled."""
     if not lost:
         return known
     rows, since_ms, _ = known or (0, now_ms, now_ms)

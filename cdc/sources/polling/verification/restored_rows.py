@@ -49,11 +49,12 @@ async def has_restored_rows(
 async def refuse_restored_rows(
     connection: Connection, tables: Iterable[TableName]
 ) -> None:
-    """Raise RequirementMissing for rows whose txid this cluster has yet to assign.
+    """Raise RequirementMissing if a row's ``txid`` is ahead of the xid counter.
 
-    Such rows come from another cluster's dump. Polling would select them once this
-    cluster's xid counter reaches their txid, however much later that is. Until then,
-    they can be neither replayed nor marked as possibly unpublished.
+    Such rows were restored from another cluster's dump. Polling would publish them
+    again when this cluster's xid counter reaches their ``txid``, possibly much later.
+    Until that time, the relay could neither replay the rows nor mark them as possibly
+    unpublished.
     """
     for table in tables:
         name = identifier(table)

@@ -28,12 +28,14 @@ _WITHHELD: Final = {
 
 
 def automatic_request(settings: Settings, exc: Exception) -> ResnapshotRequest | None:
-    """Return the resnapshot that recovers from a failure, if the settings allow one.
+    """Return a request for a resnapshot that recovers from ``exc``, or None.
 
     A resnapshot replaces a lost slot, and publishes the missed rows from the table.
 
-    A slot that is lost again for the same reason needs an operator, who has to raise a
-    limit. After a manual resnapshot, the earlier losses are forgotten.
+    Returns None if the settings do not allow a resnapshot, or if the failure needs an
+    operator. For example, if the slot is lost twice for the same reason, an operator
+    has to raise the limit that caused the loss. A manual resnapshot clears the history
+    of losses.
     """
     if isinstance(exc, FirstStart):
         return ResnapshotRequest(bounds={FIRST: ""}, is_automatic=True)
@@ -54,7 +56,12 @@ def automatic_request(settings: Settings, exc: Exception) -> ResnapshotRequest |
 def _resuming_request(
     settings: Settings, position: Position
 ) -> ResnapshotRequest | None:
-    """Return the request that resumes an interrupted resnapshot, if allowed."""
+    """Return a request to resume an interrupted resnapshot, or None if not allowed.
+
+    A resnapshot publishes rows from the outbox table instead of the WAL. Any resnapshot
+    may resume if ``on_slot_loss`` is ``resnapshot``. The one for the relay's first
+    start may also resume if ``snapshot`` is ``outbox``.
+    """
     begun = position.recovery.unfinished
     is_first = begun is not None and FIRST in begun.bounds
     if settings.on_slot_loss != "resnapshot" and not (

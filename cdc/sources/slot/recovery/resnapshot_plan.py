@@ -46,20 +46,23 @@ _log = structlog.get_logger("cdc.recovery")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
-    """The inputs of a resnapshot.
+    """The inputs of a resnapshot, which publishes missed rows and replaces the slot.
 
     Attributes:
-        position: the position to resume from, with its term incremented.
+        position: the position to resume from. Its leadership term is already
+            incremented.
         bounds: the rows to scan.
-        bounds_given: the bounds as they were requested.
-        read_back_from_ms: older records in the sink need not be read back; None if that
-            is known only from the rows.
-        lost_from: the last LSN reached on the old slot. None on another WAL history or
-            if a table was replaced; lost events cannot be ruled out then.
-        left_at_ms: the Unix time at which that LSN was stored; 0 for a first start and
-            for a resumed resnapshot.
+        bounds_given: the requested options from which ``bounds`` was derived, such as
+            ``--since``.
+        read_back_from_ms: the time from which to search the sink for events that are
+            already published. If None, the time is derived from the rows' timestamps.
+        lost_from: the last LSN that the relay reached on the old slot. It is None if
+            the server has a different WAL history or a table was replaced. If it is
+            None, the resnapshot cannot rule out that events were lost.
+        left_at_ms: the Unix time at which the old slot's last position was stored. It
+            is 0 for a first start and for a resumed resnapshot.
         tables: the oids of the outbox tables.
-        is_automatic: the relay runs it by itself.
+        is_automatic: whether the relay started the resnapshot without an operator.
 
     """
 
@@ -86,11 +89,12 @@ class Plan:
         return shell_command(*words, "--yes")
 
     def with_lower_horizon(self, position: Position) -> Plan:
-        """Return the plan with a new position, and scan from its horizon if lower.
+        """Return a plan that uses ``position``, and scans older rows if necessary.
 
-        The horizon is the xid from which rows may be unpublished. It is lowered when
-        the parking store was lost, so that the parked events are read from the table
-        again.
+        A position's horizon is the lowest xid whose rows may be unpublished. If the
+        store of parked events was lost, the caller passes a position with a lower
+        horizon. The scan is extended back to that xid, so that the parked events are
+        read from the table again.
         """
         horizon = self.bounds.horizon
         if (
@@ -103,7 +107,11 @@ class Plan:
         return replace(self, position=position, bounds=bounds)
 
     def refuse_drop(self, slot: Slot, *, may_drop: bool) -> None:
-        """Raise OperatorNeeded when the slot may not be dropped."""
+        """Raise OperatorNeeded if dropping the slot still needs the operator's consent.
+
+        ``may_drop`` gives that consent. No consent is needed if an interrupted
+        resnapshot created the slot, and the slot has not advanced since.
+        """
         begun = self.position.recovery.unfinished
         # A slot that a killed attempt is still creating counts as ours. A finished one
         # does only if its LSN was stored and it has not moved since.
@@ -122,14 +130,15 @@ async def plan_resnapshot(
 ) -> Plan:
     """Decide which rows to publish when replacing the slot, and where to resume.
 
-    If ``is_automatic``, the server must provably have the WAL history that the relay
-    has read.
+    With ``is_automatic``, the check of the server is stricter. It requires proof that
+    the server's WAL continues the WAL that the relay has read.
 
     Raises:
-        SourceMismatch: the stored position does not apply to this history, so
-            explicit bounds are required.
-        RequirementMissing: there is neither a stored position nor bounds, a table is
-            missing from the publication, or the server cannot have a slot.
+        SourceMismatch: the stored position may come from a different WAL history, and
+            ``bounds_given`` does not say which rows to publish.
+        RequirementMissing: no position is stored and no bounds were given. Also raised
+            if a table is missing from the publication, or if the server is not set up
+            for a logical slot.
 
     """
     server = await read_server(state.connection)
@@ -178,11 +187,13 @@ async def plan_resnapshot(
 async def with_published_rows(
     state: SlotState, known: Position, fresh: Position
 ) -> tuple[Position, Bounds]:
-    """Add to a new server's position which rows were published from the old one.
+    """Work out which rows on a new server were published from the old server.
 
-    Returns the updated ``fresh``, and the bounds of the rows that may be unpublished.
-    Raises OperatorNeeded if the stored position, ``known``, does not show which rows
-    were published.
+    ``known`` is the position stored for the old server, and ``fresh`` is the initial
+    position for the new server. Returns an updated ``fresh``, and a filter for the rows
+    that may be unpublished.
+
+    Raises OperatorNeeded if ``known`` does not show which rows were published.
     """
     server = state.server
     if not can_carry_over(known) or not has_same_filters(

@@ -21,10 +21,12 @@ _FAILED: Final = -2
 def python_drain(
     pgconn: Any, frames: list[Frame], room: int
 ) -> tuple[int, bytes | int]:
-    """Append WAL messages until ``room`` bytes are used or another frame arrives.
+    """Move WAL messages from libpq to ``frames``, until ``room`` bytes are used.
 
-    Returns the remaining room and the reason for stopping: the other frame,
-    ``COPY_ENDED``, or 0 if the data or the room ran out.
+    Returns the remaining room, and a value that says why reading stopped. If a frame
+    was not a WAL message, such as a keepalive, the value is that frame. If the stream
+    has ended, the value is ``COPY_ENDED``. If the data or the room ran out, the value
+    is 0.
     """
     take, keep = pgconn.get_copy_data, frames.append
     while room > 0:

@@ -106,13 +106,14 @@ _log = structlog.get_logger("cdc.relay")
 class ReplicationStream:
     """Receives a slot's frames and sends status updates.
 
-    An async context manager around a connection opened with ``replication=True``, which
-    it closes on exit.
+    Use the stream as an async context manager. It closes the connection on exit.
 
     Args:
-        connection: for the exclusive use of the stream.
-        publication: its name; None for a plugin without one. A notice that it was
-            skipped (Postgres 18) ends the stream, since rows would be missing.
+        connection: a connection that was opened with ``replication=True``. Nothing else
+            may use it.
+        publication: the publication's name, or None if the plugin uses no publication.
+            If Postgres 18 warns that it has skipped this publication, the stream ends,
+            because rows would be missing.
         status_interval_s: the longest time between status updates.
         sender_timeout_s: the server's ``wal_sender_timeout``; 0 means none.
         silence_timeout_s: the connection counts as dead after this much silence.
@@ -120,7 +121,8 @@ class ReplicationStream:
 
     Attributes:
         ended: set once no more frames will arrive.
-        failure: why it ended; None while it runs and after :meth:`finish`.
+        failure: the error that ended the stream. It is None while the stream runs, and
+            after :meth:`finish`.
         server_notice: the server's last notice, as one line.
 
     """
@@ -177,7 +179,7 @@ class ReplicationStream:
 
     @property
     def confirmed(self) -> Lsn:
-        """The LSN confirmed to the server, or due with the next status update."""
+        """The highest confirmed LSN, which the next status update will report."""
         return self._confirmed
 
     def check_held(self) -> None:
@@ -271,11 +273,15 @@ class ReplicationStream:
             self._wake.set()
 
     def note_unresponsive(self, seconds: float, *, is_stopping: bool) -> None:
-        """Report that the server has not answered another connection for ``seconds``.
+        """End the stream if the server has been unresponsive for too long.
 
-        If this connection is being read, the stream ends only if it is silent too. If
-        reading is paused, the stream ends regardless, because a server that is shutting
-        down would wait for us forever.
+        ``seconds`` is how long the server has failed to answer on a separate
+        connection. Normally the stream ends only if the replication connection has been
+        silent too.
+
+        While the sink is stalled, the replication connection is not read, so
+        ``seconds`` alone decides. Otherwise a server that is shutting down would wait
+        for the relay forever.
         """
         if not self._is_watched:
             why = "this connection is not read because the sink is stalled"
@@ -301,7 +307,7 @@ class ReplicationStream:
             self._wake.set()
 
     def received(self, position: Lsn) -> None:
-        """Record a commit's LSN, which raises the limit for :meth:`confirm`."""
+        """Note a received commit LSN, so that :meth:`confirm` accepts LSNs up to it."""
         self._received = max(self._received, position)
 
     async def finish(self, *, limit_s: float) -> None:
@@ -457,7 +463,10 @@ class ReplicationStream:
             )
 
     def _note_keepalive(self, frame: Frame) -> Frame:
-        """Record a keepalive's WAL end and reply request."""
+        """Return ``frame`` unchanged, after handling it if it is a keepalive.
+
+        A keepalive can advance the received LSN, and can ask for a status update.
+        """
         if isinstance(frame, Keepalive):
             self._received = max(self._received, frame.wal_end)
             if frame.reply_requested:
@@ -528,5 +537,8 @@ class ReplicationStream:
 
 
 def _literal(text: str) -> sql.SQL:
-    """Quote for the replication grammar, which has '' but no backslash escapes."""
+    """Quote a string literal for a replication command.
+
+    Single quotes are doubled. Backslashes have no special meaning in these commands.
+    """
     return sql.SQL("'" + text.replace("'", "''") + "'")

@@ -45,7 +45,7 @@ def coverage(
 def replication_coverage(
     tables: Sequence[Table], config: SourceConfig, server_version: int
 ) -> Iterator[CheckResult]:
-    """Check that the tables' rows and mapped columns reach the replication stream.
+    """Check that the replication stream has the tables' rows and required columns.
 
     Missing tables and columns are skipped; :func:`table_requirements` reports them.
     """
