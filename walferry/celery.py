@@ -306,7 +306,10 @@ class _OutboxProducer(Producer):  # type: ignore[misc]
     """A producer that builds messages as usual but declares nothing."""
 
     def maybe_declare(self, entity: object, *_more: object, **_options: object) -> None:
-        """Record the entity without declaring it; workers declare their queues."""
+        """Remember a queue or exchange instead of declaring it at the broker.
+
+        The Celery workers declare their own queues.
+        """
         self.channel.declared.append(entity)
 
 

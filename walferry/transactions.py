@@ -43,7 +43,10 @@ def is_async(database: Any) -> bool:
 
 
 def is_open(database: Any) -> bool:
-    """Return whether the caller has a transaction open, which only it may commit."""
+    """Return whether the application has a transaction open on ``database``.
+
+    walferry must not commit such a transaction.
+    """
     check = by_class(database, _LIBRARIES).is_open
     return check is not None and check(database)
 

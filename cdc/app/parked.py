@@ -60,9 +60,10 @@ class ParkedEvents:
     async def find(
         self, names: Collection[str] = (), *, with_contents: bool = False
     ) -> list[dict[str, Any]]:
-        """Return parked events in order, as JSON members.
+        """Return the parked events in order, each as a dictionary for JSON output.
 
-        Payloads and headers are included for named events, or with ``with_contents``.
+        Payloads and headers are included only if ``names`` or ``with_contents`` is
+        given.
         """
         found = {}
         async with self._opened() as outcomes:
@@ -86,9 +87,10 @@ class ParkedEvents:
         return [found[position] for position in sorted(found)]
 
     async def skipped(self, names: Collection[str], *, discards: bool) -> list[Entry]:
-        """Return skipped events; with ``discards``, also mark them as discarded.
+        """Return the events that the relay has skipped as undeliverable.
 
-        Discarding an event allows its row to be pruned.
+        If ``discards`` is true, also mark these events as discarded. That allows their
+        outbox rows to be pruned.
         """
         async with self._opened() as outcomes:
             found = _chosen(outcomes, names, Outcome.SKIPPED)
@@ -146,9 +148,12 @@ class ParkedEvents:
     ) -> dict[str, Any]:
         """Ask the relay to ``retry`` or ``discard`` parked events.
 
-        Without ``names``, events that are only blocked by another are not discarded. A
-        retry uses a row's current contents if it was updated after parking, unless
-        ``as_parked`` is set.
+        A parked event was either rejected itself, or only waits behind an earlier
+        parked event of its key. A discard without ``names`` keeps the events that only
+        wait.
+
+        If an outbox row was updated after its event was parked, a retry sends the row's
+        current contents. With ``as_parked``, it sends the original event.
 
         Returns:
             A dictionary. ``done`` lists the positions that were handled, and ``left``
@@ -257,10 +262,13 @@ class ParkedEvents:
     ) -> dict[str, Any]:
         """Wait for the relay to answer each request in ``names``; merge the answers.
 
-        The result has ``done`` and ``left`` as in :meth:`ask`, or ``waits`` after a
-        timeout. A retry also delivers other events with the same keys, which the
-        answers omit. So a position in ``retried`` also counts as done if its event
-        leaves the parking store meanwhile.
+        In the result, ``done`` lists the positions of the handled events, and ``left``
+        gives a reason for each unhandled event. After a timeout, the result has only
+        ``waits``, a message for the user.
+
+        A retry also delivers other parked events with the same keys, but the answers
+        omit them. ``retried`` holds the positions of all events that the retry may
+        deliver. Any of these that leaves the parking store is added to ``done``.
         """
         store, answers = self._store, {}
         done: set[str] = set()

@@ -83,10 +83,11 @@ def relay_page(  # noqa: PLR0913 - one argument per part of the page
         health: decides the page's level, and which alarms it shows.
         mismatch: the mismatch between the source and the stored position that needs an
             operator, if any.
-        samples: recent throughput and latency measurements, each with its age.
-        taken: the events published to each topic.
-        view: the source monitor's latest sample.
-        source: the sections about the slot, or the backlog.
+        samples: recent measurements of throughput and latency, each paired with its
+            age.
+        taken: the number of events published to each topic.
+        view: the source's state when it was last read.
+        source: the page's sections about the replication slot or the polling backlog.
         now_s: Unix time.
         parked: the oldest parked events, except those that only wait behind another
             parked event.
@@ -142,7 +143,10 @@ def _relay_advice(
     mismatch: SourceMismatch | None,
     now_s: float,
 ) -> Iterator[Advice]:
-    """Yield the remedy for the page's main problem, then the sink's other delays."""
+    """Yield advice on the problem that the status page shows as ``reason``.
+
+    Then yield a warning for each sink problem that ``reason`` does not mention.
+    """
     if mismatch is not None:
         choices = [f"`{command}`: {what}" for command, what in mismatch.choices.items()]
         known = facts(mismatch, round(now_s * 1000))

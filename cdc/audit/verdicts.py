@@ -51,9 +51,9 @@ UNCHECKED: Final = tuple(
 
 
 class Dating(enum.IntEnum):
-    """Whether a row's time is that of its INSERT, or possibly of a later write.
+    """Says which write a row's timestamp refers to: the INSERT, or the last write.
 
-    For a row without a time, this applies to its xid instead.
+    If the row has no timestamp, the value says which write its xid refers to.
     """
 
     INSERT = 0
@@ -64,21 +64,23 @@ class Dating(enum.IntEnum):
 
 
 class Row(NamedTuple):
-    """An outbox row, reduced to hashes.
+    """An outbox row as the audit compares it, with hashes in place of its contents.
 
     Attributes:
         content: hash of topic, id, key, value and type.
-        headers: hash of its other headers, or NO_HEADERS.
+        headers: hash of the headers that ``content`` does not cover, or NO_HEADERS.
         stream: hash of topic and key; None without a key.
         xid: the 32-bit id of the transaction that last wrote the row.
-        time_ms: a lower bound on its commit time; None if the table has no such time.
-        if_absent: its verdict if the sink has no record of it, based on the relay's
-            stored position and parked events.
+        time_ms: the earliest time at which the row can have been committed; None if the
+            table provides no such time.
+        if_absent: the verdict to give if the sink has no record of the row. It is
+            derived from the relay's stored position and parked events.
         may_be_updated: the row has no insert time, and ``xid`` may be that of an
             UPDATE.
         column_ms: the value of its timestamp column, if one is mapped.
-        insert_xid: the 32-bit id that orders it among the events of its key, if known.
-        dating: whether ``time_ms`` also holds for its INSERT; see :class:`Dating`.
+        insert_xid: the 32-bit transaction id used to sort the rows of one key, if
+            known.
+        dating: whether ``time_ms`` refers to the INSERT or to the row's last write.
 
     """
 
@@ -123,13 +125,19 @@ def judge(
     explain: Callable[[Row], Verdict],
     own_since: str = "",
 ) -> tuple[Verdict, Sequence[Copy]]:
-    """Return a row's verdict, ignoring order, and the records that support it.
+    """Compare an outbox row with the sink's records, without checking their order.
 
-    ``rows`` and ``copies`` are all the outbox rows and sink records with this row's id.
-    Unless the id is a UUID, they may belong to another table or relay. A record with a
-    position before ``own_since`` may also belong to a row that was lost in a failover,
-    after which both transaction ids and serial ids are reused. ``explain`` judges a row
-    that the relay has published but that has no record.
+    Returns the verdict, and the records on which it is based.
+
+    ``rows`` holds all outbox rows with this row's id, and ``copies`` all sink records
+    with that id. Unless the id is a UUID, another table or relay may use it too.
+
+    A failover can also cause serial ids and transaction ids to be reused. A record
+    whose ``cdc.position`` is before ``own_since`` may therefore belong to a different
+    row, which was lost in the failover.
+
+    ``explain`` is called for the verdict if the relay considers the row published, but
+    the sink has no record of it.
     """
     if len(copies) == 1 and copies[0][:3] == row[:3]:
         return Verdict.VERIFIED, copies

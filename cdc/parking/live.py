@@ -29,8 +29,10 @@ class LiveRejections:
     It is the sink's :class:`cdc.sinks.interface.RejectionHandler` until the relay
     disconnects.
 
-    The stream's filter (``Refusals``) only learns of a parked key at the end of the
-    next round of retries. Until then, this class withholds the key's later events.
+    Later events with the same key must not overtake a parked event. Normally
+    ``Refusals`` filters them out of the stream. But ``Refusals`` learns of a newly
+    parked key only after the relay has next retried its parked events. Until that
+    retry, this class holds the later events back.
 
     Args:
         settings: the relay's parking settings.
@@ -73,9 +75,10 @@ class LiveRejections:
             self._blocked.add(self._key(event))
 
     def withhold(self, event: Event) -> bool:
-        """Hold an event back if an earlier one with its key is parked.
+        """Hold an event back if an earlier event with the same key is parked.
 
-        Returns True if the sink must not send it. :meth:`flush` then parks it too.
+        Returns True if the event is held back. The sink must not send such an event;
+        the next :meth:`flush` parks it instead.
         """
         if not self._blocked or self._key(event) not in self._blocked:
             return False
@@ -93,9 +96,11 @@ class LiveRejections:
                 del self._unstored[:count]
 
     async def before_round(self) -> None:
-        """Prepare for a round of retries: store pending events, forget blocked keys.
+        """Prepare for the relay's next attempt to deliver its parked events.
 
-        The round finds the blocked keys in the parking store.
+        This stores the events that are waiting to be parked or skipped. It then clears
+        the in-memory set of keys that have a parked event, because the retry reads
+        those keys from the parking store.
         """
         await self.flush()
         self._blocked.clear()

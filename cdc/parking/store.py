@@ -79,17 +79,21 @@ def required_parking_place(sink: Sink) -> ParkingPlace:
 
 
 class ParkingStore:
-    """Parked, skipped and discarded events. Opening the store reads its new records.
+    """Keeps track of parked, skipped and discarded events in a topic or table.
+
+    Opening the store reads the records that were added since it was last read.
 
     Args:
-        sink: need not be open, and need not support parking.
+        sink: provides the topic or table, if it supports parking. The sink does not
+            have to be open.
         relay: the relay's name.
-        detailed: see :class:`cdc.parking.log.ParkedLog`.
+        detailed: the maximum number of parked events whose details are kept in memory.
         most: the limit on parked events.
 
     Attributes:
-        denial: the error if the store's topic or table may not be read. Most relays
-            never park anything, and need no access to it.
+        denial: the permission error, if reading the topic or table was denied. Opening
+            the store does not raise this error, because most relays never park
+            anything.
         skip_obstacle: the error that has kept skipped events from being recorded.
 
     """
@@ -259,9 +263,12 @@ class ParkingStore:
     async def trim(self, passed: str) -> None:
         """Delete the oldest records of finished events, to limit the store's size.
 
-        These are events that were discarded, or published after parking or skipping.
-        For the discarded ones, the range of their xids is kept. Only events before the
-        ``cdc.position`` ``passed`` are affected, since the stream cannot resend those.
+        An event is finished once it is discarded, or is published after being parked or
+        skipped. The deleted records of discarded events are summarized in one record,
+        which holds the range of their xids.
+
+        ``passed`` is a ``cdc.position`` before which the stream cannot resend any
+        event. Only the records of events before that position are deleted.
         """
         log, span = self.log, self.log.forgotten
         passed_ones = (

@@ -59,13 +59,15 @@ rename is detected.
 class Publication:
     """The catalog state that determines which outbox rows are streamed.
 
+    A "part" is one catalog entry that affects the stream. Examples are the publication
+    itself, its entry for a table, and a table's row filter, storage or name.
+
     Attributes:
-        parts: the current version of each catalog entry ("part"), by name: the
-            publication itself, its entries for tables, and each table's storage, row
-            filter or name.
-        tables: for each configured table, the names of the parts that can include it in
-            the publication.
-        outside: the configured tables that are not being published.
+        parts: maps the name of each part to a version, which changes when the part
+            does.
+        tables: maps each configured table to the parts through which it can belong to
+            the publication, such as its own entry or FOR ALL TABLES.
+        outside: the configured tables that the publication does not include.
 
     """
 
@@ -77,14 +79,15 @@ class Publication:
 def changed_parts(
     before: Mapping[str, str], now: Publication, *, horizon: int | None = None
 ) -> list[str]:
-    """Return the catalog entries ("parts") whose changes may have omitted rows.
+    """Return the catalog entries whose changes may have kept rows out of the stream.
 
     Args:
-        before: the parts at the last check.
-        now: the current parts.
-        horizon: all older transactions had committed by the last check. A part that one
-            of them created does not count as changed, and can keep a table published
-            after another part was removed.
+        before: the version of each entry at the last check, by name.
+        now: the publication's current state.
+        horizon: an xid below which all transactions had committed by the last check. An
+            entry written by such a transaction counts as unchanged. If an unchanged
+            entry includes a table in the publication, the removal of another entry for
+            that table is not reported.
 
     """
     before = with_current_owner(before, now.parts)
@@ -115,15 +118,15 @@ def changed_parts(
 def with_current_owner(
     before: Mapping[str, str], now: Mapping[str, str]
 ) -> dict[str, str]:
-    """Update recorded catalog versions so that a new publication owner is ignored.
+    """Return a copy of ``before`` that hides a change of the publication's owner.
 
-    ``before`` and ``now`` are fingerprints, which map each catalog entry that affects
-    the stream to its version. Returns an updated copy of ``before``.
+    ``before`` and ``now`` map each catalog entry that affects the stream to its
+    recorded and its current version, respectively.
 
-    ``ALTER PUBLICATION ... OWNER TO`` gives the publication a new row version, but
-    cannot affect the stream. That version is accepted if the owner differs, and the
-    publication's oid and options do not. It is never accepted for a fingerprint from
-    before 0.4.0, which has no owner.
+    ``ALTER PUBLICATION ... OWNER TO`` gives the publication a new version, but cannot
+    affect the stream. So if the owner has changed while the oid and options are the
+    same, the copy gets the publication's current version. Releases before 0.4.0
+    recorded no owner, so a version that they recorded is left as it is.
     """
     updated = dict(before)
     for part in filter(lambda name: name.startswith(OWNER), now):
@@ -180,8 +183,10 @@ def _is_older(version: str, horizon: int | None) -> bool:
 def remembered(before: Mapping[str, str], now: Publication) -> Mapping[str, str]:
     """Return the versions of the catalog entries to compare with at the next check.
 
-    While a table is outside the publication, entries that have disappeared keep their
-    version from ``before``, so that a change is detected when the table is added back.
+    Normally these are just the current versions. But while a configured table is
+    missing from the publication, the result also keeps the entries of ``before`` that
+    no longer exist. When the table is added back, its new entry differs from the kept
+    entry, which reveals the interruption.
     """
     return {**before, **now.parts} if now.outside else now.parts
 

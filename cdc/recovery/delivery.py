@@ -49,16 +49,15 @@ The loss of the relay's lock is not among them, because reconnecting cannot repa
 
 
 class RowDelivery:
-    """Sends a recovery's rows to the sink, and resends them after a failure.
-
-    ``Triage`` decides which rows are sent, and parks or skips the rejected ones.
+    """Sends the outbox rows that a recovery reads to the sink, retrying on failure.
 
     Args:
-        connection: already open, unless ``progress`` is that of a dry run.
-        config: the window, the backoff and the policy for rejected events.
-        triage: decides which rows are sent.
+        connection: the connection to the sink. It must be open, except in a dry run.
+        config: supplies the limit on unacknowledged bytes, the backoff and the policy
+            for rejected events.
+        triage: decides which rows are sent, and parks or skips rejected rows.
         progress: the counts to update.
-        on_progress: called with them after each chunk.
+        on_progress: called with ``progress`` after each chunk of rows.
 
     """
 

@@ -37,12 +37,14 @@ older than a snapshot that was taken before its insert.
 
 
 class Boundary(NamedTuple):
-    """A moment before which none of the selected rows was committed.
+    """A lower bound on the commit times of the outbox rows that are being recovered.
 
     Attributes:
-        at_ms: Unix time by the server's clock.
-        xmin: all transactions below this one had ended by then.
-        epoch: the epoch in which that transaction id is valid.
+        at_ms: the bound, as Unix time by the server's clock.
+        xmin: every transaction with a lower id had ended before the rows were
+            committed.
+        epoch: the relay's epoch, a counter that changes when xids may be reused.
+            ``xmin`` applies only to events of this epoch.
 
     """
 
@@ -61,13 +63,13 @@ class Boundary(NamedTuple):
 
 
 class ReadBack(NamedTuple):
-    """How much of each topic to read.
+    """Limits how much of a topic is searched for events that are already published.
 
     Attributes:
-        since_ms: older records are not read; Unix time.
-        boundary: records from before this moment need not be read either, unless the
-            topic is compacted.
-        on_read: called with the number of records in each chunk.
+        since_ms: records older than this Unix time are not read.
+        boundary: the earliest moment at which a row being recovered can have been
+            committed. Older records may be skipped, unless the topic is compacted.
+        on_read: called after each chunk is read, with its number of records.
 
     """
 
@@ -86,11 +88,13 @@ def earliest_timestamp(mapping: EventMapping, at_ms: int) -> int:
 
 
 def boundary_of(position: Position, survey: Survey) -> Boundary | None:
-    """Return a moment before which none of the selected rows was committed.
+    """Return a lower bound on the commit times of the rows that are being recovered.
 
-    It comes from the last snapshot that the relay recorded before the rows' first
-    transaction ended. Returns None if there is none, or if the rows' timestamps are
-    much older than that snapshot.
+    The relay periodically records a database snapshot in ``position``. The bound comes
+    from the last snapshot taken before the rows' first transaction ended.
+
+    Returns None if there is no such snapshot, or if a row's timestamp is much older
+    than the snapshot.
     """
     samples = [
         sample
@@ -153,10 +157,11 @@ async def missing_events(
 
 
 def _mark(topic: str, event: Event | Record) -> Hashable:
-    """Return a value that is equal for a sent event and its record in the sink.
+    """Return a key for matching a sent event with its record in the sink.
 
-    It includes the ``cdc.replay`` header, so that records of other runs do not match.
-    Unless the id is a unique UUID, it also includes the type and the payload.
+    The key includes the ``cdc.replay`` header, so that records from other recovery runs
+    do not match. An event id that is not a UUID may be ambiguous, so in that case the
+    key also includes the event's type and payload.
     """
     headers = dict(event.headers)
     mark = topic, event.event_id, event.key, headers.get("cdc.replay")

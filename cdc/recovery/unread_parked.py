@@ -18,14 +18,18 @@ if TYPE_CHECKING:
 
 
 class UnreadEvents:
-    """Keeps parked events in order when recovery gives one of them a new position.
+    """Finds the parked events that need a new position to keep their key in order.
 
-    Retries go in position order, so the later parked events of that key must move too.
-    This finds those whose rows recovery does not read, using each key's original order.
+    Parked events are retried in the order of their positions. When a recovery reads the
+    outbox row of a parked event, it can give that event a new, later position.
+
+    Suppose that events A and B of one key are parked, and the recovery reads only A's
+    row. B needs a new position too, or it would be retried before A.
 
     Args:
         parked: all parked events, by position.
-        unread: the positions of those whose rows are not read.
+        unread: the positions of the parked events whose rows the recovery does not
+            read.
 
     """
 
@@ -44,14 +48,15 @@ class UnreadEvents:
             last[head.key] = position
 
     def after(self, position: str, moving: Keys) -> Iterator[str]:
-        """Yield the positions of events that must move with the one at ``position``.
+        """Yield the positions of the parked events that need a new position next.
 
-        These are the next parked events of its key whose rows are not read; each is
-        yielded only once. The search stops at an event whose row is read, because that
-        one is moved when recovery reaches its row.
+        The event at ``position`` has been given a new position, and later events with
+        the same key must stay behind it. Each of them is yielded at most once. The
+        search stops at an event whose outbox row the recovery will read, because the
+        recovery repositions that event itself.
 
         ``moving`` holds the keys that already have an event at a new position. The
-        yielded events are added to it.
+        yielded events are added to ``moving``.
         """
         while position in self._next:
             position, head = self._next[position]

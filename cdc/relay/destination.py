@@ -17,13 +17,15 @@ HANDOVER_S: Final = 300.0
 
 
 class Destination(NamedTuple):
-    """Digests of where a relay publishes.
+    """Two hashes that identify where a relay publishes.
 
-    Relays of different releases compare them, so the digested text must not change.
+    Relays of different releases compare these hashes, so the format of the hashed text
+    must not change.
 
     Attributes:
-        address: how it reaches the sink. One sink may have several addresses.
-        route: the kind of sink, the place within it, and the topic template.
+        address: hash of the sink's address. One sink may have several addresses.
+        route: hash of the sink's type, the target within the sink, and the topic
+            template.
 
     """
 

@@ -60,7 +60,7 @@ def backlog_alarm(
 
 
 class SourceWatch(Protocol):
-    """Samples a source for alarms, metrics and the status page."""
+    """Monitors a relay's event source for alarms, metrics and the status page."""
 
     latest: View | None
 

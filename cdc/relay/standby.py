@@ -85,10 +85,12 @@ async def handover_from(
     config: RelayConfig,
     positions: PositionStore,
 ) -> Handover | None:
-    """Return the time limit and error for waiting on a leader that publishes elsewhere.
+    """Decide how long this relay may stand by for a leader with another destination.
 
-    Returns None unless the leader's destination is known to differ from this relay's.
-    Opens and closes the position store.
+    The result holds the time limit, and the error message for when the limit has
+    passed. Returns None if the destinations are the same, or if either is unknown.
+
+    This function opens and closes the position store.
     """
     ours, theirs = config.destination, leader and leader.destination
     if not (ours and theirs) or ours == theirs:
@@ -140,9 +142,10 @@ async def _require_usable(sink: Sink) -> None:
 
 
 class Standby:
-    """Waits for the lock, and remembers across sessions where the leader publishes.
+    """Waits until this relay holds the leader lock.
 
-    With ``gives_way``, it leaves the lock to a command that asks for it.
+    It remembers the current leader's destination across reconnects. If ``gives_way`` is
+    true, a CLI command that asks for the lock has priority over this relay.
     """
 
     def __init__(self, config: RelayConfig, *, gives_way: bool = False) -> None:
@@ -212,8 +215,9 @@ class Standby:
     ) -> bool:
         """Try briefly to acquire the leader lock; return whether that succeeded.
 
-        With ``gives_way``, first wait until no CLI command asks for the lock, and raise
-        Paused if one asks just as it is acquired.
+        If ``gives_way`` is true, CLI commands have priority. The attempt is put off
+        while a command asks for the lock. Raises Paused if a command asks just as this
+        relay acquires the lock.
         """
         if not self.gives_way:
             return await take(_LEADER_POLL_S)
@@ -226,10 +230,10 @@ class Standby:
         return is_taken
 
     def _note(self, handover: Handover | None) -> None:
-        """Track how long this relay may stand by for a leader that publishes elsewhere.
+        """Enforce the time limit on standing by for a leader with another destination.
 
-        ``handover`` is None if the destinations are not known to differ, which ends the
-        time limit. Raises OtherDestination once the limit has passed.
+        Raises OtherDestination once the limit in ``handover`` has passed. Passing None
+        cancels the limit; it means that no difference in destination is known.
         """
         now, is_new = time.monotonic(), self._handover is None
         self._handover = handover

@@ -91,14 +91,16 @@ class Sender(Sink):
     concurrency and retries.
 
     Attributes:
-        concurrency: the limit on requests in flight; each key has at most one.
-            Timeouts lower the number in use.
+        concurrency: the maximum number of requests in flight. Each key has at most one
+            request in flight. Fewer requests are sent at once after timeouts.
         timeout_s: the time limit of one call of :meth:`send`.
         max_delay_s: the longest backoff between two attempts.
-        max_attempts: an event is rejected after this many ``SinkUncertain`` failures
-            between which other events of its topic succeeded. 0 means never.
-        is_recovering: set by the relay while it publishes rows from the table.
-        recovery_parks: set with ``is_recovering`` if rejected rows are parked.
+        max_attempts: an event is rejected after this many ``SinkUncertain`` failures.
+            Failures count only if other events of the topic succeed in between. 0 means
+            no limit.
+        is_recovering: true while the relay recovers missed events from the outbox
+            table.
+        recovery_parks: true if that recovery parks the events that the sink rejects.
 
     """
 
@@ -168,7 +170,11 @@ class Sender(Sink):
             await self.disconnect()
 
     async def publish(self, batch: EventBatch) -> Delivery:
-        """Queue a batch; waits while many are queued and no connection is idle."""
+        """Queue a batch of events for sending.
+
+        This first waits for room if many events are already queued and all connections
+        are busy.
+        """
         if self._session is None:
             raise SinkUnavailable("the sink is not connected")
         return await self._session.publish(batch)
@@ -551,7 +557,10 @@ class _Session:
         self._dispatch()
 
     def _wake_at(self, topic: Topic[_Batch] | None, when: float) -> None:
-        """Resume a topic at this time; None stands for a pause of all topics."""
+        """Schedule the end of a topic's pause for the time ``when``.
+
+        If ``topic`` is None, the pause to end is the one that applies to all topics.
+        """
         if timer := self._timers.get(topic):
             timer.cancel()
         self._timers[topic] = self._loop.call_at(when, self._wake, topic)

@@ -240,7 +240,8 @@ def _successor_position(old: Position, new: Position) -> Position:
 class _CutoffAtLock:
     """Decides how far to publish from the slot before switching to polling.
 
-    The cutoff follows everything committed by the time the leader lock is acquired.
+    The cutoff is chosen once the leader lock is held. Every transaction that has
+    committed by that time is published from the slot.
     """
 
     filter: CutoffFilter
@@ -261,7 +262,10 @@ class _CutoffAtLock:
 
 
 async def _cut(connection: Connection) -> Overlap:
-    """Return a snapshot, and an LSN past the commit of every transaction it sees."""
+    """Return the point at which the relay changes sources, as a snapshot and an LSN.
+
+    Every transaction that is visible in the snapshot has committed before the LSN.
+    """
     ((snapshot, lsn),) = await connection.rows(_CUT)
     # Write a commit record, so that an idle server's stream gets past that LSN.
     await connection.run("SELECT pg_current_xact_id()")

@@ -152,11 +152,15 @@ async def sample_slots(
     sample_s: float = 0,
     limit_s: float = LIMIT_S,
 ) -> tuple[Reading, History]:
-    """Read the slots twice, ``sample_s`` apart; return the last reading and history.
+    """Read the slots twice, ``sample_s`` seconds apart, to measure rates.
 
-    With ``sample_s=0`` they are read once, which still gives rates if the server shows
-    when its WAL segments were written. ``limit_s`` is the timeout for connecting, and
-    again for the queries, excluding the pause.
+    Returns the last reading, and the history of the readings.
+
+    With ``sample_s=0`` the slots are read only once. Rates are then available only if
+    the server shows when its WAL segments were written.
+
+    Connecting may take ``limit_s`` seconds. The queries may take another ``limit_s``,
+    not counting the pause between the readings.
     """
     connection = await _connect(target, limit_s)
     async with connection, connection.within(limit_s + sample_s):

@@ -37,10 +37,12 @@ class Progress:
 
     Attributes:
         moved_at: when the slot's position last changed, or was first read.
-        inactive_from: when an absent consumer was last noticed, if that is known.
-        lacks_start: whether the consumer was already stuck at the first reading, and
-            the role may not see since when.
-        reads_in_batches: whether the slot advances without a lasting connection.
+        inactive_from: since when the consumer has been absent. None if it is connected,
+            or if the time is unknown.
+        lacks_start: whether the true start of a stall is unknown. That is so if the
+            stall predates the first reading, and our role may not see other sessions.
+        reads_in_batches: whether the consumer connects only briefly to read, as a
+            scheduled job does.
 
     """
 
@@ -132,11 +134,13 @@ def _has_decoded(before: Slot, slot: Slot) -> bool:
 
 
 def _stuck_since(reading: Reading, slot: Slot) -> datetime | None:
-    """Estimate, without earlier polls, when a lagging consumer stopped confirming.
+    """Estimate from a single reading when a lagging consumer stopped confirming WAL.
 
-    This is when its oldest unconfirmed WAL segment was completed, or when it connected
-    if that is later. Returns None if it is less than a segment behind, or is
-    disconnected and has not used the slot since that segment was completed.
+    The estimate is the time when the oldest unconfirmed WAL segment was completed. If
+    the consumer connected later, the time of that connection is used instead.
+
+    Returns None if the consumer is less than a segment behind, or has been disconnected
+    ever since that segment was completed.
     """
     if (reading.lag_bytes(slot) or 0) < _BEHIND_BYTES or reading.is_copy(slot):
         return None

@@ -36,7 +36,10 @@ def _place(connection: Any, table: str) -> tuple[str, bool, bool]:
 
 
 class _OnPostgres(Operation):
-    """A migration operation that runs SQL only on Postgres, where the routers allow."""
+    """A migration operation that runs SQL on Postgres, and skips other databases.
+
+    It also skips a database on which Django's database routers forbid the migration.
+    """
 
     def statements(self, connection: Any) -> list[str]:
         raise NotImplementedError
@@ -113,10 +116,11 @@ class IndexOutbox(UpgradeOutbox):
 
 
 def create_unmigrated_tables(*, app_config: Any, using: str, **_options: Any) -> None:
-    """Create the tables where the migrations will not; a ``pre_migrate`` receiver.
+    """Create walferry's tables on SQLite, or on Postgres with migrations disabled.
 
-    That is on SQLite, and with migrations disabled. Django would otherwise build the
-    tables from the models, which lack their defaults and keys.
+    This function receives the ``pre_migrate`` signal. In these two cases, the
+    migrations do not create the tables. Django would build them from the models, which
+    do not declare the necessary defaults and keys.
     """
     connection = connections[using]
     if not router.allow_migrate(using, app_config.label):

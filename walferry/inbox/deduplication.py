@@ -71,10 +71,11 @@ def take_one(
 def take(
     tables: Tables, consumer: str, arrivals: Sequence[Arrival], *, by_key: bool
 ) -> Steps[set[str]]:
-    """Record the messages' ids in the inbox, and return those that are new.
+    """Insert the messages' ids into the inbox table, and return the ids that are new.
 
-    If an earlier message with the same key is parked (set aside after failures), a
-    message is parked too, and its id is not recorded.
+    A message that keeps failing is parked, which means set aside for a later retry.
+    With ``by_key``, later messages with the same key are parked too. Their ids are
+    neither inserted nor returned.
     """
     ids = [arrival.event_id for arrival in arrivals]
     if (yield from is_sqlite()):

@@ -64,7 +64,11 @@ def is_disconnect(error: object) -> bool:
 
 
 def _decisive(error: object) -> BaseException | None:
-    """Return the outermost cause that is known to be transient or permanent."""
+    """Return the exception in an error's chain that decides whether to retry.
+
+    This is the outermost exception that is known to be either transient or permanent.
+    Returns None if the chain has no such exception.
+    """
     for cause in causes(error):
         is_marked = isinstance(cause, TransientError | PermanentError)
         if is_marked or _is_busy(cause) or _is_disconnect(cause):

@@ -218,10 +218,11 @@ class _Comparison:
                         self._ends[topic, partition] = records[-1].offset + 1
 
     async def _search_other_topics(self) -> None:
-        """Look for the events in topics other than those that the rows map to.
+        """Search other topics for events that were not found in their expected topic.
 
-        The topics with the most similar names are sampled. One is read further if its
-        sample has a record that matches an outbox row.
+        The search covers the topics whose names are closest to the expected name. It
+        reads a few records from each topic, and continues with that topic only if a
+        record matches an outbox row.
         """
         others = set(await self._reader.topics()) - self._oldest_ms.keys()
         for topic in get_close_matches(self._unmatched[0], others, _OTHER_TOPICS, 0):

@@ -44,12 +44,13 @@ class LastTransaction(NamedTuple):
 
 
 class LastStop(NamedTuple):
-    """Why the relay last stopped; ``kind`` is the error's kind, or ``requested``.
+    """Describes why the relay last stopped.
 
-    ``reason`` ends with the ``process`` that stopped: its host and process id.
-    If an event stopped it, the last three fields have that event's ``cdc.position``, id
-    and table, as far as they are known. Releases before 0.5.0 stored none of these
-    fields, nor ``process``.
+    ``kind`` is the kind of error, or ``requested`` for a deliberate stop. ``process``
+    holds the relay's host and process id, and is repeated at the end of ``reason``.
+
+    If an event caused the stop, the ``event_*`` fields identify that event as far as it
+    is known. Releases before 0.5.0 stored neither these fields nor ``process``.
     """
 
     term: int
@@ -90,18 +91,20 @@ class Position:
 
     Attributes:
         name: the relay's name, and the record's key.
-        term: incremented whenever a relay starts to lead; the highest term wins.
-        epoch: the first part of ``cdc.position``; incremented when the WAL history
-            changes, as after a restore.
+        term: a counter that is incremented whenever a relay becomes the leader. The
+            checkpoint with the highest term is the valid one.
+        epoch: a counter that forms the first part of each event's ``cdc.position``
+            header. It is incremented when the WAL history changes, as after a restore.
         epoch_starts: the LSNs of the timeline switches that ``end_lsn`` has not reached
-            yet. A new epoch begins at each, so earlier commits keep an older one.
+            yet. Each switch begins a new epoch. Commits before a switch are still
+            published with the previous epoch.
         end_lsn: everything up to here is acknowledged. The slot is never confirmed
             beyond it.
-        last_transaction: None before the first event.
+        last_transaction: the last acknowledged transaction that had events, if any.
         stored_at_ms: when the record was written, in milliseconds since 1970.
-        appends_once: whether the sink deduplicated; None if that was not recorded.
+        appends_once: whether the sink dropped duplicate events; None if unknown.
         sink_digest: identifies the address at which the last leader reached the sink.
-        last_stop: the latest stop that a relay could record.
+        last_stop: why the relay stopped, as of the last stop that it could record.
 
     """
 
@@ -151,19 +154,23 @@ class Position:
     def own_epochs(self) -> tuple[int, ...]:
         """The epochs whose transaction ids are valid on the current server.
 
-        The epoch is the first part of ``cdc.position``. It increases after a restore,
-        so normally only the current one qualifies. But ``cdc switch`` starts a new
-        epoch on the same server, so the xids from before a switch stay valid too.
+        The epoch is a counter that forms the first part of ``cdc.position``. A restore
+        starts a new epoch and invalidates earlier xids, so normally only the current
+        epoch is returned. ``cdc switch`` also starts a new epoch, but stays on the same
+        server. After a switch, the epoch from before the switch is therefore included.
         """
         switched = self.coverage.switch_epochs
         return switched if self.epoch in switched else (self.epoch,)
 
     @property
     def history_start(self) -> HistoryStart:
-        """The first event that is known to come from this server's history.
+        """The position from which events are known to come from the current server.
 
-        Earlier events may predate a restore or failover. After a failover, a polling
-        relay keeps its epoch, but its event numbers jump.
+        Earlier events may predate a restore or failover. The result is usually the
+        start of an epoch, the counter that begins each ``cdc.position``. A polling
+        relay marks a failover differently: it keeps the epoch, and skips ahead in the
+        running number that it gives its events. The result is then the number that it
+        skipped to.
         """
         poll, inherited = self.polling.poll, self.coverage.history_at_switch
         if poll is not None and poll.first >= TIMELINE_STEP:

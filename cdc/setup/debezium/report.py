@@ -95,7 +95,10 @@ class Report:
         return value
 
     def translate(self, option: str, **settings: Value) -> None:
-        """Record the settings that replace a Debezium option or its default."""
+        """Add the walferry ``settings`` that are equivalent to a Debezium option.
+
+        The option need not be set: its default value may need settings too.
+        """
         self.settings |= settings
         shown = ", ".join(
             f"{name}={json.dumps(value, ensure_ascii=False)}"

@@ -76,12 +76,15 @@ def headers_of(
 def _with_exact(
     headers: list[tuple[str, str]], event: Event, at: int
 ) -> list[tuple[str, str]]:
-    """Add ``walferry-headers``, which preserves header names that HTTP would alter.
+    """Add a ``walferry-headers`` header, which preserves exact event header names.
 
-    It is inserted at index ``at``, and repeats the affected event headers as a query
-    string. HTTP ignores case, and nginx, gunicorn and Django drop a name with an
-    underscore. Other servers merge ``a_b`` with ``a-b``, so both are repeated. If the
-    result is too large, the separate copies are left out.
+    Some names do not survive HTTP. Case is ignored, and nginx, gunicorn and Django drop
+    a name with an underscore. Other servers merge ``a_b`` with ``a-b``, which affects
+    both headers.
+
+    The new header is inserted at index ``at``. It repeats the affected headers as a
+    query string, such as ``trace_id=7&userId=42``. If that makes the headers too large,
+    the affected headers are no longer sent individually as well.
     """
     own = [(name, value) for name, value in event.headers if value is not None]
     fragile = {_folded_field(name) for name, _ in own if not _field(name)[1]}

@@ -151,11 +151,11 @@ class WaitingTopics:
                 self._queues.release(name, waiting)
 
     async def _has_recovered(self, name: str) -> bool:
-        """Return whether a topic that made the producer fail accepts events again.
+        """Return whether a topic accepts events again after it caused a producer error.
 
-        To find out, its first queued events are sent with a separate producer, in the
-        background. The result is False until they have arrived. Raises RecordRefused if
-        the broker rejects an event.
+        As a test, a separate producer sends the topic's first queued events in the
+        background. The result is False until the broker has acknowledged those events.
+        Raises RecordRefused if the broker rejects an event.
         """
         waiting = self._queues.first(name)
         if waiting is None or self._sender.ready_topic(name) is None:

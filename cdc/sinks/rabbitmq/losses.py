@@ -39,8 +39,9 @@ class Watermark:
 
     Attributes:
         destination: the virtual host, and the exchange or stream.
-        routes: the newest routes on which a queue has accepted a message, oldest first.
-        last_confirm: a stream's latest named publisher, and its last publishing id.
+        routes: recent routing keys whose messages have reached a queue, oldest first.
+        last_confirm: for a stream, the name of the latest named publisher, and the last
+            publishing id confirmed to that publisher.
 
     """
 
@@ -59,11 +60,13 @@ class RabbitmqPositions(WatermarkPositions[Watermark]):
 
 
 class Losses:
-    """Detects and records deleted queues and streams. Kept across reconnects.
+    """Detects that a RabbitMQ queue or stream was deleted, even across reconnects.
 
     Attributes:
-        found: when each loss was noticed, in Unix milliseconds, by its description.
-        last_confirm: see :class:`Watermark`; the stream sink maintains it.
+        found: maps a description of each deleted queue or stream to the time when the
+            deletion was noticed, in Unix milliseconds.
+        last_confirm: the publisher name and publishing id that a stream last confirmed.
+            The stream sink updates this attribute.
 
     """
 
@@ -100,7 +103,11 @@ class Losses:
         self._routed.update(dict.fromkeys(routes))
 
     def returned(self, route: str) -> None:
-        """Report a deleted queue if a now unroutable routing key used to reach one."""
+        """Handle a message that the broker has returned as unroutable.
+
+        If earlier messages with this routing key reached a queue, report that queue as
+        deleted.
+        """
         if route in self._routed:
             del self._routed[route]
             is_queue = named_exchange(route) == ""

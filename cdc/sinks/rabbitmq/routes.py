@@ -86,19 +86,19 @@ class _Route:
 class Routes:
     """Tracks one connection's messages, and decides which of them may be sent now.
 
-    State is kept per *route*: a routing key, with its exchange if rows name exchanges.
+    State is kept per *route*. A route is a routing key. If the outbox rows choose their
+    own exchanges, the route also includes the exchange.
 
     Args:
-        ask_for_each: have every route checked with the broker before its first message
-            is sent. Otherwise only the exchanges that rows name are checked.
+        ask_for_each: if true, each route is looked up at the broker before its first
+            message is sent. If false, only the exchanges chosen by rows are looked up.
 
     Attributes:
         sent: unconfirmed messages by delivery tag, oldest first.
-        held: the routes that are paused because they accept no messages, with the
-            reason.
-        unknown: exchanges (or routes) that are still being looked up, with the routes
-            that wait for them.
-        missing: the exchanges (or routes) in ``unknown`` that do not exist.
+        held: maps each paused route to the reason why it accepts no messages.
+        unknown: maps each exchange that is still being looked up to the routes that
+            wait for the result. With ``ask_for_each``, the keys are routes too.
+        missing: the keys of ``unknown`` that were found not to exist at the broker.
 
     """
 
@@ -268,10 +268,11 @@ class Routes:
         return False
 
     def resume(self, now: float) -> None:
-        """Let paused routing keys be retried if their backoff is over.
+        """Resume sending for the paused routing keys whose backoff is over.
 
-        This also marks the routing keys that have been idle. They may have lost their
-        binding, so their next message is sent alone and must be confirmed first.
+        This also marks idle routing keys as stale, because their binding may have been
+        removed. For a stale key, one message is sent and must be confirmed before more
+        follow.
         """
         pending = len(self._queue) + len(self.sent)
         pending += 0 if self.held else len(self._waiting.messages)

@@ -40,10 +40,12 @@ class Chunk:
     If an event is rejected, the chunk ends before it.
 
     Attributes:
-        events: the event of each command; a task may have several commands.
-        topics: counts the batch's events, including those that were appended before.
+        events: for each command, the event that it belongs to. A Celery task may need
+            several commands.
+        topics: the number of the batch's events per topic, including events that Redis
+            already has.
         keys: the keys that the commands write.
-        content: the script's argument.
+        content: the encoded commands, which are passed to the Lua script.
         rejection: the error for the rejected event that ends the chunk, if any.
 
     """

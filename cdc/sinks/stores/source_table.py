@@ -290,9 +290,11 @@ class SourceTable:
         return await self._query(query, *given)
 
     async def _change(self, changes: str, *given: object) -> None:
-        """Run data-modifying CTEs; raise if the server was restarted or replaced.
+        """Run data-modifying CTEs, unless the server was restarted or replaced.
 
-        The CTEs must write only if ``server.is_same`` is true.
+        ``changes`` is embedded in a statement that checks the server, and provides the
+        result as ``server.is_same``. Each CTE must make its write conditional on that
+        column. This method raises if the column is false.
         """
         if self._started_us is None:
             await self._query("SELECT")

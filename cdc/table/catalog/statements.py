@@ -197,7 +197,8 @@ def _block(body: str) -> str:
 def allow_plugin(plugin: str, allowed: Iterable[str] = ()) -> str:
     """Return the statements that let the server load an output plugin.
 
-    The list is not one quoted string: ALTER SYSTEM would write that as a single name.
+    The plugins in ``output_plugin_libraries`` are written as separate values. ALTER
+    SYSTEM would take a quoted list such as ``'a, b'`` for the name of one plugin.
     """
     names = dict.fromkeys([*_DEFAULT_PLUGINS, *allowed, plugin])
     listed = ", ".join(

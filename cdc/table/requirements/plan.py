@@ -40,13 +40,16 @@ class Step:
 
     Attributes:
         sql: the statements, as ``--print`` writes them.
-        run: executes the step, and returns a line for each thing that it did. None if
-            the object exists, or if the step is only for a DBA.
+        run: a function that executes the step, and returns a line for each action. It
+            is None if the object to create already exists, or if the step is left to a
+            DBA.
         creates: the new object, such as ``table public.outbox``.
-        alters: the step changes or publishes a table that already exists.
-        adds_columns: it may add columns to such a table.
-        obstacles: what the catalog says will make ``run`` fail, each with its remedy.
-        warnings: what may make this step or the relay fail, each with its remedy.
+        alters: whether the step alters an existing table, or adds one to a publication.
+        adds_columns: whether the step may add columns to an existing table.
+        obstacles: the problems that are known to make ``run`` fail, each with its
+            remedy.
+        warnings: the problems that may make this step or the relay fail, each with its
+            remedy.
 
     """
 

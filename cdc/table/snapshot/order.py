@@ -68,11 +68,12 @@ class Traits(NamedTuple):
 
     Attributes:
         readable: the columns that our role may select, system columns included.
-        is_sequenced: it has ``txid`` and ``seq``.
-        serial: another column that is filled from a sequence.
-        was_updated: the server's statistics have counted an UPDATE.
-        created_by: the transaction that created it in its schema.
-        has_restarted: its ``seq`` does not order the rows; see ``restarted_seq``.
+        is_sequenced: whether the table has the ordering columns ``txid`` and ``seq``.
+        serial: the name of another column that is filled from a sequence, if any.
+        was_updated: whether the server's statistics show an UPDATE of the table.
+        created_by: the id of the transaction that created the table in its schema.
+        has_restarted: whether the sequence behind ``seq`` was restarted, so that
+            ``seq`` no longer gives the order of the rows. See ``restarted_seq``.
 
     """
 
@@ -116,9 +117,10 @@ def publishing_order(
 ) -> list[sql.Composable]:
     """Return ORDER BY keys that approximate commit order, the most reliable first.
 
-    With ``all_sequenced`` every row is known to have a ``txid`` and a ``seq``, and the
-    fallback keys, which double the cost of the sort, are omitted. Rows up to
-    ``restored_seq`` come from another cluster.
+    ``all_sequenced`` means that every row has values in ``txid`` and ``seq``. The keys
+    for rows without these values are then omitted, which halves the cost of the sort.
+
+    Rows with a ``seq`` up to ``restored_seq`` were restored from another cluster.
     """
     keys: list[sql.Composable] = []
     if traits.is_sequenced:
@@ -172,10 +174,10 @@ def same_transaction(restored_seq: int) -> sql.Composed:
 
 
 def bounding_order(*, tracks_commits: bool) -> list[sql.Composable]:
-    """Return the sort keys that place a row before or after a given event's row.
+    """Return the sort keys to use when ``--since`` or ``--until`` is an event id.
 
-    They apply when ``--since`` or ``--until`` is an event id. The last two keys are the
-    row's physical location, and so only distinguish rows within one table.
+    The keys decide whether a row comes before or after that event's row. The last two
+    keys are the row's physical location, so they are comparable only within one table.
     """
     if not tracks_commits:
         return [ROW_XID, _STATEMENT, *_PLACE]
@@ -185,11 +187,13 @@ def bounding_order(*, tracks_commits: bool) -> list[sql.Composable]:
 
 
 def _time_in_id(column: str, *, is_whole: bool) -> sql.Composable:
-    """Return a sort key from the timestamp in the ids, if all are UUIDv7.
+    """Return a sort key that orders rows by the timestamp in their UUIDv7 ids.
 
-    With ``is_whole``, the key is the entire id. Only some generators count up within a
-    millisecond, so that is meant for tables in which updates may have destroyed the
-    order of statements.
+    The key is NULL unless all ids are UUIDv7.
+
+    With ``is_whole``, the rest of the id breaks ties within a millisecond. That order
+    is right only with some UUID generators. Use it if UPDATEs may have overwritten the
+    system columns that would otherwise break the ties.
     """
     return sql.SQL(
         "CASE WHEN pg_catalog.bool_and("

@@ -236,10 +236,10 @@ class StreamSink(BrokerSink):
             raise
 
     async def _open_stream(self) -> None:
-        """Declare a publisher with an empty name, and check for lost events.
+        """Declare the unnamed publisher, and check whether the stream has lost events.
 
-        A loss is reported if the stream lacks events that the broker confirmed on an
-        earlier connection.
+        Declaring the publisher fails if the stream no longer exists. A loss is reported
+        if the stream lacks events that the broker confirmed on an earlier connection.
         """
         name, number = self._broker.losses.last_confirm or ("", 0)
         try:

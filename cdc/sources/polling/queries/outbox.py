@@ -70,12 +70,14 @@ SELECT txid::text::int8
 
 
 class PolledTable(NamedTuple):
-    """An outbox table; each column is a name and the oid of its type.
+    """An outbox table, as the polling queries see it.
 
     Attributes:
-        id_column: the column with the event id; None if there is none.
-        omitted: SQL conditions for the partitions that :attr:`polled` omits.
-        selected: the select list of the queries that find its rows.
+        columns: the name and type oid of each column.
+        id_column: the name of the column with the event id, if the table has one.
+        omitted: SQL conditions that match the partitions to leave out of
+            :attr:`polled`.
+        selected: the SELECT list to use in queries that look for the table's rows.
 
     """
 
@@ -89,7 +91,10 @@ class PolledTable(NamedTuple):
 
     @property
     def source(self) -> sql.Composed:
-        """The table in a FROM clause: with its partitions, without other children."""
+        """The SQL that names this table in a FROM clause.
+
+        It includes partitions, but excludes child tables that use ``INHERITS``.
+        """
         return sql.SQL("{}" if self.is_partitioned else "ONLY {}").format(
             identifier(self.name)
         )
@@ -184,7 +189,11 @@ def snapshot(visibility: Visibility) -> sql.Composed:
 
 
 def committed_between(prev: Visibility, now: sql.Composable) -> sql.Composed:
-    """Return the indexable condition for rows that only the later snapshot shows."""
+    """Return an SQL condition for the rows committed between two snapshots.
+
+    These rows are visible in ``now`` but not in ``prev``. The condition can use an
+    index on ``txid``.
+    """
     ids = sql.SQL("txid >= {} AND txid < pg_snapshot_xmax({})").format(
         str(prev.xmax), now
     )

@@ -207,9 +207,11 @@ async def _require_mismatch(lease: PollLease) -> None:
 async def _continue_in_place(lease: PollLease) -> list[str]:
     """Repair the stored position so that polling resumes from the recorded polls.
 
-    This avoids giving all waiting events new numbers. Returns the lines to print, or an
-    empty list, with nothing changed, if the poll table does not match the stored
-    position.
+    The poll table records each poll and the sequential numbers given to its events.
+    Rebuilding that table instead would renumber all unacknowledged events.
+
+    Returns the lines to print. If the poll table does not match the stored position,
+    nothing is changed and the list is empty.
     """
     state = lease.state
     ends, stored = await state.ends(), state.stored
@@ -250,12 +252,15 @@ async def _continue_in_place(lease: PollLease) -> list[str]:
 async def _lower_counts(
     state: PollState, shrunk: list[Poll], *, is_replayed: bool
 ) -> None:
-    """Store the new event counts of polls from which rows were deleted.
+    """Update the poll table after rows of recorded polls were deleted from the outbox.
 
-    That renumbers the remaining events, so the sink no longer recognizes those that it
-    already has. ``is_replayed`` means that a replay has to follow anyway. The polls are
-    then deleted instead, and the replay publishes their events: it detects duplicates
-    by id, not by number.
+    ``shrunk`` holds the affected polls with their new event counts, which are normally
+    stored. A poll's events are numbered consecutively, so the remaining events get new
+    numbers. A sink that deduplicates by number will no longer recognize them.
+
+    ``is_replayed`` means that a replay from the outbox table has to follow anyway. In
+    that case, if any poll has shrunk, all of the relay's polls are deleted instead. The
+    replay publishes their events, and detects duplicates by event id.
     """
     if is_replayed and shrunk:
         await state.polls.clear()
@@ -270,7 +275,10 @@ def _unused_number(state: PollState, above: int) -> int:
 
 
 async def _rebuild(state: PollState) -> tuple[Position, list[str]]:
-    """Rewrite the relay's rows in the poll table, giving waiting events new numbers.
+    """Rewrite this relay's entries in the poll table, so that polling can resume.
+
+    The entries assign each event a sequential number. Unacknowledged events are queued
+    again under new numbers.
 
     Runs in the caller's transaction. Returns the new position and the lines to print.
     """
@@ -304,12 +312,14 @@ async def _rebuild(state: PollState) -> tuple[Position, list[str]]:
 async def _still_covered(
     state: PollState, published: Visibility, max_seq: int, now: Visibility
 ) -> tuple[Covered, ...]:
-    """After a restore, return the tables whose polled rows still count as published.
+    """Return the tables whose old rows can still count as published after a restore.
 
-    The caller is about to reset ``txid``. That invalidates the stored row hashes which
-    prove that polling has read a row, so a missed row could no longer be told from the
-    others. A table that has a missed row is therefore left out, and all its rows count
-    as possibly unpublished.
+    The relay stores a hash of each row that polling reads, so a row without a stored
+    hash was missed. The caller is about to reset the ``txid`` column, which invalidates
+    these hashes. Afterwards, missed rows cannot be told from published rows.
+
+    A table with a missed row is therefore left out of the result, and all its rows
+    count as possibly unpublished.
     """
     if state.stored is None:
         return ()
@@ -327,7 +337,10 @@ async def _still_covered(
 
 
 async def _with_all_rows(state: PollState, poll: Poll) -> Poll:
-    """Return ``poll`` with its rows recounted, including partitions attached since."""
+    """Return a copy of ``poll`` with an up-to-date count of its rows.
+
+    The count includes rows in partitions that were attached after the poll was made.
+    """
     tables = state.outbox.of(poll)
     events, _ = await count_between(state.connection, tables, poll.prev, poll.now)
     return replace(poll, events=events)

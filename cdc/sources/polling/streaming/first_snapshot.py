@@ -66,9 +66,11 @@ async def publish_existing_rows(
 def _placeholder(start: Position) -> Position:
     """Return the position to store while the existing rows are being published.
 
-    It exists only so that a failure can be recorded in it. Its ``term`` is PREPARED,
-    which means that the relay has never run; otherwise the next start would skip the
-    existing rows. It names no slot, because a relay with CDC_SOURCE=slot would take
-    that as a claim to the slot.
+    The placeholder only provides a place to record a failure. Its ``term`` field has
+    the special value PREPARED, which means that the relay has never run. With any other
+    value, the next start would skip the existing rows.
+
+    The slot name is left empty. Otherwise a relay with CDC_SOURCE=slot would assume
+    that the slot belongs to this relay.
     """
     return replace(start, term=PREPARED).with_identity(slot="")

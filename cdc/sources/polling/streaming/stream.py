@@ -69,11 +69,14 @@ class PollStream:
     It is a :class:`cdc.relay.source.FrameStream`, fed by :meth:`run` in another task.
 
     Args:
-        lease: the leader's lease.
-        start: events below this number are acknowledged and stored.
-        newest: the last poll in the table.
+        lease: gives access to the database while this relay is the leader.
+        start: the number of the first event to emit. Polling numbers events
+            sequentially, and uses the numbers in place of LSNs. Earlier events are
+            acknowledged and checkpointed.
+        newest: the latest poll that is recorded in the poll table.
         missed: detects rows that polling misses; it is notified of every poll.
-        interval_s: the time between polls; None reads only the recorded polls.
+        interval_s: the time between polls. With None, the stream emits the rows of the
+            polls already recorded, and makes no new poll.
 
     Attributes:
         on_finding: called when ``missed`` needs the position to be stored, for example
@@ -200,10 +203,13 @@ class PollStream:
             await asyncio.sleep(max(0.0, began + interval_s - time.monotonic()))
 
     async def _is_scan_due(self, interval_s: float) -> bool:
-        """Return whether to poll now; with many tables, some intervals are skipped.
+        """Return whether to scan the outbox tables now, or to skip this poll.
 
-        While the snapshot stays the same, no transaction has ended. The tables are then
-        scanned only occasionally, for the comparison with the server's statistics.
+        The minimum pause between scans grows with the number of tables.
+
+        The pause is longer still while ``pg_current_snapshot()`` is unchanged, because
+        no row can have been committed. Occasional scans continue so that the polled
+        rows can be compared with the server's table statistics.
         """
         if self._scan_pause_s <= interval_s:
             return True
@@ -218,7 +224,10 @@ class PollStream:
         return True
 
     async def _poll_with_statistics(self) -> tuple[Poll | None, WriteCounters | None]:
-        """Poll; now and then, read the server's statistics first."""
+        """Read the server's table statistics if they are due, then poll for new rows.
+
+        Returns the poll, if one was recorded, and the statistics, if they were read.
+        """
         reading = await self.missed.statistics.read_if_due()
         if reading is not None:
             await self._read_partitions()
@@ -247,10 +256,12 @@ class PollStream:
             self.on_partitions(await read_partition_trees(state.connection, roots))
 
     async def _poll(self) -> Poll | None:
-        """Record the newly committed rows as a poll; return None if none is needed.
+        """Look for newly committed rows, and add an entry for them to the poll table.
 
-        After an attempt that found no rows, a read-only query checks for new ones
-        first. An empty poll is recorded when the stored position has to advance.
+        Returns the entry, or None if there are no new rows. As an exception, an entry
+        with no rows is added when the relay's stored position has to advance.
+
+        If the previous call found no rows, a read-only query checks for rows first.
         """
         state, last, settles = self._state, self.newest, self._must_store
         if self._probe and not settles:

@@ -36,11 +36,13 @@ SELECT min(seq) FILTER (WHERE txid >= {change}) <= {max_seq}
 
 
 async def split_at_new_sequence(state: PollState, last: Poll) -> Poll:
-    """Keep waiting rows in order if the ``seq`` sequence was restarted or replaced.
+    """Keep unpolled rows in order if the ``seq`` sequence was restarted or replaced.
 
-    Rows are sorted by ``seq`` within a poll, so those from before the change are
-    recorded as a poll of their own. Returns the newest poll, which is ``last`` if no
-    split was needed.
+    The rows of one poll are sorted by ``seq``, so new rows with low values would
+    overtake older rows. To prevent that, the rows from before the sequence changed are
+    recorded as a separate poll.
+
+    Returns the newest poll, which is ``last`` if no separate poll was needed.
     """
     connection, tables = state.connection, state.outbox.tables
     oids = [table.oid for table in tables]

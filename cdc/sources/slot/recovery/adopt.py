@@ -57,7 +57,8 @@ async def adopt(
     Args:
         config: the relay's configuration.
         positions: the position store, which this function opens and closes.
-        accept_gap: what to accept. An LSN is valid only on the same WAL history.
+        accept_gap: the value of ``--accept-gap``. An LSN may be given only if the
+            server has the same WAL history as the stored position.
 
             - None: accept another cluster or WAL history, and start a new epoch.
             - The LSN in the relay's error message: accept the gap that it reports.
@@ -134,10 +135,11 @@ async def _claim(lease: Lease) -> tuple[Position, list[str]]:
 
 
 async def mismatch_of(state: SlotState, known: Position) -> SourceMismatch | None:
-    """Return how the server disagrees with the stored position, if it does.
+    """Compare the server with the stored position; return the mismatch, if any.
 
-    A restored backup that has since been written to looks like a server whose slot was
-    dropped, so a slot mismatch also triggers a check of the WAL history.
+    If only the slot seems to be wrong, the server's WAL history is checked too. The
+    server could be a restored backup: once a backup has received new writes, it looks
+    like the original server with its slot dropped.
     """
     try:
         verify(known, state.server)
@@ -161,10 +163,12 @@ async def _other_server(
 ) -> tuple[Position, list[str]]:
     """Accept a server whose WAL history differs from that of the stored position.
 
-    Returns a position in a new epoch, and the lines to print. The epoch is a counter
-    that keeps event positions increasing when LSNs can recur.
+    Returns the position to store, and the lines to print. The new server may reuse
+    LSNs, so the position gets a higher epoch. The epoch is the counter that precedes
+    the LSN in each event's position.
 
-    If the server matches, this confirms a change of outbox tables, or else raises.
+    If the server does match the stored position, the only thing to accept is a change
+    of the relay's outbox tables. Raises OperatorNeeded if there is no such change.
     """
     names = {table.name for table in known.identity.tables}
     if found is None and any(t.name not in names for t in known.identity.former_tables):
@@ -203,11 +207,13 @@ async def _other_server(
 async def _with_earlier_rows(
     lease: Lease, known: Position, fresh: Position
 ) -> tuple[Position, SkippedRows | None]:
-    """Account for the rows that a new server had before its slot was created.
+    """Find out which rows of a new server were published from the old server.
 
-    Returns ``fresh``, updated with the rows that were published from the old server.
-    The second result counts the rows that are neither published nor waiting in the
-    slot; it is None if there are none.
+    ``known`` is the position on the old server, and ``fresh`` the position on the new
+    server. Returns a copy of ``fresh`` that marks those rows as published.
+
+    Also returns a count of the unpublished rows that the new slot will not deliver, or
+    None if there are no such rows. The count is 0 if the rows could not be read.
     """
     config, connection = lease.config, lease.connection
     now_ms, rows = time.time_ns() // 1_000_000, 0
@@ -233,10 +239,11 @@ async def _with_earlier_rows(
 
 
 def _new_epoch(lease: Lease, *, term: int, epoch: int) -> Position:
-    """Return a position at this server's slot, with the next ``term`` and ``epoch``.
+    """Return a position from which streaming starts at this server's slot.
 
-    The epoch is a counter that keeps event positions increasing when LSNs can recur.
-    The term counts leaders.
+    Both given counters are incremented. ``term`` counts changes of leader. ``epoch``
+    precedes the LSN in each event's position, so event positions keep increasing even
+    if this server reuses old LSNs.
     """
     source, slot = lease.config.source, lease.server.slot
     if slot is None or slot.is_lost:
@@ -258,9 +265,10 @@ def _new_epoch_lines(position: Position) -> list[str]:
 async def _gap(
     lease: Lease, known: Position, found: SourceMismatch | None, lsn: Lsn
 ) -> tuple[Position, list[str]]:
-    """Skip the events before ``lsn``, on a server with the same WAL history.
+    """Carry out ``cdc adopt --accept-gap``, which skips the events before ``lsn``.
 
-    Returns the position to store, and the lines to print.
+    Returns the position to store, and the lines to print. Raises ``found`` if the
+    server's WAL history differs from that of the stored position.
     """
     if found is not None and not found.is_same_history:
         raise found
@@ -300,11 +308,11 @@ def _given_up(known: Position, found: SourceMismatch | None, begins: Lsn) -> lis
 
 
 def _named(position: Position, lsn: Lsn) -> tuple[Position, list[str]] | None:
-    """Handle an ``--accept-gap`` LSN that needs no move of the slot.
+    """Handle the two uses of ``cdc adopt --accept-gap`` that leave the slot alone.
 
-    If ``lsn`` is the end of a recorded period without a slot, the alarm for that period
-    is cleared. If it identifies a transaction at which the relay failed, only that
-    transaction is marked as skipped.
+    First, ``lsn`` may mark the end of a period in which the relay had no slot. The
+    alarm about that period is then cleared. Second, ``lsn`` may identify a transaction
+    that the relay failed to publish. Only that transaction is then marked as skipped.
 
     Returns the new position and the lines to print, or None for any other LSN.
     """
@@ -329,11 +337,12 @@ def _named(position: Position, lsn: Lsn) -> tuple[Position, list[str]] | None:
 def _identified_commit(position: Position, lsn: Lsn) -> Lsn | None:
     """Return the commit LSN of the one transaction that ``--accept-gap lsn`` skips.
 
-    Returns None if ``lsn`` names no transaction that can be skipped by itself.
+    When the relay fails at a transaction, its error suggests ``--accept-gap`` with the
+    commit LSN plus one. The operator may run that command late or repeatedly, even
+    after the relay has failed at another transaction. The command must still skip only
+    the original transaction.
 
-    When the relay fails at a transaction, it prints that option with the commit LSN
-    plus one. The command must skip only that transaction, however late or often it is
-    run, even if the relay has failed at another one since.
+    Returns None if ``lsn`` does not identify a transaction that can be skipped alone.
     """
     failed = position.recovery.failed
     if failed is not None and _past_failed_commit(failed, lsn) == failed.commit_lsn + 1:

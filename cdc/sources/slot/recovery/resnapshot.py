@@ -88,15 +88,17 @@ class ResnapshotRequest:
     """The options for replacing a slot and publishing the rows that it has missed.
 
     Attributes:
-        bounds: ``since`` (a time, an id or an LSN) or ``all``; empty to start at the
-            oldest xid that may be unpublished.
+        bounds: selects the rows, by the key ``all`` or ``since``. The value of
+            ``since`` is a time, an event id or an LSN. If ``bounds`` is empty,
+            publishing starts at the oldest transaction that may be unpublished.
         may_drop: the old slot may be dropped.
         dry_run: only count the rows.
         slot_timeout_s: how long slot creation may wait for open transactions.
-        is_automatic: no operator is involved, so a slot with events that the table may
-            lack is not dropped.
-        answers: the cause of the slot loss that an automatic run recovers from.
-        has_run: this process has been the relay's leader or standby.
+        is_automatic: the relay started this run without an operator. Such a run does
+            not drop a slot that may hold events whose rows were deleted from the table.
+        answers: for an automatic run, the reason why the slot was lost.
+        has_run: this process has already been the leader or a standby, so it skips the
+            wait for signs of another running relay.
 
     """
 
@@ -111,15 +113,16 @@ class ResnapshotRequest:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Report:
-    """The result of a resnapshot.
+    """The result of replacing a slot and publishing the rows that it missed.
 
     Attributes:
         progress: row and byte counts.
-        plan: the plan that it followed.
+        plan: the plan that the run followed.
         begins_at: where the new slot begins; None for a dry run.
         seconds: how long publishing took.
-        outage: the period without a slot; None if no deleted row can be missing.
-        is_alarm: there is a sign that rows were deleted in that period.
+        outage: the period in which there was no slot. Rows inserted and deleted in that
+            period were never published. None if such a loss is ruled out.
+        is_alarm: whether there is evidence that rows were deleted during ``outage``.
 
     """
 
@@ -147,7 +150,10 @@ class Resnapshot:
     """Replaces a lost slot, and publishes the missed rows from the outbox table.
 
     It takes the relay's lock, opens and closes the sink, and stores the new position.
-    ``term`` is the leader number under which it has stored a position; None until then.
+
+    Each stored position has a term, a counter that increases with every new leader. The
+    attribute ``term`` is None until this run stores a position, and then holds the term
+    of that position.
     """
 
     def __init__(
@@ -237,11 +243,13 @@ class Resnapshot:
     ) -> Slot | None:
         """Check that the slot can be replaced; return the old slot, or None if gone.
 
-        This must pass before the run is recorded as begun, because a resumed run may
-        drop a slot without confirmation. Options such as ``--since`` are checked too,
-        so that a typo in one does not cost the slot. ``is_deleting`` means that the
-        application seems to delete outbox rows; an automatic run then refuses to drop a
-        readable slot.
+        Call this before recording that the run has begun, because a resumed run may
+        drop a slot without confirmation. Options such as ``--since`` are validated too,
+        so that a typo is found before the slot is dropped.
+
+        ``is_deleting`` means that the application seems to delete outbox rows. The slot
+        may then hold the only copy of some events, so an automatic run refuses to drop
+        a slot that is still readable.
         """
         request = self._request
         may_drop = request.may_drop and not (request.is_automatic and is_deleting)
@@ -351,10 +359,10 @@ class Resnapshot:
     def _marked_unfinished(
         self, plan: Plan, run_id: str
     ) -> tuple[Position, Unfinished]:
-        """Record in the position that this resnapshot has begun.
+        """Return a position that marks this run as unfinished, and the marker itself.
 
-        Returns the position and that record, with which a later run resumes after a
-        crash. The caller stores the position.
+        The caller stores the position. After a crash, the next run uses the marker to
+        resume the work.
         """
         known, request = plan.position, self._request
         begun = known.recovery.unfinished or Unfinished(
@@ -378,10 +386,11 @@ class Resnapshot:
     async def _wait_until_unused(
         self, plan: Plan, lease: Lease, *, may_drop: bool
     ) -> Slot | None:
-        """Return the slot to be dropped, once it is inactive.
+        """Wait until the old slot is inactive, and return it; None if it is gone.
 
-        A slot that a killed attempt was creating stays active until the server notices
-        the disconnect, which it does not while waiting for open transactions.
+        An earlier run may have been killed while it was creating the slot. That slot
+        stays active until Postgres notices the disconnect. Postgres does not notice it
+        as long as the slot's creation is waiting for open transactions.
 
         Raises OperatorNeeded if dropping the slot was not confirmed.
         """
@@ -435,10 +444,11 @@ async def _with_this_run(
     snapshot: Snapshot,
     full: FullSurvey,
 ) -> tuple[PastResnapshot, ...]:
-    """Return the list of past resnapshots to store, with this run added if needed.
+    """Return the list of finished recovery runs to store, adding this run if needed.
 
-    The list keeps a later replay of older rows from overwriting a resnapshot's newer
-    values in a compacted topic. It is empty if no unpublished or skipped rows remain.
+    A run can leave older rows unpublished or skipped. Replaying those rows later could
+    overwrite the run's newer values in a compacted topic, so a replay consults this
+    list. If no such rows remain, the list is not needed and is empty.
     """
     position, left_out = plan.position, full.left_out
     covered = republished(position, left_out, next_xid=snapshot.xmax).coverage.covered
@@ -456,9 +466,9 @@ async def _with_this_run(
 def _can_prove_by_seq(lease: Lease, plan: Plan, position: Position) -> bool:
     """Return whether ``seq`` can prove that no row was deleted while there was no slot.
 
-    It can only if the server is still on the same timeline, and the period without a
-    slot began where this resnapshot begins. After a failover, the sequence may have
-    been set back.
+    Two conditions must hold. The server must be on the same timeline, because a
+    failover may set the sequence back. And the period without a slot must have begun at
+    the LSN from which this run recovers rows.
     """
     known, outage = lease.position(), position.losses.outage
     return (

@@ -37,10 +37,14 @@ _log = structlog.get_logger("cdc.recovery")
 
 
 class Backfill:
-    """Publishes the rows that newly added tables received before the relay's restart.
+    """Publishes the first rows of tables that were added to an existing relay.
 
-    It runs before streaming starts, so that each key stays in order. If the backfill is
-    not possible, the rows stay marked as possibly unpublished, and a warning is logged.
+    ``cdc init`` adds a table, but the relay streams it only after a restart. The
+    backfill covers the rows written in between. It runs before streaming starts, so
+    that each key stays in order.
+
+    If the backfill is not possible, the rows stay marked as possibly unpublished, and a
+    warning is logged.
     """
 
     def __init__(

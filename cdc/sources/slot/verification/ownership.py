@@ -123,12 +123,15 @@ async def require_own_slot(
 async def require_unclaimed_slot(
     connection: Connection, config: RelayConfig, positions: PositionStore
 ) -> None:
-    """Raise NameTaken if a slot for which we have no position may be another relay's.
+    """Raise NameTaken if the configured slot may belong to another relay.
 
-    Some sinks cannot store a position. Their relay finds, at every start, a slot that
-    has already been read, and it cannot claim that slot with ``cdc adopt``. Two checks
-    are therefore relaxed for it: events of other tables in the slot are no evidence of
-    another relay, and a slot that is named after its table counts as its own.
+    This check is for a relay without a stored position. Some sinks can never store a
+    position. A relay with such a sink finds an already used slot at every start, and
+    cannot claim the slot with ``cdc adopt``.
+
+    The check is therefore more lenient with those sinks. Events of other tables in the
+    slot are not taken as evidence of another relay. A slot that is named after this
+    relay's outbox table is assumed to belong to this relay.
     """
     await _require_no_other_relay(connection, config, positions)
     can_adopt = not isinstance(positions, NoPositions)
@@ -167,7 +170,10 @@ async def _require_unused_slot(
     positions: PositionStore,
     known: Position,
 ) -> None:
-    """Raise SlotTaken if this relay's slot setting was changed to another's slot."""
+    """Raise SlotTaken if the newly configured slot belongs to another relay.
+
+    The error's hint names this relay's previous slot, which ``known`` records.
+    """
     try:
         await _require_no_other_relay(connection, config, positions)
     except SlotTaken as exc:
@@ -226,7 +232,10 @@ async def _require_no_other_relay(
     positions: PositionStore,
     prepared: Position | None = None,
 ) -> None:
-    """Raise SlotTaken if a lock or a position shows the slot to be another relay's."""
+    """Raise SlotTaken if the configured slot belongs to another relay.
+
+    The evidence is the other relay's leader lock or its stored position.
+    """
     # Read the slot first: a running relay stores a position and then confirms it.
     slot = await read_slot_place(connection, config.source.slot)
     if slot is None:
