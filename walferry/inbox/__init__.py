@@ -1,7 +1,7 @@
 """Idempotent consumers: an event's id is stored in the transaction that applies it.
 
 Start with ``inbox.py``, the public class. ``processing.py`` has the retry loop,
-``deduplication.py`` the deduplication and ``failures.py`` the parking. All state lives
+``deduplication.py`` the id tracking and ``failures.py`` the parking. All state lives
 in the consumer's database, so any broker works.
 
 To *take* an event is to store its id. To *park* a message is to set it aside in a table
