@@ -33,9 +33,9 @@ def printable_json(document: str) -> str:
 
 
 def shell_command(*words: object) -> str:
-    """Return a printable line that a POSIX shell splits into exactly these words.
+    """Quote and join words into a command that a user can paste into a POSIX shell.
 
-    With one word it also quotes the value of an assignment.
+    A single quoted word is also safe to use as the value in ``NAME=value``.
     """
     return " ".join(_shell_word(str(word)) for word in words)
 

@@ -149,12 +149,14 @@ def driver_in_transaction(connection: Any) -> bool:
 
 
 def _cached(steps: Steps[T], owner: Any, dialect: str = POSTGRES) -> Steps[T]:
-    """Wrap a generator of queries, and answer some queries without the database.
+    """Wrap a generator of queries to avoid needless round trips to the database.
 
-    The query that asks whether the database is SQLite is answered from ``dialect``. An
-    ``is_cached`` query is answered from a cache once it has returned rows. Each
-    ``owner``, a connection or engine, has its own cache. All other queries are yielded
-    unchanged.
+    Two kinds of query are answered here, and all others are yielded to the caller:
+
+    - The query of :func:`is_sqlite` is answered from ``dialect``.
+    - A query marked ``is_cached`` reuses its first non-empty result.
+
+    ``owner`` is the connection or engine that the cached results belong to.
     """
     try:
         query = next(steps)
@@ -178,7 +180,11 @@ def _cached(steps: Steps[T], owner: Any, dialect: str = POSTGRES) -> Steps[T]:
 
 
 def _loop(steps: Steps[T], execute: Callable[[Query], Rows]) -> T:
-    """Execute each query in turn and return the generator's result."""
+    """Run the queries that ``steps`` yields, on a synchronous connection.
+
+    Each query's rows are sent back into the generator. Returns the generator's return
+    value.
+    """
     try:
         query = next(steps)
         while True:
@@ -191,7 +197,11 @@ def _loop(steps: Steps[T], execute: Callable[[Query], Rows]) -> T:
 async def _async_loop(
     steps: Steps[T], execute: Callable[[Query], Coroutine[Any, Any, Rows]]
 ) -> T:
-    """Await each query in turn and return the generator's result."""
+    """Run the queries that ``steps`` yields, on an asynchronous connection.
+
+    Each query's rows are sent back into the generator. Returns the generator's return
+    value.
+    """
     try:
         query = next(steps)
         while True:
@@ -234,7 +244,7 @@ class _TextLoader:
         pass
 
     def load(self, data: Any) -> str:
-        """Decode as UTF-8, which is how psycopg wrote the value."""
+        """Decode a text value as UTF-8, which psycopg writes to SQL_ASCII databases."""
         return bytes(data).decode("utf-8", "surrogateescape")
 
 

@@ -244,7 +244,14 @@ def insert_event(
 ) -> Steps[UUID]:
     """Insert an event, converting its payload to the column's type; return its id.
 
-    ``raw`` is the payload if the caller passed bytes.
+    Args:
+        row: the values of the event's columns.
+        raw: the payload, if the application passed bytes. Otherwise None.
+        table: the outbox table, or the table of delayed events if ``schedule`` is set.
+        schedule: when a delayed event is due. None for an ordinary event.
+        needs_headers: whether to raise UsageError rather than drop the event's headers
+            if the table has no headers column.
+
     """
     name = quoted(table)
     if (yield from is_sqlite()):
@@ -285,11 +292,16 @@ def json_payload_sql(table: str) -> Steps[str]:
 def columns_for(
     table: str, payload: str, *, sets_headers: bool, needs_headers: bool
 ) -> Steps[dict[str, str]]:
-    """Return the columns of an INSERT, each with the SQL for its value.
+    """Map each column of an outbox INSERT to the SQL expression for its value.
 
-    A table may lack the headers column, as Debezium's outbox table does. For such a
-    table, ``needs_headers`` causes a UsageError. Without ``needs_headers``, the
-    automatically added tracing headers are silently dropped.
+    Args:
+        table: the table to insert into. Like Debezium's outbox table, it may have no
+            headers column.
+        payload: the SQL expression for the payload column.
+        sets_headers: whether to include the headers column, if the table has one.
+        needs_headers: whether a missing headers column raises UsageError. Pass False
+            for automatically added tracing headers, which may be dropped.
+
     """
     name, columns = quoted(table), _COLUMNS | {"payload": payload}
     if sets_headers and (yield Query(_HAS_HEADERS, (name,), is_cached=True)):
@@ -303,7 +315,11 @@ def columns_for(
 
 
 def has_bytea_payload(table: str, *, is_cached: bool = False) -> Steps[bool]:
-    """Return whether the payload column is ``bytea``; only True is ever cached."""
+    """Return whether the table's payload column has the type ``bytea``.
+
+    With ``is_cached``, later calls on the same connection reuse an answer of True. An
+    answer of False is looked up again each time.
+    """
     return bool((yield Query(_IS_BYTEA, (quoted(table),), is_cached=is_cached)))
 
 
@@ -315,9 +331,17 @@ def insert(
     needs_headers: bool = True,
     payload: str = JSONB_PAYLOAD,
 ) -> Steps[UUID]:
-    """Insert a row and return its id; ``payload`` is the SQL that converts ``$5``.
+    """Insert an event's row, and return the event's id.
 
-    With a schedule, ``table`` is the table of delayed events.
+    Args:
+        row: the values of the event's columns.
+        table: the outbox table, or the table of delayed events if ``schedule`` is set.
+        schedule: when a delayed event is due. None for an ordinary event.
+        needs_headers: whether to raise UsageError rather than drop the event's headers
+            if the table has no headers column.
+        payload: the SQL expression for the payload column. The expression reads the
+            payload from query parameter ``$5``.
+
     """
     name = quoted(table)
     if schedule:
@@ -346,10 +370,11 @@ def create_table(table: str = TABLE) -> str:
 
     The SQL is a single statement, so that drivers can prepare it.
 
-    A new table gets an index on ``created_at``. An existing table is left alone,
-    because building an index would block writers. Where possible, the index gets a
-    custom name, since a later migration of the application may need Postgres' default
-    name.
+    A new table gets an index on ``created_at``. The index is named
+    ``walferry_outbox_created_at`` unless that name is taken. This keeps Postgres'
+    default index name free for the application's own migrations.
+
+    An existing table gets no index, because building one would block writers.
     """
     return _script("outbox.sql", table=quoted(table))
 

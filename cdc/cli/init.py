@@ -194,7 +194,11 @@ def _save(
     upgrade: bool,
     yes: bool,
 ) -> Plan:
-    """Ask the user to confirm the plan, save any new settings, and return the plan."""
+    """Show what ``cdc init`` will do, ask for confirmation, and return that plan.
+
+    After confirmation, any settings in ``new`` are added to the settings file. The
+    database is not changed yet.
+    """
     from cdc.settings.writing import add_to_file, as_toml
     from cdc.setup.plan import read_plan
     from cdc.wiring import sink_of, target_of
@@ -223,7 +227,13 @@ def _save(
 
 
 def _show(plan: Plan, settings: Settings, *, upgrade: bool, asks: bool) -> None:
-    """Print what the plan changes; raise if several of its steps would fail."""
+    """Print the changes that ``cdc init`` plans to make to the database.
+
+    New objects are listed only if the user will be asked to confirm (``asks``).
+
+    Raises RequirementMissing if more than one prerequisite is missing, except in an
+    upgrade. A single missing prerequisite may be a false alarm on a managed service.
+    """
     from cdc.wiring import target_of
     from slots.postgres import address
 

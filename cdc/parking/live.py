@@ -24,21 +24,21 @@ if TYPE_CHECKING:
 
 
 class LiveRejections:
-    """Parks or skips the events that a sink rejects, without a reconnect.
+    """Lets the relay keep streaming when the sink rejects an event.
 
-    It is the sink's :class:`cdc.sinks.interface.RejectionHandler` until the relay
-    disconnects.
+    The event is either skipped or parked, that is, stored for a later retry. An
+    instance serves as the sink's :class:`cdc.sinks.interface.RejectionHandler` until
+    the relay disconnects.
 
-    Later events with the same key must not overtake a parked event. Normally
-    ``Refusals`` filters them out of the stream. But ``Refusals`` learns of a newly
-    parked key only after the relay has next retried its parked events. Until that
-    retry, this class holds the later events back.
+    Later events with the same key must not overtake a parked event. This class holds
+    those events back until the relay next retries its parked events. From then on, the
+    ``Refusals`` class filters them out before they reach the sink.
 
     Args:
         settings: the relay's parking settings.
         release: tracks the parked events that are being retried.
-        scope: returns the group, usually the topic, within which the sink orders the
-            events of a key.
+        scope: returns an event's group, usually its topic. Events with the same key are
+            kept in order only within a group.
         store: durably parks or skips events.
 
     """
@@ -96,11 +96,10 @@ class LiveRejections:
                 del self._unstored[:count]
 
     async def before_round(self) -> None:
-        """Prepare for the relay's next attempt to deliver its parked events.
+        """Bring the parking store up to date before parked events are retried.
 
-        This stores the events that are waiting to be parked or skipped. It then clears
-        the in-memory set of keys that have a parked event, because the retry reads
-        those keys from the parking store.
+        Afterwards, this object forgets which keys have a parked event, because the
+        retry reads those keys from the store.
         """
         await self.flush()
         self._blocked.clear()

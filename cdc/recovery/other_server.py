@@ -22,11 +22,12 @@ if TYPE_CHECKING:
 
 
 def can_carry_over(known: Position) -> bool:
-    """Return whether a position can tell which rows on a new server are published.
+    """Return whether the relay can tell what is published after a change of server.
 
-    There are two conditions. The position records an xid below which every transaction
-    is acknowledged. And the relay is not in the middle of recovering missed events from
-    the outbox table.
+    The position from the old server, ``known``, must meet two conditions:
+
+    - It records an xid below which the sink has acknowledged every transaction.
+    - It shows no unfinished recovery of missed events from the outbox table.
     """
     return known.coverage.horizon is not None and known.recovery.unfinished is None
 
@@ -41,11 +42,17 @@ async def carry_over(
 ) -> tuple[Position, Bounds]:
     """Work out which rows on a new server were already published from the old server.
 
-    ``known`` is the stored position from the old server. ``fresh`` is the relay's first
-    position on the new server. If the servers' timelines have diverged, ``diverged_at``
-    is the LSN at which they diverged.
+    Args:
+        connection: a connection to the new server.
+        config: the relay's configuration.
+        known: the position that the relay stored while reading the old server.
+        fresh: the position at which the relay will start on the new server.
+        diverged_at: the LSN at which the servers' timelines diverged, if they did.
 
-    Returns the updated ``fresh``, and a filter for the rows that may be unpublished.
+    Returns:
+        A copy of ``fresh`` that records which transactions count as published, and a
+        filter that selects the outbox rows that may still be unpublished.
+
     """
     before, now = known.identity, fresh.identity
     is_same_database = (before.system_id, before.database_oid) == (

@@ -43,10 +43,14 @@ _log = structlog.get_logger("cdc.relay")
 def stop_of(
     exc: Exception | None, term: int, signal: str = "", *, during: str = ""
 ) -> LastStop:
-    """Build the record of why the relay stopped.
+    """Describe why the relay stopped, in the form that is stored with its position.
 
-    ``exc`` is None for a requested stop. ``during`` is the error that was being retried
-    at that time, if any.
+    Args:
+        exc: the error that stopped the relay. None if the relay was asked to stop.
+        term: this relay's number in the sequence of leaders.
+        signal: the name of the signal that asked the relay to stop, if any.
+        during: the error that the relay was retrying when asked to stop, if any.
+
     """
     now_ms = time.time_ns() // 1_000_000
     process = f"{socket.gethostname()}, pid {os.getpid()}"
@@ -90,11 +94,13 @@ def summarized(stop: LastStop | None) -> LastStop | None:
 
 
 async def claim_term(positions: PositionStore, position: Position) -> None:
-    """Store a new leader's position, to fence earlier leaders.
+    """Store a new leader's position, so that earlier leaders' writes are ignored.
 
-    ``position.term`` counts the leaders, and the position with the highest term wins.
-    The caller must already have incremented the term. An existing ``stored_at_ms`` is
-    left unchanged, because that time marks the start of a possible outage.
+    Each new leader takes a higher number, ``position.term``, and readers use the
+    position with the highest number. The caller must already have incremented the term.
+
+    The position keeps its timestamp, ``stored_at_ms``, because that timestamp shows
+    when an outage may have begun.
     """
     at_ms = position.stored_at_ms or time.time_ns() // 1_000_000
     document = replace(position, stored_at_ms=at_ms).document()
@@ -104,9 +110,11 @@ async def claim_term(positions: PositionStore, position: Position) -> None:
 async def record_late_stop(
     positions: PositionStore, name: str, stop: LastStop, lost: Mapping[str, int]
 ) -> None:
-    """Store why the relay stopped, when it exits without holding the leader lock.
+    """Store why the relay stopped, even though it no longer holds the leader lock.
 
-    Nothing is stored if another relay has led since.
+    ``stop`` is added to the position stored under ``name``. So is ``lost``, which names
+    the topics that the sink has found to be lost. Nothing is stored if another relay
+    has become the leader in the meantime.
     """
     try:
         async with asyncio.timeout(_LATE_WRITE_S), positions:

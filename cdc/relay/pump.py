@@ -193,7 +193,11 @@ class Pump:
         self._acknowledged(self._window.position, self._window.last, done)
 
     async def _settle(self, queue_of: object) -> None:
-        """Await a queue's deliveries in order, including those appended meanwhile."""
+        """Wait for each queued batch to be delivered, and mark it as acknowledged.
+
+        ``queue_of`` is the queue's key in ``_queues``: a topic or a single batch. The
+        queue may grow during the wait, and is removed once it is empty.
+        """
         queue = self._queues[queue_of]
         while queue:
             delivery, sent, first_id = queue.popleft()
@@ -221,7 +225,11 @@ class Pump:
     async def _await_sink(
         self, asked: Awaitable[T], sent: SentBatch, first_id: str
     ) -> T:
-        """Await the sink, and remember its first error."""
+        """Await the sink operation ``asked``, and return its result.
+
+        The sink's first error is saved, to be raised when the pump exits. ``sent`` and
+        ``first_id`` identify the batch and its first event in error messages.
+        """
         try:
             what = f"the delivery of {counted(sent.events, 'event')} from {first_id} on"
             return await uncancelled(asked, what)
@@ -235,7 +243,10 @@ def _count_rejected(sent: SentBatch) -> None:
 
 
 def _by_topic(batch: EventBatch) -> list[EventBatch]:
-    """Split a batch by topic. The last part carries the batch's position."""
+    """Split a batch into one smaller batch per topic.
+
+    Only the last of the new batches keeps the original batch's source position.
+    """
     topics: dict[str, list[Event]] = {}
     for event in batch.events:
         topics.setdefault(event.topic, []).append(event)

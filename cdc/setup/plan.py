@@ -57,7 +57,7 @@ async def script(settings: Settings, *, upgrade: bool) -> list[str]:
 
 
 async def upgrade_script(settings: Settings) -> list[str]:
-    """Return only the SQL that the outbox tables still need."""
+    """Return the SQL that upgrades the outbox tables, omitting steps already done."""
     plan = await read_plan(settings, upgrade=True)
     pending = [statement for step in plan.tables if step.run for statement in step.sql]
     return pending or [comment(UP_TO_DATE)]
@@ -119,10 +119,11 @@ def _outbox_grants(settings: Settings, role: str) -> Step:
 async def _sink_steps(
     settings: Settings, catalog: Catalog | None, role: str
 ) -> list[Step]:
-    """Return the ``cdc init`` steps for the sink's state tables in Postgres.
+    """Return the ``cdc init`` steps for the tables of positions and parked events.
 
-    These steps are shown and checked, but not executed: the sink creates the tables
-    itself, on its own connections.
+    Some sinks keep these tables in Postgres, and create the tables themselves. The
+    returned steps therefore execute nothing. They only let ``cdc init`` show the SQL
+    and report missing privileges.
     """
     try:
         sink = sink_of(settings)

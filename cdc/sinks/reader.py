@@ -42,7 +42,10 @@ class Record(NamedTuple):
 
     @property
     def position(self) -> str:
-        """The ``cdc.position`` header; empty if replayed or from another producer."""
+        """The event's place in the source, from the ``cdc.position`` header.
+
+        The value is empty for a replayed event, and for another producer's record.
+        """
         return position_of(self.headers)
 
 
@@ -50,10 +53,10 @@ class Retained(NamedTuple):
     """How much of a topic's history a sink still holds.
 
     Attributes:
-        floor_ms: records with this timestamp or an earlier one may have expired. None
-            means that nothing has. The caller adds its own margin.
-        is_compacted: a record may be removed once its key has a later one. None if
-            the broker does not say.
+        floor_ms: records up to and including this timestamp may have expired. The value
+            includes no safety margin. It is None if no record has expired.
+        is_compacted: whether a newer record with the same key may replace a record. It
+            is None if the broker does not say.
         exists: whether the topic exists.
 
     """
@@ -76,16 +79,16 @@ class PartitionStart(NamedTuple):
 
 
 class Cleanup(NamedTuple):
-    """What retention and compaction may have removed from a topic, in detail.
+    """Describes which records retention or compaction may have removed from a topic.
+
+    An audit uses this to judge whether a missing record could have been cleaned up.
 
     Attributes:
         partitions: where each partition now starts, indexed by partition number.
-        partition_of: maps a partition key and a partition count to a partition.
-        expiry_limit_ms: the topic's retention settings cannot have removed a record
-            with a later timestamp than this.
-        may_compact: whether a record may be removed once a later record has its key.
-        tombstone_limit_ms: compaction cannot have removed a tombstone with a later
-            timestamp than this.
+        partition_of: returns a key's partition, given the key and the partition count.
+        expiry_limit_ms: records newer than this timestamp cannot have expired.
+        may_compact: whether a newer record with the same key may replace a record.
+        tombstone_limit_ms: tombstones newer than this timestamp cannot have expired.
 
     """
 
@@ -97,10 +100,13 @@ class Cleanup(NamedTuple):
 
 
 class RecordReader(ABC):
-    """Read-only access to a sink's records. Safe alongside a running relay.
+    """Reads published records back from a destination, for audits and recovery.
 
-    Entered independently of its sink. Every call has a time limit and raises
-    SinkUnavailable or SinkDenied: a failure never looks like an empty topic.
+    A reader writes nothing, so it is safe to use while a relay runs. Open the reader
+    with ``async with``; its sink need not be open.
+
+    Every call has a time limit. A call that fails raises SinkUnavailable or SinkDenied,
+    so that a failure never looks like an empty topic.
     """
 
     async def __aenter__(self) -> Self:
@@ -129,7 +135,10 @@ class RecordReader(ABC):
     async def scan(
         self, since_ms: Mapping[str, int]
     ) -> AsyncGenerator[tuple[str, list[Record]], None]:
-        """Yield the records of several topics, each from its time in ``since_ms``."""
+        """Read several topics, and yield ``(topic, records)`` for each chunk.
+
+        ``since_ms`` maps each topic to the Unix time from which to read that topic.
+        """
         for topic, since in since_ms.items():
             async with aclosing(self.records(topic, since_ms=since)) as chunks:
                 async for records in chunks:
@@ -196,7 +205,7 @@ class RecordReader(ABC):
     async def ids(self, topic: str, *, since_ms: int) -> AsyncIterator[list[str]]:
         """Yield the event ids of a topic's records, in chunks.
 
-        This lets a reader also serve as a sink's ``published_ids``.
+        Recovery uses the ids to avoid resending events that the sink already holds.
         """
         async for records in self.records(topic, since_ms=since_ms):
             yield [record.event_id for record in records]
@@ -204,6 +213,9 @@ class RecordReader(ABC):
     async def event_positions(
         self, topic: str, *, since_ms: int
     ) -> AsyncIterator[list[tuple[str, str]]]:
-        """Yield the ``cdc.position`` and the id of each record."""
+        """Yield a topic's records as ``(position, event_id)`` pairs, in chunks.
+
+        ``position`` is the value of the record's ``cdc.position`` header.
+        """
         async for records in self.records(topic, since_ms=since_ms):
             yield [(record.position, record.event_id) for record in records]

@@ -87,20 +87,21 @@ _Queue: TypeAlias = KeyQueue[_Batch]
 class Sender(Sink):
     """A base class for sinks that send each event in a request of its own.
 
-    A subclass only has to implement :meth:`send`. This class adds order per key,
-    concurrency and retries.
+    A subclass only has to implement :meth:`send`. This class runs requests
+    concurrently, retries failures, and keeps the events of each key in order.
 
     Attributes:
         concurrency: the maximum number of requests in flight. Each key has at most one
             request in flight. Fewer requests are sent at once after timeouts.
         timeout_s: the time limit of one call of :meth:`send`.
         max_delay_s: the longest backoff between two attempts.
-        max_attempts: an event is rejected after this many ``SinkUncertain`` failures.
-            Failures count only if other events of the topic succeed in between. 0 means
-            no limit.
-        is_recovering: true while the relay recovers missed events from the outbox
-            table.
-        recovery_parks: true if that recovery parks the events that the sink rejects.
+        max_attempts: an event is rejected after this many ``SinkUncertain`` failures; 0
+            means no limit. To rule out an outage, failures count only if other events
+            of the topic succeed in between.
+        is_recovering: true during a recovery, in which the relay publishes missed
+            events from the outbox table.
+        recovery_parks: whether a recovery parks rejected events, that is, sets them
+            aside for a later retry.
 
     """
 
@@ -117,17 +118,19 @@ class Sender(Sink):
 
     @abstractmethod
     async def send(self, event: Event) -> None:
-        """Send one event, and return once the destination has it durably.
+        """Send one event, and return once the destination has stored it durably.
 
         Raises:
             RecordRefused: the destination will never accept this event.
             SinkUncertain: this attempt failed, possibly because of the event.
-            SinkUnavailable: it failed, and the event is not to blame. The event is
-                retried without limit, and holds up no other topic.
-            Busy: like SinkUnavailable, and the topic slows down if this is frequent.
-            Throttled: like SinkUnavailable, and all keys must wait.
-            SinkDenied: the credentials were refused. This ends the session, as does
-                any other exception.
+            SinkUnavailable: this attempt failed for a reason unrelated to the event.
+                The event is retried without limit, while other topics continue.
+            Busy: the destination cannot take the event now. The event is retried, and
+                its topic is sent more slowly if this error is frequent.
+            Throttled: the destination asks for a pause. The event is retried after the
+                pause, and the events of other keys wait too.
+            SinkDenied: the credentials were refused. This stops all sending, as does
+                any exception that is not listed here.
 
         """
 
@@ -189,17 +192,18 @@ class Sender(Sink):
             self._session.wind_down(limit_s)
 
     def reject_waiting(self) -> None:
-        """Reject the events that have been failing for some seconds, for any reason.
+        """Stop retrying the events that have failed for some seconds, and reject them.
 
-        While the relay recovers missed events from the outbox table, an operator can
-        ask it to set failing ones aside (park them). It then calls this repeatedly.
+        This lets an operator unblock a recovery of missed events. Once the operator
+        asks to set the failing events aside, the relay calls this method repeatedly.
+        The cause of the failures does not matter.
         """
         if self._session is not None:
             self._session.reject_waiting()
 
     @property
     def troubles(self) -> Sequence[str]:
-        """One line for each topic with a key that has failed repeatedly."""
+        """Status messages about delayed deliveries, one per affected topic."""
         return () if self._session is None else self._session.troubles
 
     @property
@@ -473,10 +477,10 @@ class _Session:
         self._dispatch()
 
     def _require_handler(self, queue: _Queue, error: RecordRefused) -> RejectionHandler:
-        """Return the relay's handler for rejected events, which parks or skips them.
+        """Return the handler that will park or skip the queue's rejected first event.
 
-        If there is none, or it does not accept the queue's first event, this raises
-        RecordRefused, which ends the session.
+        Raises RecordRefused if the relay may not continue without the event, or has set
+        no handler. That error stops all sending.
         """
         event, handler = queue.events[0].event, self._sink.rejection_handler
         if handler is None or not handler.accepts(event):
@@ -489,9 +493,10 @@ class _Session:
         return handler
 
     def _reject(self, queue: _Queue, error: RecordRefused) -> None:
-        """Give up on a key's first event, and pass it to the relay's rejection handler.
+        """Give up on the first event in a key's queue, so the relay parks or skips it.
 
-        The handler also takes the later events of the key that must not overtake it.
+        If the key's later events must not overtake a parked event, they are removed
+        from the queue and parked too.
         """
         handler, events = self._require_handler(queue, error), queue.events
         handler.reject(events[0].event, _reason(events[0].event, error))
@@ -504,7 +509,10 @@ class _Session:
         )
 
     async def _settle_rejected(self, events: Sequence[tuple[Event, _Batch]]) -> None:
-        """Count rejected events as done, once the relay has stored them."""
+        """Wait until rejected events are durably parked or skipped.
+
+        Then count the events as finished, so that their batches can complete.
+        """
         if self._sink.rejection_handler is not None:
             await self._sink.rejection_handler.flush()
             for event, batch in events:
@@ -513,9 +521,10 @@ class _Session:
                 self._settle(event, batch)
 
     def _report_delay(self, queue: _Queue, error: CdcError, now: float) -> None:
-        """Show a failure in the sink's status, unless it may still be transient.
+        """Show in the sink's status that a key's events are delayed by ``error``.
 
-        The first such failure of a topic is also logged.
+        Brief failures are left out, because a retry may soon succeed. A warning is
+        logged when the first key of a topic becomes delayed.
         """
         topic = queue.topic
         if isinstance(error, Busy):

@@ -40,12 +40,12 @@ class RecoverRequest:
     """The command-line options of ``cdc recover``.
 
     Attributes:
-        bounds: the ``since`` or ``all`` option, which selects the rows to recover. If
-            the mapping is empty, the recovery starts from the stored position.
-        skips: whether to continue without publishing the missing events.
+        bounds: which outbox rows to recover. The mapping holds the ``--since`` or
+            ``--all`` option. If it is empty, recovery starts from the stored position.
+        skips: whether the relay should resume without publishing the events it missed.
         accepts_losses: whether to also clear the alarms for lost events.
-        accepts_older_timeline: whether to accept a server whose timeline is older than
-            the timeline that the relay has read.
+        accepts_older_timeline: whether to accept a server on an older Postgres timeline
+            than the relay last read from.
         slot_timeout_s: how long creating a slot may wait for open transactions.
 
     """
@@ -59,13 +59,13 @@ class RecoverRequest:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RecoveryPlan:
-    """What a recovery would do.
+    """What ``cdc recover`` would do, for the operator to review beforehand.
 
     Attributes:
-        missing: counts the rows that may be unpublished because of the current problem,
-            such as a lost slot.
-        unproven: counts the rows that may be unpublished for another reason, for
-            example because they were written before ``cdc init``.
+        missing: the totals for the outbox rows that the relay may have missed because
+            of its current problem, such as a lost slot.
+        unproven: the totals for other rows that may never have been published, such as
+            rows written before ``cdc init``.
         reads_back: whether the relay can read the sink to find out which events are
             already there.
 
@@ -80,7 +80,7 @@ class RecoveryPlan:
 
     @property
     def counts(self) -> Progress:
-        """The counts of the rows that the recovery would read, or skip if ``skips``."""
+        """The totals for the outbox rows that this plan would recover or skip."""
         if Step.REPLAY in self.steps:
             return self.missing.plus(self.unproven)
         return self.missing
@@ -88,13 +88,13 @@ class RecoveryPlan:
 
 @dataclass(slots=True)
 class RecoveryResult:
-    """What a recovery has done.
+    """The outcome of ``cdc recover``, for its report to the operator.
 
     Attributes:
-        counts: how many rows the recovery has read and published.
-        queued: the number of events that polling will send once the relay resumes.
-        done: the lines of the full report, which covers every step.
-        notes: the lines of ``done`` that need the operator's attention.
+        counts: how many outbox rows were read and published.
+        queued: how many events are left for a polling relay to send when it resumes.
+        done: messages that describe what each step did.
+        notes: the messages that need the operator's attention.
 
     """
 
@@ -104,18 +104,21 @@ class RecoveryResult:
     notes: list[str] = field(default_factory=list)
 
     def note(self, *lines: str) -> None:
-        """Add lines to both the report and the notes."""
+        """Add messages to the report, and mark them for the operator's attention."""
         self.done += lines
         self.notes += lines
 
     def facts(self) -> dict[str, object]:
-        """Return the result as JSON members."""
+        """Return the fields that this result adds to ``cdc recover --json``."""
         published = self.counts.published
         return {"published": published, "queued": self.queued, "done": self.done}
 
 
 class Recover:
-    """One run of ``cdc recover``. Relays may be running: they pause for its steps."""
+    """Plans and performs one run of ``cdc recover``.
+
+    Running relays need not be stopped first. They pause while the plan is carried out.
+    """
 
     def __init__(self, settings: Settings, request: RecoverRequest) -> None:
         self._settings = settings
@@ -133,9 +136,11 @@ class Recover:
             self._bounds = {"since": datetime.now(UTC).isoformat()}
 
     async def plan(self) -> RecoveryPlan:
-        """Diagnose the relay, and count the rows; this changes nothing.
+        """Work out what a recovery would do, without changing anything.
 
-        Raises the relay's own error if no recovery helps, as for a wrong setting.
+        This finds the relay's problem and counts the outbox rows that may be
+        unpublished. Recovery cannot fix every problem, such as a wrong setting. For
+        those problems, this raises the error that the relay would raise.
         """
         request, config, sink = self._request, self._config, sink_of(self._settings)
         await require_original(sink_of(self._settings))
@@ -172,14 +177,13 @@ class Recover:
         return self._with_rejected_event(found)
 
     def _with_rejected_event(self, found: RecoveryAssessment) -> RecoveryAssessment:
-        """Adjust the diagnosis if the relay stopped at an event that it cannot send.
+        """Update the diagnosis ``found`` if an unsendable event has stopped the relay.
 
-        If the relay reads a slot and ``--skip-missing`` was given, the returned
-        diagnosis says to skip the event's transaction. If the relay polls or the option
-        was not given, this raises OperatorNeeded.
+        Recovery can get past such an event only by skipping its whole transaction.
+        Skipping requires ``--skip-missing`` and a relay that reads a slot. If either
+        requirement is not met, this raises OperatorNeeded.
 
-        ``found`` is returned unchanged if the relay has not stopped at such an event,
-        or if ``found`` already reports another problem.
+        A diagnosis that already reports another problem is returned unchanged.
         """
         stored = found.stored
         if found.reason or stored is None or (failed := stored.recovery.failed) is None:

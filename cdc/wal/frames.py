@@ -86,10 +86,14 @@ def is_routine(data: bytes | memoryview) -> bool:
 def status_update(
     *, received: Lsn, confirmed: Lsn, now_us: int, asks: bool = False
 ) -> bytes:
-    """Build a Standby status update.
+    """Build the Standby status update that tells Postgres the relay's progress.
 
-    ``confirmed`` is sent as the flush position, the only one that advances a logical
-    slot, and ``received`` as the write position. ``asks`` requests a keepalive.
+    Args:
+        received: the LSN to report as written.
+        confirmed: the LSN to report as flushed. Only this LSN advances a logical slot.
+        now_us: the current Unix time in microseconds.
+        asks: whether to ask the server to reply with a keepalive.
+
     """
     return _STATUS.pack(
         b"r", received, confirmed, confirmed, now_us - POSTGRES_EPOCH_US, asks

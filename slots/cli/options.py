@@ -123,9 +123,9 @@ def command(
 ) -> Callable[[Callable[..., None]], Callable[..., None]]:
     """Return a decorator that registers a function as a ``slots`` subcommand.
 
-    The function's first argument, a Target, is built from ``--dsn``,
-    ``--password-file`` and ``--password-command``. These options replace it in the
-    signature that Typer inspects.
+    The decorator adds the options ``--dsn``, ``--password-file`` and
+    ``--password-command`` to the subcommand. The function receives their values as its
+    first argument, a Target that describes the server to connect to.
     """
 
     def add(function: Callable[..., None]) -> Callable[..., None]:

@@ -65,24 +65,25 @@ class Budget:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Trend:
-    """How a slot has changed over time; None means unknown.
+    """How a slot has changed over time. An attribute is None if it is unknown.
 
     Attributes:
         growth_bytes_s: how fast the retained WAL grows; negative if it shrinks. This is
             the higher of the rates over the last 5 minutes and the last hour.
-        is_still: whether the consumer is absent or confirms nothing. Such a slot grows
-            as fast as the server writes WAL, so its growth can be forecast at once.
-        is_settled: whether the growth forecast is reliable enough for an alarm.
+        is_still: whether the consumer is absent or stuck. If so, ``growth_bytes_s`` is
+            the rate at which the server writes WAL.
+        is_settled: whether ``growth_bytes_s`` is reliable enough for an alarm.
         inactive_s: how long the slot has had no consumer.
-        stuck_s: how long the consumer has been lagging without confirming anything.
-            A reconnect does not reset it.
-        may_be_stuck_longer: whether ``stuck_s`` is only a lower bound. The consumer was
-            already stuck at the first reading, and the role lacks the privilege to see
-            when the stall began.
-        still_s: how long the confirmed position has been unchanged, whether or not the
-            consumer is lagging.
-        is_retrying: whether the consumer keeps reconnecting without confirming.
-        reads_in_batches: whether the slot advances without a lasting connection.
+        stuck_s: how long the consumer has been lagging without confirming any WAL. The
+            count continues across reconnects.
+        may_be_stuck_longer: whether ``stuck_s`` is only a lower bound. This happens if
+            the stall predates the first poll, and the monitoring role lacks the
+            privilege to see when the stall began.
+        still_s: how long the slot's confirmed LSN has been unchanged, whether or not
+            the consumer is lagging.
+        is_retrying: whether the consumer keeps reconnecting without confirming any WAL.
+        reads_in_batches: whether the consumer advances the slot from time to time
+            instead of staying connected.
 
     """
 
@@ -115,11 +116,14 @@ class _SlotHistory:
 
 
 class History:
-    """The last hour of a server's slot states, in bounded memory at any poll rate.
+    """Remembers the last hour of a server's slot states, to compute their trends.
 
-    Before Postgres 17 the server does not report when a slot became inactive. With
-    ``is_continuous``, the time is then counted from the first reading that showed the
-    slot inactive; without it, the time is unknown.
+    Memory use is bounded, however often the server is polled.
+
+    Pass ``is_continuous=False`` for a one-off check rather than ongoing monitoring.
+    Before Postgres 17, the server does not report how long a slot has been inactive.
+    Ongoing monitoring counts from the first poll that found the slot inactive. A
+    one-off check reports the duration as unknown.
     """
 
     def __init__(self, *, is_continuous: bool = True) -> None:
@@ -186,10 +190,10 @@ class History:
         )
 
     def samples(self, name: str) -> tuple[Sample, ...]:
-        """Return a slot's retained WAL over time, oldest first.
+        """Return the measurements of a slot's retained WAL, oldest first.
 
-        A short history gives the latest polls; a long one is thinned out to at most
-        about one sample per 10 seconds.
+        When monitoring has only just begun, there is one measurement per recent poll.
+        Later, the measurements are about 10 seconds apart or more.
         """
         past = self._past.get(name)
         if past is None:
@@ -282,16 +286,17 @@ def _keep(samples: deque[Sample], fresh: Sample) -> None:
 
 
 def _growth(samples: deque[Sample], step_s: float = 0.0) -> float | None:
-    """Return the higher of the 5-minute and one-hour growth rates, in bytes/s.
+    """Estimate how fast a slot's retained WAL grows, in bytes per second.
 
-    Returns None if the samples span too little time.
+    The estimate is the higher of the rates over the last 5 minutes and the last hour.
+    It is None if the measurements in ``samples`` span too little time.
 
-    For a stalled slot, pass samples of the server's WAL position. The slot's own
-    samples include the time before the stall, and would understate the growth.
+    For a stalled slot, pass measurements of the server's WAL position. The slot's own
+    measurements include the time before the stall, and would understate the growth.
 
-    For an advancing slot, pass ``step_s``, because its retained WAL rises and falls in
-    a sawtooth. The lowest sample of the first ``step_s`` seconds is then compared with
-    the lowest sample of the last ``step_s`` seconds.
+    An advancing slot's retained WAL rises and falls in a sawtooth. For such a slot,
+    pass ``step_s`` to compare only the troughs: the lowest values in the first and in
+    the last ``step_s`` seconds of each period.
     """
     rates = [_rate(samples, window_s, step_s) for window_s in WINDOWS_S]
     known = [rate for rate in rates if rate is not None]

@@ -59,10 +59,14 @@ class _OnPostgres(Operation):
 
 
 class CreateTables(_OnPostgres):
-    """Creates the outbox and inbox tables in ``public``, or else the role's schema."""
+    """A migration operation that creates the outbox and inbox tables.
+
+    New tables go into the schema ``public``. If the role may not create tables there,
+    they go into the connection's current schema.
+    """
 
     def statements(self, connection: Any) -> list[str]:
-        """Return the statements for the tables that are missing."""
+        """Return the SQL that creates the outbox and inbox tables, if missing."""
         schema, exists, _ = _place(connection, "outbox")
         outbox = [] if exists else [create_table(f"{schema}.outbox")]
         schema, exists, _ = _place(connection, "walferry_inbox")
@@ -79,19 +83,27 @@ class CreateDelayedTable(_OnPostgres):
 
 
 class UpgradeOutbox(_OnPostgres):
-    """Adds the outbox columns ``txid`` and ``seq``, which record the order of events.
+    """A migration operation that adds the columns ``txid`` and ``seq`` to the outbox.
 
-    They are optional, so it only logs a warning if it cannot add them.
+    The columns record the order of events. They are optional, so the migration
+    continues with a warning if they cannot be added.
     """
 
     omission = "txid and seq were not added to the outbox table"
 
     def needed(self, connection: Any, table: str) -> list[str]:
-        """Return the SQL still needed to add the columns; only the owner may run it."""
+        """Return the SQL that adds the columns ``txid`` and ``seq``, if missing.
+
+        Only the table's owner may run this SQL.
+        """
         return list(upgrade_statements(connection, [table]))
 
     def statements(self, connection: Any) -> list[str]:
-        """Return the SQL that the outbox still needs; empty if it cannot be run."""
+        """Return the SQL that upgrades the outbox table.
+
+        If the upgrade is impossible, for example because another role owns the table,
+        log a warning and return no statements.
+        """
         schema, _, is_owner = _place(connection, "outbox")
         try:
             needed = self.needed(connection, f"{schema}.outbox")
@@ -111,16 +123,19 @@ class IndexOutbox(UpgradeOutbox):
     omission = "the index on created_at was not added to the outbox table"
 
     def needed(self, connection: Any, table: str) -> list[str]:
-        """Return the SQL still needed to add the index; only the owner may run it."""
+        """Return the SQL that adds the index on ``created_at``, if it is missing.
+
+        Only the table's owner may run this SQL.
+        """
         return age_index_migration(connection, [table])
 
 
 def create_unmigrated_tables(*, app_config: Any, using: str, **_options: Any) -> None:
-    """Create walferry's tables on SQLite, or on Postgres with migrations disabled.
+    """Create walferry's tables in a database where its migrations will not do so.
 
-    This function receives the ``pre_migrate`` signal. In these two cases, the
-    migrations do not create the tables. Django would build them from the models, which
-    do not declare the necessary defaults and keys.
+    That applies to SQLite, and to Postgres when migrations are disabled. Django calls
+    this function on the ``pre_migrate`` signal. Without it, Django would build the
+    tables from the models, which lack the necessary defaults and keys.
     """
     connection = connections[using]
     if not router.allow_migrate(using, app_config.label):

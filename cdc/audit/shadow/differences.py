@@ -55,7 +55,11 @@ def shape_of(
     headers: Iterable[tuple[str, bytes | None]],
     ignored: Collection[str] = (),
 ) -> Shape:
-    """Reduce a record to what is compared, without the ``ignored`` headers."""
+    """Return the parts of a record to compare with another publisher's record.
+
+    The headers named in ``ignored`` are left out. So are the headers in which walferry
+    and Debezium describe their own progress.
+    """
     compared = [
         (name, text)
         for name, text in headers

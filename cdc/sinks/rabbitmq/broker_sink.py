@@ -67,8 +67,8 @@ class BrokerSink(Sink):
     async def until_lost(self) -> None:
         """Wait until the connection ends, and raise the error that ended it.
 
-        Meanwhile, if a queue or stream turns out to have been deleted, store that fact
-        with the position.
+        During the wait, the sink may find that a queue or stream was deleted, so that
+        events may be lost. Such a loss is saved in the position store.
         """
         ended = asyncio.create_task(self._connection.until_lost(), name="rabbitmq-end")
         try:
@@ -81,12 +81,11 @@ class BrokerSink(Sink):
             await asyncio.gather(ended, return_exceptions=True)
 
     def _restore_watermark(self) -> None:
-        """Load what RabbitMQ confirmed to earlier runs, if this relay is the leader.
+        """Load the state from earlier runs that reveals deleted queues and streams.
 
-        For an exchange, this loads the routing keys whose messages reached a queue. For
-        a stream, it loads the last confirmed publishing id. The relay uses these values
-        to notice that a queue or stream has since been deleted; see
-        :mod:`cdc.sinks.rabbitmq.losses`.
+        For an exchange, the state lists the routing keys that used to reach a queue.
+        For a stream, the state is the last publishing id that RabbitMQ confirmed. Only
+        the leader loads the state. See :mod:`cdc.sinks.rabbitmq.losses`.
         """
         if self._watermarks is not None and self.is_leader:
             self._broker.losses.restore(self._watermarks.watermark)
@@ -99,10 +98,10 @@ class BrokerSink(Sink):
     def order_scope(
         self, topic: str, headers: Sequence[tuple[str, bytes | None]]
     ) -> str:
-        """Return the part of the routing key that an aggregate's events share.
+        """Return the name of the group within which a key's events stay in order.
 
-        For example, that is ``order`` for ``order.placed`` and ``order.paid``. Events
-        with the same result and the same key are kept in order.
+        The name is the part of the routing key that an aggregate's events share. For
+        example, ``order.placed`` and ``order.paid`` are both in the group ``order``.
         """
         return self._scopes.of(topic, headers)
 
@@ -121,14 +120,15 @@ class BrokerSink(Sink):
 def without_headers(
     event: Event, rejection: RecordRefused, encode: Callable[[Event], _Encoded]
 ) -> _Encoded:
-    """Encode a rejected event again, without the headers from its outbox row.
+    """Try to make a rejected event sendable by encoding it without its row's headers.
 
-    The relay can detect a headers column without being configured to use it. The user
-    did not ask for those headers, so they must not cause the event to be rejected.
+    The relay picks up an outbox's headers column even if no setting names that column.
+    The user did not ask for such headers, so they must not block an event.
 
-    Raises ``rejection`` if the event has no headers from a detected column. Also raises
-    it for a prebuilt message such as a Celery task, which would reach no worker without
-    its headers.
+    The original error, ``rejection``, is raised again in two cases:
+
+    - The event has no such headers to drop.
+    - The event is a prebuilt message, such as a Celery task, which needs its headers.
     """
     plain = without_detected_headers(event)
     if plain is None or PREBUILT_HEADER in dict(event.headers):

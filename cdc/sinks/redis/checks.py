@@ -31,7 +31,11 @@ _BATCH_BYTES: Final = 512 << 10
 async def check_server(
     settings: RedisSettings, keys: Keys, topics: Sequence[str]
 ) -> list[CheckResult]:
-    """Check the server, and that these streams can be appended to. Writes nothing."""
+    """Check that Redis is ready to receive events, without writing anything.
+
+    The checks cover the server's configuration, the relay's permissions, and the stream
+    of each topic in ``topics``.
+    """
     found, name = [], "redis.server"
     try:
         async with connect(settings) as connection:
@@ -54,10 +58,14 @@ async def check_server(
 def check_durability(
     server: Server, durability: Durability, settings: RedisSettings
 ) -> CheckResult:
-    """Report whether the relay waits for an fsync or replicas before it checkpoints.
+    """Check whether a Redis crash or failover could lose delivered events.
 
-    The result is a warning if it waits for neither, if ``WAIT`` is forbidden although
-    there are replicas, or if too few replicas are online.
+    Before the relay stores its position, it should wait until Redis has the events on
+    disk or on replicas. The result is a warning in these cases:
+
+    - The relay waits for neither the disk nor a replica.
+    - Redis has replicas, but forbids the ``WAIT`` command.
+    - Fewer replicas are online than CDC_REDIS__MIN_REPLICAS requires.
     """
     name, (disk, replicas) = "redis.durability", durability
     if settings.min_replicas > server.online_replicas:
@@ -196,10 +204,10 @@ async def _check_stream(connection: Connection, keys: Keys, topic: str) -> Check
 
 
 async def _require(connection: Connection, *lines: str, keys: Sequence[str]) -> None:
-    """Raise unless a Lua script that declares ``keys`` may run these Redis commands.
+    """Raise an error if Redis forbids any of these commands in a Lua script.
 
-    Each of ``lines`` is one command, in which ``@`` stands for the first key. Nothing
-    is written.
+    Each string in ``lines`` is one command. ``keys`` are the Redis keys that the script
+    declares, and ``@`` in a command stands for ``keys[0]``. Nothing is written.
     """
     commands = [[keys[0] if w == "@" else w for w in line.split()] for line in lines]
     script = ("EVAL", scripts.PROBE, len(keys), *keys, msgpack.packb(commands))

@@ -91,7 +91,12 @@ def _tls(connection: Connection) -> CheckResult:
 def check_tls(
     host: str, *, sslmode: str, is_encrypted: bool, is_known: bool = False
 ) -> CheckResult:
-    """Check TLS: over a network, only verify-full authenticates the server."""
+    """Warn if another host could impersonate the Postgres server.
+
+    The check passes for a local server, and for TLS with ``sslmode=verify-full``. It
+    also passes if ``is_known`` is true, which means that GSSAPI has authenticated the
+    server.
+    """
     name = "postgres.tls"
     if is_loopback(host):
         return ok(name, "the connection does not leave this machine")

@@ -44,10 +44,12 @@ class _RecentSum:
 
 
 class Quota:
-    """Tracks recent throttling and throughput, to pace a producer under a quota.
+    """Estimates how much a producer may send while a Kafka quota throttles it.
+
+    The estimate is based on recent throttle times and recent throughput.
 
     Attributes:
-        throttled_until: when the last throttle time of any broker ends.
+        throttled_until: the time by which every pause requested by a broker has ended.
 
     """
 

@@ -68,8 +68,8 @@ class CompactedTopic:
     Attributes:
         check_name: the name under which ``cdc check`` reports on the topic.
         setting: the setting that names the topic.
-        contents: what the topic stores, for messages.
-        max_throttle_s: see :class:`Producer`.
+        contents: a description of the stored data, for use in error messages.
+        max_throttle_s: the longest that the producer pauses when a broker throttles it.
 
     """
 
@@ -126,9 +126,10 @@ class CompactedTopic:
         return [f"topic {topic} created (compacted, replication factor {replicas})"]
 
     async def check(self) -> list[CheckResult]:
-        """Check on separate connections that the topic is writable and compacted.
+        """Check that the topic is compacted, and that the relay can read and write it.
 
-        The only record written is a harmless tombstone, :data:`PROBE`.
+        The check opens its own connections to Kafka. It tests write access with one
+        harmless tombstone, :data:`PROBE`.
         """
         try:
             async with producer_for_checks(self._settings, self._client_id) as producer:

@@ -30,10 +30,13 @@ if TYPE_CHECKING:
 async def publish_existing_rows(
     lease: PollLease, sink: Sink, on_start: StartRecovery
 ) -> PollLease:
-    """On a first start, publish the rows that are already in the outbox.
+    """On a polling relay's first start, publish the rows already in the outbox.
 
-    They are read in one snapshot, and polling starts from that same snapshot. Returns
-    the lease, updated with the newly stored position.
+    The rows are read in one Postgres snapshot. Polling later continues from that
+    snapshot, so no row is missed.
+
+    ``lease`` holds the relay's leader lock and stored position. Returns the lease,
+    updated with the position from which polling starts.
     """
     state = lease.state
     if state.stored is not None or await state.polls.ends() is not None:
@@ -64,13 +67,14 @@ async def publish_existing_rows(
 
 
 def _placeholder(start: Position) -> Position:
-    """Return the position to store while the existing rows are being published.
+    """Return a temporary position for a new relay that is publishing existing rows.
 
-    The placeholder only provides a place to record a failure. Its ``term`` field has
-    the special value PREPARED, which means that the relay has never run. With any other
-    value, the next start would skip the existing rows.
+    The relay saves the reason for a failure in its stored position, so it needs a
+    position even before polling begins. The result is ``start`` with two changes:
 
-    The slot name is left empty. Otherwise a relay with CDC_SOURCE=slot would assume
-    that the slot belongs to this relay.
+    - It is marked PREPARED, which means that the relay has never run. Otherwise, a
+      restart would skip the existing rows.
+    - It has no slot name. Otherwise, a later start with CDC_SOURCE=slot would treat the
+      slot of that name as its own.
     """
     return replace(start, term=PREPARED).with_identity(slot="")

@@ -137,7 +137,8 @@ def _standbys(reading: Reading, slot: Slot) -> CheckResult:
 def _pooler(connection: Connection, server: ServerInfo) -> CheckResult:
     """Warn if the connection goes through a pooler or proxy.
 
-    A pooler reports a made-up backend pid at connection startup.
+    A pooler is recognized by the backend pid that it reports at connection startup,
+    which differs from the real backend's pid.
     """
     name, info = "postgres.direct", connection.info
     if info.backend_pid == server.backend_pid:
@@ -224,11 +225,13 @@ def plugin_refused(exc: SlotError, plugin: str, server_version: int) -> CheckRes
 async def publication_age(
     connection: Connection, config: SourceConfig, slot: Slot
 ) -> CheckResult:
-    """Check that the publication existed at the time of the slot's next change.
+    """Check that the slot holds no changes from before the publication was created.
 
-    Each change is decoded with the catalog of its own time. A change that predates the
-    publication ends the stream or, from Postgres 18 on, is skipped with a warning.
-    Nothing is consumed from the slot.
+    Postgres cannot decode such a change, because it looks the publication up in the
+    catalog as of that change. The stream then fails. From Postgres 18 on, the change is
+    skipped with a warning instead.
+
+    The check consumes nothing from the slot.
     """
     name = PUBLICATION_AGE
     publication = f"publication {config.publication}"

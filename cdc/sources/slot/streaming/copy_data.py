@@ -21,12 +21,14 @@ _FAILED: Final = -2
 def python_drain(
     pgconn: Any, frames: list[Frame], room: int
 ) -> tuple[int, bytes | int]:
-    """Move WAL messages from libpq to ``frames``, until ``room`` bytes are used.
+    """Append the WAL messages that libpq has received to ``frames``.
 
-    Returns the remaining room, and a value that says why reading stopped. If a frame
-    was not a WAL message, such as a keepalive, the value is that frame. If the stream
-    has ended, the value is ``COPY_ENDED``. If the data or the room ran out, the value
-    is 0.
+    ``room`` is the number of bytes after which to stop reading. Returns what is left of
+    ``room``, and one of these values to say why reading stopped:
+
+    - 0, if no more data is available or ``room`` is used up.
+    - ``COPY_ENDED``, if the stream has ended.
+    - A message's bytes, if that message is not WAL data but, say, a keepalive.
     """
     take, keep = pgconn.get_copy_data, frames.append
     while room > 0:

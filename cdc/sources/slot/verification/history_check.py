@@ -40,11 +40,13 @@ SELECT pg_catalog.pg_snapshot_xmax(pg_catalog.pg_current_snapshot())::text::int8
 
 
 async def check_history(state: SlotState, known: Position) -> tuple[Position, str]:
-    """Check that this server has the WAL that the stored position refers to.
+    """Look for signs that this server's WAL differs from the WAL the relay has read.
 
-    Returns the position to resume from, and the reason why the check failed. The reason
-    is empty if the check passed. After a failed check, the position cannot be trusted
-    to tell which of this server's xids are published.
+    A restore from backup can cause such a difference. The stored position, ``known``,
+    then no longer tells which of the server's transactions are published.
+
+    Returns the position to resume from, and an error message. The message is empty if
+    the check passed.
     """
     try:
         verify(known, state.server)
@@ -141,23 +143,21 @@ async def _other_commit(connection: Connection, last: LastTransaction) -> str:
 async def check_horizon(
     connection: Connection, position: Position, config: RelayConfig, *, started_us: int
 ) -> tuple[Position, str]:
-    """Check that this server has not reused xids that count as already published.
+    """Check that a restore from backup will not make new events look published.
 
-    The position stores a *horizon*: the xid below which every transaction is published.
-    A server that was restored from a backup may assign those xids again.
+    The relay treats every transaction below a stored xid, the *horizon*, as published.
+    A restored server may assign those xids to new transactions. The first of these
+    rules that applies decides the check:
 
-    The check passes if the server has not restarted since the position was last
-    confirmed.
+    1. If the server's start time, ``started_us``, is unchanged, the check passes.
+    2. If the last published event is still in the outbox, the check passes. Later
+       transactions remain unverified, so the position is rewound to that event.
+    3. Otherwise, the check fails if a transaction below the horizon may be new. That is
+       so if the transaction is still open, or wrote a row whose timestamp is too recent
+       or unusable.
 
-    It also passes if the row of the last published event exists. That row proves
-    nothing about later transactions, so the position is rewound to that event.
-
-    Otherwise, the transactions below the horizon are examined. The relay knows a time
-    by which they had all ended. The check fails if any of them is open now, or has a
-    row with a later timestamp or no usable timestamp.
-
-    Returns the position to resume from, and the reason why the check failed. The reason
-    is empty if the check passed.
+    Returns the position to resume from, and an error message. The message is empty if
+    the check passed.
     """
     horizon, last = position.coverage.horizon, position.last_transaction
     if horizon is None or started_us == position.identity.server_started_us:
