@@ -41,14 +41,17 @@ class Halt(NamedTuple):
 
 @dataclass(slots=True)
 class Totals:
-    """What has happened since the process started.
+    """Counters for the relay's metrics, accumulated since the process started.
 
     Attributes:
-        skipped: the changes that are not published, by kind.
-        errors: the errors that ended a session, by kind.
-        rejected: the rejected events, by policy.
-        batches: the acknowledged batches, by the upper bound of their latency bucket.
-        latency_s: the sum of those batches' times from commit to acknowledgement.
+        skipped: counts the WAL changes that the relay ignored, by kind, such as
+            ``update`` or ``delete``.
+        errors: counts the errors that interrupted the relay, by kind.
+        rejected: counts the undeliverable events, by action taken: ``park`` or
+            ``skip``.
+        batches: a histogram of the batches' latency from commit to acknowledgement.
+            Each key is a bucket's upper bound in seconds.
+        latency_s: the sum of all latencies in the histogram.
 
     """
 
@@ -67,18 +70,20 @@ class Totals:
 
 
 class RuntimeState:
-    """The state of one relay process.
+    """The live state of a relay process, for its metrics and health checks.
 
     Attributes:
         window: tracks the unacknowledged batches; None while the relay is not
             streaming.
         halt: why and when the relay stopped reading after a failure. It is reset to
             None when the relay resumes streaming or becomes a standby.
-        losses: the known losses of events, according to the relay's checkpoint.
+        losses: incidents that may have lost events, such as the deletion of a topic.
         backlog_events: the number of events that a polling relay has yet to publish.
             This value and ``backlog_age_s`` are NaN while they cannot be measured.
-        delayed_events: how many delayed events wait; None if they are not counted.
-        oldest_unread_at_s: the commit time of the first event that waits in the slot.
+        delayed_events: the number of events scheduled for later delivery; None if they
+            are not counted.
+        oldest_unread_at_s: the commit time of the oldest event that the relay has not
+            yet read from the slot.
         unread_until: the end of the WAL when ``oldest_unread_at_s`` was measured. Once
             the stream has reached this LSN, ``oldest_unread_at_s`` is out of date.
 

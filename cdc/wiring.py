@@ -109,8 +109,9 @@ def relay_of(settings: Settings) -> RelayConfig:
 
 
 def _destination(settings: Settings) -> Destination | None:
-    """Return hashes of the sink's address and topic settings, for relays to compare.
+    """Return hashes of the settings that say where this relay publishes.
 
+    The hashes reveal whether two relays with the same name publish to different places.
     Returns None if the sink has no valid address, because some commands run without a
     configured sink.
     """

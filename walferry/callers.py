@@ -28,9 +28,10 @@ _LIBRARIES: Final = (
 
 
 def is_entered_by_thread_pool() -> bool:
-    """Return whether a thread pool is entering a context manager for another thread.
+    """Return whether a thread pool has called the current ``__enter__`` method.
 
-    Context variables set in the pool's thread are invisible to the ``with`` block.
+    FastAPI does this for synchronous dependencies. The body of the ``with`` block then
+    runs in another thread, and cannot see context variables that ``__enter__`` sets.
     """
     for module, frame in _stack():
         code = frame.f_code

@@ -137,7 +137,11 @@ _WAIT: Final = """LOOP
 
 
 class _Layout(NamedTuple):
-    """What the catalog says about a table's ``txid`` and ``seq``. Names are quoted."""
+    """How a table's ``txid`` and ``seq`` columns are defined, if they exist.
+
+    The upgrade uses this to decide what is left to do. The table, schema and sequence
+    names are quoted for use in SQL.
+    """
 
     table: str
     schema: str = ""
@@ -179,18 +183,21 @@ def upgrade_statements(connection: Any, tables: Sequence[str] = (TABLE,)) -> Any
 def planned_statements(
     connection: Any, tables: Sequence[str], new: Sequence[str]
 ) -> Any:
-    """Like :func:`upgrade_statements`, assuming that the tables in ``new`` exist.
+    """Plan the upgrade of outbox tables, some of which are yet to be created.
 
-    ``new`` holds the schema-qualified names of tables that are about to be created with
-    the default outbox definition.
+    ``new`` holds the schema-qualified names of those future tables, which are assumed
+    to get the default outbox definition. In all other respects, this works like
+    :func:`upgrade_statements`.
     """
     return run(connection, _plan(tables, {*map(quoted, new)}), autocommit=True)
 
 
 def age_index_statements(connection: Any, tables: Sequence[str], column: str) -> Any:
-    """Return, by table, the statements still needed to index a time column.
+    """Return the SQL that each table still needs to get an index on ``column``.
 
-    Tables without that column are omitted. See :func:`upgrade_statements`.
+    ``column`` holds a row's creation time. The result maps table names to lists of
+    statements, and omits tables that lack the column. :func:`upgrade_statements`
+    explains how to run the statements.
     """
     return run(connection, _plan_age_index(tables, column), autocommit=True)
 

@@ -75,13 +75,14 @@ _copy: Final = partial(tuple.__new__, Copy)
 
 
 class Ledger:
-    """Holds hashes of an audit's outbox rows and sink records in SQLite.
+    """A temporary SQLite store in which ``cdc audit`` compares outbox and sink.
+
+    It holds hashes of the outbox rows, and of the records read back from the sink.
 
     Attributes:
-        topics: maps each topic of the outbox rows to the number that represents the
-            topic in SQLite.
-        oldest_ms: maps each topic to the timestamp of its oldest row. The value is 0 if
-            any row of the topic has no timestamp.
+        topics: maps each topic's name to its numeric id in SQLite.
+        oldest_ms: maps each topic's name to the timestamp of its oldest outbox row. The
+            value is 0 if any row of the topic has no timestamp.
 
     """
 
@@ -172,9 +173,11 @@ class Ledger:
         self._insert("copies", hashed)
 
     def add_keys(self, topic: str, records: Iterable[Record]) -> None:
-        """Store each key's last record, to tell what compaction may have removed.
+        """Remember the newest sink record for each message key and partition.
 
-        Records of other producers count too.
+        A newer record can explain a missing event, because log compaction removes older
+        records with the same key. This also holds for records that walferry did not
+        write, so they are included.
         """
         lasts = {(record.key, record.partition): record for record in records}
         self._database.executemany(
@@ -186,16 +189,20 @@ class Ledger:
         )
 
     def lasts(self, stream: int | None) -> Iterator[LastOfKey]:
-        """Yield the xid and timestamp of a key's last record, for each partition.
+        """Yield the xid and timestamp of a key's newest record in each partition.
 
-        ``stream`` is the hash of the topic and the key. Partitions without that key are
-        omitted.
+        The audit uses them to decide whether log compaction explains a missing event.
+        ``stream`` is ``hash((topic, key))``. Partitions without that key are omitted.
         """
         query = "SELECT xid, time_ms FROM lasts WHERE stream = ?"
         yield from map(LastOfKey._make, self._database.execute(query, [stream]))
 
     def xids_by_minute(self) -> list[tuple[int, int]]:
-        """Return (highest xid, earliest timestamp) for each minute of sink records."""
+        """Return ``(xid, timestamp)`` pairs for estimating when a transaction ran.
+
+        The records read from the sink are grouped by minute. Each pair holds one
+        group's highest xid and earliest timestamp.
+        """
         return self._database.execute(_XIDS_BY_MINUTE).fetchall()
 
     def newest_ms(self) -> int | None:
@@ -205,7 +212,10 @@ class Ledger:
         return newest
 
     def count_since(self, time_ms: int) -> int:
-        """Count the rows written since a time, or at an unknown time."""
+        """Count the outbox rows written at or after ``time_ms``.
+
+        Rows without a timestamp are counted too.
+        """
         query = "SELECT count(*) FROM outbox WHERE time_ms IS NULL OR time_ms >= ?"
         return int(self._database.execute(query, [time_ms]).fetchone()[0])
 
@@ -219,12 +229,12 @@ class Ledger:
         self._database.execute(f"DELETE FROM copies WHERE topic IN ({listed})")  # noqa: S608 - only integers
 
     def unusual(self) -> Iterator[tuple[list[Row], list[Copy]]]:
-        """Yield the outbox rows and sink records of each event id that may be faulty.
+        """Yield the events that may be missing, duplicated, altered or out of order.
 
-        A row is left out if it has exactly one record, and that record matches the row
-        and is in order.
+        Each item holds the outbox rows and the sink records that share one event id.
 
-        This also deletes what :meth:`add_first` and :meth:`add_missing` have stored.
+        This starts a new comparison, so it first deletes the results that
+        :meth:`add_first` and :meth:`add_missing` have stored.
         """
         query = self._database.execute
         query("DELETE FROM firsts")
@@ -274,13 +284,18 @@ class Ledger:
         return stream is not None and self._suspects[stream % _FILTER_SIZE] > 0
 
     def add_first(self, row: Row, copy: Copy, verdict: str) -> None:
-        """Store a row's first sink record, for the check of each key's order."""
+        """Remember an event's first delivery, to check the delivery order later.
+
+        ``copy`` is the first record in the sink for the outbox row ``row``. ``verdict``
+        is the audit's result for the row so far, such as "duplicated".
+        """
         self._insert("firsts", [(*row, *copy, verdict)])
 
     def firsts(self) -> Iterator[tuple[Row, Copy, str]]:
-        """Yield the (row, sink record, verdict) tuples stored by :meth:`add_first`.
+        """Yield each event's first delivery, so that the audit can check the order.
 
-        The tuples are grouped by topic and key, then sorted by partition and offset.
+        Each item holds the arguments of one :meth:`add_first` call. The items are
+        grouped by topic and key, then sorted by partition and offset.
         """
         query = "SELECT * FROM firsts ORDER BY stream, copy_partition, copy_offset"
         for values in self._database.execute(query):

@@ -214,8 +214,8 @@ def _line(event: dict[str, Any], at_ms: int) -> str:
 def _advise(rejected: list[str]) -> None:
     """Print the commands that retry or discard parked events.
 
-    ``rejected`` holds the positions of the events that failed themselves, rather than
-    waiting behind another. Nothing is printed if it is empty.
+    ``rejected`` holds the positions of the undeliverable events. It excludes events
+    that are parked only to preserve order. Nothing is printed if the list is empty.
     """
     if rejected:
         echo(
@@ -246,9 +246,15 @@ def _park(place: ParkedEvents, names: list[str], wait_s: float) -> None:
 
 
 def _print_left(left: dict[str, str], not_compared: dict[str, str]) -> None:
-    """Print why each event is still parked after a retry or a discard.
+    """Print why events are still parked after ``cdc parked retry`` or ``discard``.
 
-    Events that only wait behind an earlier one are counted, not listed.
+    Events that only wait behind an earlier event are counted, not listed.
+
+    Args:
+        left: why each event is still parked, keyed by the event's position.
+        not_compared: why a retry used an event's parked copy instead of its current
+            outbox row, also keyed by position.
+
     """
     from cdc.parking.retry_and_discard import WAITS_FOR_EARLIER
 

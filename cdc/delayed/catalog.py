@@ -53,7 +53,7 @@ SELECT wanted.schema, wanted.outbox, {_COLUMNS.format("d")}, {_COLUMNS.format("o
 
 
 class Column(NamedTuple):
-    """A column's definition. A generated one accepts no value."""
+    """A column's type, and the properties that matter when inserting into it."""
 
     type: str
     is_not_null: bool

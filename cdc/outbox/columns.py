@@ -60,18 +60,19 @@ class Encoding:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ColumnMapping:
-    """The configured mapping from rows to records.
+    """The settings that say how an outbox row becomes a broker message.
 
     Attributes:
         columns: which columns hold the event's id, key, payload and so on.
         topic: the topic template.
-        record_headers: extra headers as (name, template), in order.
-        epoch: the counter at the start of the ``cdc.position`` header. It increases
-            after a database restore, for example.
+        record_headers: user-defined message headers, as ordered (name, template) pairs.
+        epoch: the first field of the ``cdc.position`` header. It is incremented after a
+            database restore, for example, so that positions keep increasing.
         no_finished: the error text for a row that holds a prebuilt AMQP message, such
             as a Celery task. The text is empty if the sink accepts such rows.
         encoding: the formats of keys, values and times.
-        envelope: extra envelope members as (name, template), in order.
+        envelope: fields to put beside the payload in the message's value, as ordered
+            (name, template) pairs.
 
     """
 
@@ -85,10 +86,11 @@ class ColumnMapping:
 
     @property
     def schema_route(self) -> Template:
-        """The template that puts a row's aggregate type into the value's schema name.
+        """The template for the part of a message's schema name that varies by row.
 
-        It is ``{aggregatetype}`` if values are wrapped in a Debezium-style envelope
-        whose configured schema contains that placeholder, and otherwise empty.
+        Debezium can wrap the payload in an envelope whose schema name contains the
+        aggregate type. If the relay is configured to do the same, the template is
+        ``{aggregatetype}``. Otherwise the template is empty.
         """
         is_used = self.envelope and ROUTE in self.encoding.value_schema
         return Template.parse(ROUTE if is_used else "")
@@ -103,7 +105,11 @@ class ColumnMapping:
 
     @property
     def optional_placeholders(self) -> tuple[str, ...]:
-        """Placeholders that fall back to the table's name if the column is missing."""
+        """The template placeholders for which a table need not have a column.
+
+        Only ``{aggregatetype}`` can be optional, and only if no aggregate type column
+        is configured. If the column is missing, the table's name is used as the value.
+        """
         return () if self.columns.aggregate_type else ("aggregatetype",)
 
     def required_columns(self) -> tuple[tuple[str, ...], ...]:
@@ -135,7 +141,12 @@ class ColumnMapping:
         return tuple(dict.fromkeys(filter(None, found)))
 
     def headers_column(self, columns: Collection[Column]) -> tuple[str, ...]:
-        """Return the possible names of the headers column, given a table's columns."""
+        """Return the names under which to look for the column that holds headers.
+
+        Configured names are returned unchanged. With auto-detection, the result is
+        ``("headers",)`` if ``columns`` has a JSON column of that name that is not the
+        payload. If auto-detection finds no such column, the result is empty.
+        """
         if not self.detects_headers:
             return self.columns.headers
         is_found = _HEADERS in columns and _HEADERS.name not in self.columns.payload
@@ -157,9 +168,10 @@ class ColumnMapping:
         return tuple(dict.fromkeys((name, *roles.get(name, ()))))
 
     def rename_remedy(self, names: Sequence[str]) -> str:
-        """Return advice on which setting to change if a required column was renamed.
+        """Return a hint for the error that a required column is missing.
 
-        ``names`` are the column's configured names, none of which the table has.
+        The hint says which setting to change if the column was renamed. ``names`` are
+        the names under which the relay looked for the column.
         """
         roles = {
             member.name: getattr(self.columns, member.name)
@@ -185,10 +197,9 @@ class ColumnMapping:
 
     @property
     def topic_role(self) -> tuple[str, ...] | None:
-        """The names of the column whose value fills in the default topic template.
+        """The configured names of the aggregate type column, which decides the topic.
 
-        The default template builds the topic from a row's aggregate type. That column
-        can be configured with several alternative names. The result is None if a custom
+        This applies only to the default topic template. The value is None if a custom
         template is configured.
         """
         is_default = self.topic.text == DEFAULT_TOPIC

@@ -66,24 +66,26 @@ def any_name(name: str) -> str | None:
 
 
 def escaped(prefix: str) -> str:
-    """Percent-encode ``/`` and ``%`` in the first half of ``prefix/topic``.
+    """Percent-encode ``/`` and ``%`` in a topic's prefix, such as a RabbitMQ exchange.
 
-    An unescaped slash would be mistaken for the end of the prefix.
+    The relay joins the two names as ``prefix/topic``. An unescaped slash would be
+    mistaken for the end of the prefix.
     """
     return prefix.replace("%", "%25").replace(SEPARATOR, "%2F")
 
 
 @dataclass(frozen=True, slots=True)
 class Template:
-    """Text with column placeholders: ``orders.{tenant}``.
+    """Text with column placeholders, such as ``orders.{tenant}``.
 
     Attributes:
         text: the template as the user wrote it.
         parts: the template split into ``(literal text, placeholder name)`` pairs. The
             name is None if no placeholder follows the text.
-        rule: the sink's naming rule, for a topic template.
-        prefix_parts: in a template of the form ``prefix/topic``, how many of ``parts``
-            belong to the prefix; otherwise 0.
+        rule: a function that returns why a topic name is illegal, or None if it is
+            legal.
+        prefix_parts: how many leading ``parts`` form the topic's prefix, or 0 without a
+            prefix. RabbitMQ uses the exchange as a prefix: ``exchange/routing_key``.
 
     """
 
@@ -160,20 +162,20 @@ def constant_topics(template: Template, tables: Iterable[TableName]) -> list[str
 
 
 class RowTemplate:
-    """A topic template whose placeholders are resolved to one table's column indexes.
+    """Computes the topic for each row of one table, by filling in a template.
 
     Args:
         template: the topic template, with the table's name already substituted.
-        place: returns a column's index in the row.
+        place: a function that takes a column's name and returns its index in a row.
         prebuilt_rejection: the error text for a row that holds a ready-made broker
             message, such as a Celery task. It is empty if the sink accepts such rows.
 
     Attributes:
-        constant: the topic, if it is legal and references no column.
-        places: the indexes of the referenced columns, in order.
-        place: the column's index if exactly one column is referenced; otherwise -1.
-        topics: a cache of validated topics. The key is the referenced column's value,
-            or a tuple of values if the template references several columns.
+        constant: the topic of all rows; None if the topic varies by row or is illegal.
+        places: the indexes of the columns that the template uses, in order.
+        place: the only item of ``places``; -1 unless there is exactly one item.
+        topics: a cache from a column's value to the resulting topic. The key is a tuple
+            of values if the template uses several columns.
 
     """
 

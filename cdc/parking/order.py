@@ -15,7 +15,11 @@ an aggregate's events in order across several routing keys.
 
 
 def by_topic(topic: str, _headers: object) -> str:
-    """Return ``topic``: by default, a key's events are ordered only within a topic."""
+    """Return the topic as the group within which events must stay in order.
+
+    This is the default. A sink that keeps order across topics supplies its own
+    function.
+    """
     return topic
 
 
@@ -56,18 +60,18 @@ class Keys:
 
 
 class RetrySchedule:
-    """Ensures that parked events with the same key are retried in stream order.
+    """Ensures that parked events with the same key are retried oldest first.
 
-    The caller reads the log of parked events, and calls :meth:`take` for each entry.
-    That log may be out of order: after a crash, an event can be parked later than the
-    events that follow it in the stream.
+    After a crash, the parking store may list events out of order. So the caller reads
+    through the store, and asks :meth:`take` whether each event may be retried yet.
 
     Args:
-        due: the events to retry, by position. :meth:`take` removes them from this dict.
+        due: the events to retry, keyed by their ``cdc.position`` header. :meth:`take`
+            removes them from this dict.
 
     Attributes:
-        late: events that were passed over because an older event with the same key had
-            not been taken yet. They need another pass over the log.
+        late: the events that :meth:`take` held back because an older event had to go
+            first. The caller must read the store again to retry them.
 
     """
 
@@ -96,17 +100,17 @@ class RetrySchedule:
 
 
 class ParkedHead(NamedTuple):
-    """The facts about a parked event that decide which other events it blocks.
+    """A parked event's topic and key, which decide which later events must wait.
 
-    The relay keeps these facts in memory for every parked event. Events with equal
-    facts share one instance.
+    The relay keeps this summary in memory for every parked event. Equal summaries share
+    one instance.
 
     Attributes:
-        topic: the topic, or other scope, within which the sink orders the key's events.
-            It is None if the row could not be mapped to an event.
+        topic: the event's topic, or None if the outbox row is invalid. If the sink
+            keeps events in order across a group of topics, this names the group.
         key: the event's key; None if the event need not stay in order.
-        is_behind: the event was parked only to keep it behind an earlier parked event
-            with the same key.
+        is_behind: whether the event was parked only because an earlier event with the
+            same key is parked.
 
     """
 

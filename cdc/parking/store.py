@@ -79,22 +79,23 @@ def required_parking_place(sink: Sink) -> ParkingPlace:
 
 
 class ParkingStore:
-    """Keeps track of parked, skipped and discarded events in a topic or table.
+    """Keeps track of the events that the relay could not deliver.
 
-    Opening the store reads the records that were added since it was last read.
+    Such an event is parked for a later retry, skipped, or discarded. The store keeps
+    this information in a topic, table or file, and caches it in memory. Entering the
+    context manager updates the cache.
 
     Args:
-        sink: provides the topic or table, if it supports parking. The sink does not
-            have to be open.
+        sink: provides the storage, if the sink supports parking. The sink does not have
+            to be open.
         relay: the relay's name.
-        detailed: the maximum number of parked events whose details are kept in memory.
-        most: the limit on parked events.
+        detailed: the maximum number of parked events whose details are cached.
+        most: how many events may be parked at once. Parking more raises TooManyParked.
 
     Attributes:
-        denial: the permission error, if reading the topic or table was denied. Opening
-            the store does not raise this error, because most relays never park
-            anything.
-        skip_obstacle: the error that has kept skipped events from being recorded.
+        denial: the permission error, if the relay may not read the storage. The error
+            is not raised on entry, because most relays never park anything.
+        skip_obstacle: the error from the last attempt to store skipped events, if any.
 
     """
 
@@ -147,7 +148,7 @@ class ParkingStore:
             self._is_created = True
 
     async def refresh(self) -> None:
-        """Apply the records that were appended since the last read.
+        """Update the in-memory copy of the parking store by reading its new records.
 
         Raises OperatorNeeded if a record's format is not supported.
         """
@@ -162,7 +163,11 @@ class ParkingStore:
             )
 
     def verify(self, position: Position | None) -> None:
-        """Raise if the position refers to parked events that are lost or unreadable."""
+        """Check that the events parked or skipped by earlier runs are still stored.
+
+        ``position``, the relay's saved progress, says whether such events exist. Raises
+        ParkingLost if they are gone, and SinkDenied if the relay may not read them.
+        """
         if position is None or not (
             position.parking.has_parked or position.parking.held_event
         ):
@@ -180,7 +185,11 @@ class ParkingStore:
             )
 
     def annotate(self, position: Position) -> Position:
-        """Return the position with a summary of the parked and skipped events."""
+        """Add a summary of parked and skipped events to a position about to be saved.
+
+        The summary lets a later run notice if the parking store was lost. Returns an
+        updated copy of ``position``.
+        """
         log = self.log
         if self._unrecorded is not None:
             first, last = self._unrecorded.full(position)
@@ -195,7 +204,7 @@ class ParkingStore:
         )
 
     async def documents(self) -> AsyncIterator[list[tuple[str, bytes]]]:
-        """Yield the positions and documents of parked events, in chunks."""
+        """Yield all parked events, in lists of ``(position, serialized event)``."""
         log = self.log
         async for piece in self._required().read():
             yield [
@@ -205,7 +214,10 @@ class ParkingStore:
             ]
 
     async def write(self, documents: Iterable[tuple[str, bytes | None]]) -> None:
-        """Store documents by name, durably and in order; None deletes one."""
+        """Durably append ``(name, contents)`` records to the parking store, in order.
+
+        If the contents are None, the record with that name is deleted.
+        """
         records = [(self.log.key_of(name), document) for name, document in documents]
         if records:
             await self._required().append(records)
@@ -218,11 +230,17 @@ class ParkingStore:
         replaced: Collection[str] = (),
         moved: Iterable[tuple[str, bytes]] = (),
     ) -> None:
-        """Park rejected events, or record that they are skipped; log each of them.
+        """Store undeliverable events as parked or skipped, and log their errors.
 
-        The same write parks the documents in ``moved`` at their new positions, and
-        removes the parked events at the positions in ``replaced``. A crash therefore
+        A recovery can also move already parked events to new positions in the event
+        order. One write adds the new entries and deletes the old entries, so a crash
         leaves no event parked twice.
+
+        Args:
+            rejected: the undeliverable events. Each says whether to park or skip it.
+            replaced: the old positions of the events that move.
+            moved: further events to park, as ``(new position, serialized event)``.
+
         """
         parked = {
             position_of(event.headers): document_of(event)
@@ -236,11 +254,18 @@ class ParkingStore:
                 _report(event)
 
     async def release(self, positions: Collection[str]) -> None:
-        """Delete these parked events, with their corrections and failure reasons."""
+        """Delete the parked events at ``positions`` from the store.
+
+        Any data from their retries is deleted too: error messages, and versions of the
+        events that an operator has corrected.
+        """
         await self.write(self._removal(self._records_of(positions)))
 
     async def record_failures(self, reasons: Mapping[str, str]) -> None:
-        """Store why the retries of parked events have failed, given by position."""
+        """Store why parked events failed again when they were retried.
+
+        ``reasons`` maps each event's ``cdc.position`` header to its error message.
+        """
         log = self.log
         await self.write(
             (FAILURE + position, orjson.dumps({"reason": reason}))
@@ -249,7 +274,10 @@ class ParkingStore:
         )
 
     async def settle(self, entries: Sequence[Entry], outcome: Outcome) -> None:
-        """Record the final outcome of parked or skipped events."""
+        """Mark parked or skipped events as published or discarded, per ``outcome``.
+
+        Afterwards, the events are no longer parked.
+        """
         if not entries:
             return
         now_ms = time.time_ns() // 1_000_000
@@ -261,14 +289,14 @@ class ParkingStore:
         )
 
     async def trim(self, passed: str) -> None:
-        """Delete the oldest records of finished events, to limit the store's size.
+        """Limit the store's size by forgetting the oldest events that are resolved.
 
-        An event is finished once it is discarded, or is published after being parked or
-        skipped. The deleted records of discarded events are summarized in one record,
-        which holds the range of their xids.
+        A parked or skipped event is resolved once it is published or discarded. For
+        forgotten events that were discarded, the store keeps only the overall xid
+        range.
 
-        ``passed`` is a ``cdc.position`` before which the stream cannot resend any
-        event. Only the records of events before that position are deleted.
+        An event must be remembered while Postgres could send it again. So only events
+        before ``passed``, the ``cdc.position`` confirmed to Postgres, are forgotten.
         """
         log, span = self.log, self.log.forgotten
         passed_ones = (
@@ -321,9 +349,10 @@ class ParkingStore:
             self._unrecorded = including(self._unrecorded, entry)
 
     async def _record_skips(self, entries: Sequence[Entry]) -> CdcError | None:
-        """Record skipped events; return the error if the store is not usable.
+        """Write skipped events to the parking store; return None on success.
 
-        The error is not raised, because skipping must work without a parking store.
+        If the store cannot be created or accessed, return the error instead of raising
+        it. The relay must be able to skip events even without a parking store.
         """
         if self.denial is not None:
             return self.denial

@@ -258,7 +258,11 @@ class Supervisor:
             self._enter(state, reason)
 
     async def _after(self, exc: Exception, place: str) -> ExitCode | None:
-        """Handle a session's error; return an exit code, or None to continue."""
+        """Handle the error that ended a session: retry, recover or give up.
+
+        ``place`` says where in the stream the session failed, for use in messages.
+        Returns an exit code, or None if the relay should keep running.
+        """
         # Keep only the log fields: the traceback would keep the events in memory.
         self._latest_error = log_fields_of(exc)
         since, self._healthy_since = self._healthy_since, None

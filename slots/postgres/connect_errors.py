@@ -115,7 +115,7 @@ leaks with each protocol trace.
 
 
 class _Classification(NamedTuple):
-    """The classification of one host's failure."""
+    """The exception class, hint and SQLSTATE for a failure to connect to one host."""
 
     error_class: type[SlotError]
     hint: str | None = None
@@ -125,15 +125,16 @@ class _Classification(NamedTuple):
 def refusal(
     where: str, text: str, *, replication: bool, codes: Callable[[], list[str]]
 ) -> SlotError:
-    """Return the SlotError for a failed connection attempt.
+    """Convert a failed attempt to connect to Postgres into a SlotError.
+
+    If several hosts were tried, one transient failure makes the error retryable.
 
     Args:
-        where: the target's address, which ends with the role name.
-        text: libpq's message, on one line and without secrets. With several hosts it
-            covers each of them, and the error is retryable if any host's is.
+        where: the server and role, in the form ``ADDRESS as ROLE``.
+        text: libpq's error message, on one line and without secrets.
         replication: whether a replication connection was requested.
-        codes: returns the servers' SQLSTATEs. It is not called if libpq's message
-            already shows that the failure may be transient.
+        codes: a function that fetches the SQLSTATE of each host's failure. It is not
+            called if ``text`` already shows that the failure may be transient.
 
     """
     attempts = _attempts(text)
@@ -196,14 +197,17 @@ def _bare(text: str) -> str:
 
 
 def refusal_codes(conninfo: str, text: str, *, limit_s: float) -> list[str]:
-    """Reconnect and return the SQLSTATE of each failure, in order. This blocks.
+    """Find the SQLSTATEs of a failed connection attempt, by connecting again.
 
-    libpq's API exposes only the localized message of a connection failure, but its
-    protocol trace contains the code. The result is empty if no server responded, or if
-    the client does not run on Linux and so cannot trace. ``text`` is the original
-    failure's message, and ``limit_s`` bounds the whole call.
+    libpq reports only a localized message for such a failure, but its protocol trace
+    contains each SQLSTATE. The call blocks for up to ``limit_s`` seconds. Results are
+    cached under ``text``, the original error message.
 
-    Before version 18, libpq does not trace a failure during authentication.
+    No SQLSTATE is available in these cases:
+
+    - No server responds.
+    - The client does not run on Linux, which tracing requires.
+    - The failure occurs during authentication, and libpq is older than version 18.
     """
     codes = _known.get(text)
     if codes is None:
@@ -232,7 +236,11 @@ def _ask(conninfo: str, *, limit_s: float) -> list[str]:
 
 
 def _try(conninfo: str, trace: int, *, deadline: float) -> bool:
-    """Connect with protocol tracing; return whether the connection succeeded."""
+    """Try to connect to Postgres, and return whether the attempt succeeded.
+
+    libpq writes its protocol trace to the file descriptor ``trace``. The attempt is
+    abandoned at the monotonic time ``deadline``.
+    """
     pgconn = pq.PGconn.connect_start(conninfo.encode())
     try:
         if pgconn.status == pq.ConnStatus.BAD:

@@ -15,14 +15,15 @@ from slots.lsn import ZERO, Lsn
 class Overlap(NamedTuple):
     """Identifies already published transactions that a new slot will stream again.
 
-    A resnapshot normally publishes the outbox rows in the snapshot that the new slot
-    exports. If the slot cannot export its snapshot, a later snapshot is used.
-    Transactions that commit between the two snapshots are then both read from the table
-    and streamed.
+    To recover from a lost slot, the relay creates a new slot and publishes missed rows
+    from the outbox table. If the slot cannot export its snapshot, the table is read in
+    a later snapshot. Transactions that commit in between are both read and streamed.
 
-    These transactions commit before ``until`` and are visible in ``snapshot``, which
-    uses Postgres' notation ``xmin:xmax:xip,xip``. Only top-level xids can be tested,
-    because a snapshot does not list subtransactions.
+    Attributes:
+        snapshot: the snapshot in which the table was read, as ``xmin:xmax:xip,xip``. It
+            does not list subtransactions, so test only top-level xids against it.
+        until: an LSN before which all the affected transactions committed.
+
     """
 
     snapshot: str
@@ -43,19 +44,17 @@ class Overlap(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Unfinished:
-    """A resnapshot (a recovery of missed events from the table) in progress.
+    """The state needed to resume a recovery that publishes missed outbox rows.
 
     Attributes:
-        run_id: the value in the ``cdc.replay`` header of its events.
-        bounds: the options that select the rows, such as ``--since``; kept for resuming
-            after a crash.
-        began_at_ms: when the resnapshot began. None of its events was published
-            earlier.
-        slot_at: the start LSN of the new slot, or 0 until the resnapshot has created
-            the slot. A resumed attempt may drop and recreate the slot without asking,
-            provided that the slot is still at this LSN.
-        had_other_bounds: whether an earlier attempt used different bounds. If so,
-            events outside the current bounds may carry ``run_id`` too.
+        run_id: the value of the ``cdc.replay`` header on the recovered events.
+        bounds: the command-line options that select the rows, such as ``--since``.
+        began_at_ms: when the recovery began, before it published any event.
+        slot_at: the start LSN of the replication slot that the recovery has created, or
+            0 if there is no slot yet. If the slot is still at this LSN, a later attempt
+            may recreate the slot without asking the operator.
+        had_other_bounds: whether an earlier attempt used different options. If so,
+            events that ``bounds`` does not select may carry ``run_id`` too.
 
     """
 
@@ -66,13 +65,17 @@ class Unfinished:
     had_other_bounds: bool = False
 
     def resumed(self, bounds: Mapping[str, str]) -> Self:
-        """Return a copy with the given bounds, noting whether they have changed."""
+        """Return the state for a new attempt at this interrupted recovery.
+
+        ``bounds`` holds the new attempt's options, such as ``--since``. If the options
+        have changed, the result has ``had_other_bounds`` set.
+        """
         had_others = self.had_other_bounds or bounds != self.bounds
         return replace(self, bounds=bounds, had_other_bounds=had_others)
 
 
 class FailedTransaction(NamedTuple):
-    """A transaction at which the relay failed, and which an operator may skip."""
+    """A transaction that the relay failed to process, and an operator may skip."""
 
     commit_lsn: Lsn
     is_decodable: bool
@@ -81,22 +84,21 @@ class FailedTransaction(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RecoveryState:
-    """The part of the stored position that tracks failures and their recovery.
+    """The part of the relay's saved progress that tracks failures and recoveries.
 
-    A resnapshot recovers from a lost slot. It creates a new slot, and publishes the
-    missed rows from the outbox table.
+    To recover from a lost slot, the relay creates a new slot and publishes the missed
+    rows from the outbox table.
 
     Attributes:
-        unfinished: a resnapshot that has not completed.
-        overlap: transactions that the new slot streams although a resnapshot has
-            published them.
-        given_up: the LSN below which undelivered events are skipped. Advancing the slot
-            would not skip them reliably, because a server restart may move the slot
-            back.
-        doubt: the reason to suspect that the server's WAL is not the WAL that the relay
-            has read; empty if there is no such reason.
+        unfinished: the recovery that has started but not completed, if any.
+        overlap: the transactions that a recovery has published, and that the new slot
+            will stream again.
+        given_up: the LSN below which the relay skips events, even undelivered ones.
+            Advancing the slot is not enough, because a server restart may move it back.
+        doubt: why the server's WAL may differ from what the relay read earlier, as
+            after a restore from a backup. It is empty if nothing suggests a difference.
         recovered: the causes of the slot losses that the relay handled automatically.
-        failed: the transaction at which the last session failed, or None.
+        failed: the transaction that the relay last failed to process, or None.
         skipped: commit LSNs of the transactions that an operator has skipped.
 
     """

@@ -65,9 +65,11 @@ class Sender:
         return None
 
     async def fence(self, names: Iterable[str], *, limit_s: float) -> None:
-        """Fence the relay's earlier producers in these topics, and read their records.
+        """Stop earlier runs of this relay from writing to the named topics.
 
-        Topics that do not exist are skipped. Does nothing under at-least-once delivery.
+        Then read what those runs wrote, to avoid sending the same events again.
+        ``limit_s`` is the timeout. Topics that do not exist are skipped. Does nothing
+        under at-least-once delivery.
         """
         if self.once is not None:
             topics = list(filter(None, map(self.topics.known, names)))
@@ -76,10 +78,11 @@ class Sender:
     async def send(
         self, topic: Topic, events: Sequence[Event], delivery: KafkaDelivery
     ) -> None:
-        """Add a topic's events to its queued record batches, or submit new ones.
+        """Pack a topic's events into Kafka record batches, and queue them for sending.
 
-        Events that an earlier run has already delivered are skipped. Under a quota, the
-        others are queued a few at a time.
+        ``delivery`` tracks the acknowledgements. Under exactly-once delivery, events
+        that an earlier run has delivered are skipped. While the broker throttles the
+        producer, events are queued a few at a time.
         """
         if self.once is not None:
             events = self.once.unsent(topic, events)
@@ -149,7 +152,7 @@ class Sender:
         return topic is not None and topic.partitions == self._partition_counts[name]
 
     async def close(self) -> None:
-        """Fail what is unacknowledged, and disconnect."""
+        """Mark all unacknowledged deliveries as failed, and disconnect from Kafka."""
         self.in_flight.close()
         await self.producer.discard()
 

@@ -35,13 +35,15 @@ _log = structlog.get_logger("cdc.sinks.rabbitmq")
 
 @dataclass(frozen=True, slots=True)
 class Watermark:
-    """What RabbitMQ has confirmed, stored to detect a deleted queue or stream later.
+    """Saved state that lets a later run detect a deleted RabbitMQ queue or stream.
 
     Attributes:
         destination: the virtual host, and the exchange or stream.
-        routes: recent routing keys whose messages have reached a queue, oldest first.
-        last_confirm: for a stream, the name of the latest named publisher, and the last
-            publishing id confirmed to that publisher.
+        routes: routing keys that recently reached a queue, oldest first. If such a key
+            becomes unroutable, its queue is reported as deleted.
+        last_confirm: the publisher name and sequence number of the last message that a
+            stream confirmed. If the broker forgets the number, the stream was
+            recreated.
 
     """
 
@@ -51,9 +53,10 @@ class Watermark:
 
 
 class RabbitmqPositions(WatermarkPositions[Watermark]):
-    """Stores the relay's position in Postgres, with what RabbitMQ has confirmed.
+    """Stores the position of a RabbitMQ relay in Postgres.
 
-    The latter, a :class:`Watermark`, lets a later run detect a deleted queue or stream.
+    A :class:`Watermark` is saved with each position, so that a later run can detect
+    that a queue or stream was deleted.
     """
 
     member = "rabbitmq"
@@ -63,10 +66,11 @@ class Losses:
     """Detects that a RabbitMQ queue or stream was deleted, even across reconnects.
 
     Attributes:
-        found: maps a description of each deleted queue or stream to the time when the
-            deletion was noticed, in Unix milliseconds.
-        last_confirm: the publisher name and publishing id that a stream last confirmed.
-            The stream sink updates this attribute.
+        found: when each deletion was noticed, in Unix milliseconds. The key describes
+            the queue or stream.
+        last_confirm: the publisher name and sequence number of the last message that a
+            RabbitMQ stream confirmed. The stream sink sets this attribute. If the
+            broker later forgets the number, the stream was recreated.
 
     """
 
@@ -77,7 +81,7 @@ class Losses:
         self._routed: dict[str, None] = {}
 
     def restore(self, watermark: Watermark) -> None:
-        """Load the working routing keys and last publishing id of an earlier run.
+        """Load an earlier run's state, to detect deletions that happened since.
 
         A ``watermark`` that was stored for another exchange or stream is ignored.
         """
@@ -86,10 +90,9 @@ class Losses:
             self.last_confirm = self.last_confirm or watermark.last_confirm
 
     async def watermark(self) -> Watermark:
-        """Return the routing keys that reached a queue, and the last publishing id.
+        """Return the state that a later run needs to detect a deleted queue or stream.
 
-        They are stored with the relay's position, so that a later run can detect a
-        deleted queue or stream.
+        The result is stored with the relay's position.
         """
         # Postgres cannot store a NUL character in jsonb.
         storable = (route for route in reversed(self._routed) if "\0" not in route)
@@ -103,10 +106,9 @@ class Losses:
         self._routed.update(dict.fromkeys(routes))
 
     def returned(self, route: str) -> None:
-        """Handle a message that the broker has returned as unroutable.
+        """Report a deleted queue if the routing key ``route`` used to reach a queue.
 
-        If earlier messages with this routing key reached a queue, report that queue as
-        deleted.
+        Call this when the broker returns a message as unroutable.
         """
         if route in self._routed:
             del self._routed[route]

@@ -50,7 +50,10 @@ class Memory:
         return size <= self._allowance
 
     def spend(self, size: int) -> None:
-        """Deduct ``size`` from the bytes that may be sent before measuring again."""
+        """Count ``size`` bytes as sent to Redis.
+
+        Once enough bytes have been sent, Redis' free memory must be measured again.
+        """
         self._allowance -= size
 
     async def admits(self, size: int) -> bool:
@@ -92,11 +95,13 @@ class Memory:
             server = await self._connection.server()
 
     async def note_refusal(self) -> None:
-        """Handle an out-of-memory error from Redis by trimming acknowledged entries.
+        """Free memory after Redis has rejected a write with an out-of-memory error.
 
-        If nothing can be trimmed, delivery is reported as paused. The error can occur
-        although we check free memory before writing, because a server may not report
-        its limit.
+        This trims the stream entries that consumers have acknowledged. If there are no
+        such entries, delivery is reported as paused.
+
+        The relay's memory check cannot always prevent the error, because some servers
+        do not report their limit.
         """
         if not await self._trimming.drop_acknowledged():
             usage = await self.make_room(await self._connection.server())

@@ -38,13 +38,14 @@ SELECT pg_catalog.current_database()::pg_catalog.text,
 class RedisPositions(WatermarkPositions[Watermark]):
     """Stores the relay's position in Postgres, once the events are durable in Redis.
 
-    Each write first awaits the callback ``next_watermark``, which waits for Redis to
-    persist the events. The leader's sink sets that callback.
+    The Redis sink provides the callback ``next_watermark``, which waits until Redis has
+    persisted the events. The callback is awaited before each position is stored.
 
     Attributes:
-        is_takeover: whether the current write only registers a new leader, without
-            moving the position.
-        origin: identifies the database that the position was read from.
+        is_takeover: whether the position is being stored only because another relay
+            process has become the leader, rather than because the relay has advanced.
+        origin: the Postgres database's name and its server's start time. They
+            distinguish the database from a copy.
 
     """
 
@@ -87,13 +88,13 @@ class RedisPositions(WatermarkPositions[Watermark]):
         return (position or b"").decode()
 
     async def remove_position(self, name: str) -> None:
-        """Delete the relay's keys in Redis, and then its stored position.
+        """Delete the relay's keys in Redis, and then its position in Postgres.
 
-        The position is deleted last, because it is needed to find the Redis key that
-        holds the relay's state.
+        The position is deleted last, because it is needed to find one of the keys.
 
-        This database may be a copy of another. If the original database's relay is
-        using the keys, only the position is deleted.
+        The keys are kept if another relay is using them. That can happen if this
+        Postgres database is a clone, and the original database's relay is still
+        running.
         """
         if name == self._relay:
             with suppress(StateInUse):

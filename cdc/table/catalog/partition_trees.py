@@ -99,9 +99,10 @@ SELECT pg_catalog.pg_snapshot_xmin(pg_catalog.pg_current_snapshot())::text::int8
 async def read_partition_trees(
     connection: Connection, tables: Iterable[int]
 ) -> PartitionTrees | None:
-    """Return which transactions added the partitions of these tables.
+    """Find the transactions that created or attached these tables' partitions.
 
-    Returns None if none of the tables is partitioned.
+    An attached partition can bring in rows that the relay has never streamed.
+    ``tables`` holds oids. Returns None if none of the tables is partitioned.
     """
     rows = await connection.rows(_TREES, [list(tables)])
     if not rows:

@@ -194,10 +194,11 @@ class Column(NamedTuple):
     """A column of a table.
 
     Attributes:
-        generated: empty, ``s`` (stored) or ``v`` (virtual).
-        type: the type's name; for a domain, the base type, which determines the text
-            format of its values.
-        is_published: the publication sends it, or would if it included the table.
+        generated: ``s`` for a stored generated column, ``v`` for a virtual generated
+            column, and empty for an ordinary column.
+        type: the name of the column's type. A domain is replaced with its base type.
+        is_published: whether the publication sends this column, assuming that the table
+            is in the publication.
 
     """
 
@@ -215,22 +216,23 @@ class Column(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class Table:
-    """A configured table's catalog entry, and how the publication covers the table.
+    """What the system catalogs say about an outbox table and its publication.
 
     Attributes:
         oid: None if the table does not exist; most other fields are then empty.
         kind: ``pg_class.relkind``.
-        root: the schema and name of the topmost ancestor, if it is a partition.
+        root: if the table is a partition, the schema and name of its topmost ancestor.
         children: the schema and name of each inheritance child, excluding partitions.
         leaves_outside_wal: partitions that are unlogged, temporary or foreign.
         column_rows: the raw data for :attr:`columns`.
         identity: the replica identity, as in ``pg_class.relreplident``. DEFAULT without
             a primary key is reported as ``n`` (NOTHING).
-        all_tables: the publication is FOR ALL TABLES.
-        is_listed: the publication includes it directly or through its schema.
-        is_published: rows are streamed under this table's name.
-        row_filter: the publication's row filter as SQL; None if there is none, or if
-            it was not requested.
+        all_tables: whether the publication is FOR ALL TABLES.
+        is_listed: whether the publication names the table or the table's schema.
+        is_published: whether rows are streamed under this table's own name, rather than
+            under a parent's or partition's name, or not at all.
+        row_filter: the publication's WHERE clause for the table. It is None if there is
+            no clause, or if :func:`read_tables` was called without ``row_filters``.
 
     """
 
@@ -282,9 +284,13 @@ async def read_tables(
     *,
     row_filters: bool = False,
 ) -> list[Table]:
-    """Return an entry for each name, in order, even if the table does not exist.
+    """Look up tables in the system catalogs, including how they are published.
 
-    Row filters are optional because deparsing one locks its table.
+    The result has one :class:`Table` for each name, in order. A missing table has None
+    as its ``oid``.
+
+    The publication's WHERE clauses are read only if ``row_filters`` is true, because
+    reading a clause locks its table.
     """
     version = connection.info.server_version
     has_lists = version >= _SINCE_15

@@ -52,13 +52,16 @@ SELECT (SELECT pg_catalog.pg_get_expr(d.adbin, d.adrelid)
 
 
 class Zones(NamedTuple):
-    """The time zones that a column's values may be in.
+    """The time zones in which to interpret a ``timestamp`` or ``date`` column.
+
+    Such a column stores no zone, but comparing it with a point in time requires one.
+    All attributes are empty for a ``timestamptz`` column.
 
     Attributes:
-        possible: every zone that cannot be ruled out; empty for a ``timestamptz``
-            column.
-        likely: the column's zone, if it is known. Otherwise this lists UTC and the
-            default zones of the server, the database and its roles.
+        possible: the zones to try when no row may be overlooked.
+        likely: the zones to try when a good guess is enough. If the column's zone is
+            unknown, the guess is UTC and the defaults of the server, the database and
+            its roles.
         ambiguity: a message that asks the user to configure the column's zone; empty if
             the zone is known.
 
@@ -100,17 +103,21 @@ async def read_zones(
 
 
 def earliest_local(moment: sql.Composable, zones: tuple[str, ...]) -> sql.Composable:
-    """Return SQL for the earliest local time of a row written from ``moment`` on.
+    """Return SQL that converts ``moment`` to a lower bound for a ``timestamp`` column.
 
-    The writer may have been in any of ``zones``. Without zones, returns ``moment``.
+    The column holds local times in any of ``zones``. The bound is low enough to include
+    every row written at or after ``moment``. If ``zones`` is empty, ``moment`` is
+    returned unchanged.
     """
     return _extreme(sql.SQL("LEAST"), moment, zones, "1 hour")
 
 
 def latest_local(moment: sql.Composable, zones: tuple[str, ...]) -> sql.Composable:
-    """Return SQL for the latest local time of a row written up to ``moment``.
+    """Return SQL that turns ``moment`` into an upper bound on a ``timestamp`` column.
 
-    The writer may have been in any of ``zones``. Without zones, returns ``moment``.
+    The column holds local times in any of ``zones``. The bound is high enough to
+    include every row written at or before ``moment``. If ``zones`` is empty, ``moment``
+    is returned unchanged.
     """
     return _extreme(sql.SQL("GREATEST"), moment, zones, "-1 hour")
 

@@ -50,7 +50,12 @@ _LOCK_LIMIT_S: Final = 10.0
 async def table_steps(
     catalog: Catalog | None, config: SourceConfig, *, upgrade: bool
 ) -> list[Step]:
-    """Return the steps that create the outbox tables and add ``txid`` and ``seq``."""
+    """Return the ``cdc init`` steps that create the missing outbox tables.
+
+    With ``upgrade``, existing tables also get the ``txid`` and ``seq`` columns, which
+    order events. ``catalog`` describes the existing tables. If ``catalog`` is None, the
+    result holds only the SQL that creates the tables.
+    """
     statements = table_statements(config)
     if catalog is None:
         return [Step(statements)]
@@ -150,9 +155,12 @@ async def age_index_steps(catalog: Catalog, config: SourceConfig) -> list[Step]:
 async def refuse_unsuitable_tables(catalog: Catalog, config: SourceConfig) -> None:
     """Raise RequirementMissing if ``cdc init`` can neither use nor create a table.
 
-    Views and foreign tables cannot be used. A missing table is not created if an
-    existing name differs only in case, or if the default table would lack a mapped
-    column.
+    A configured table is refused in these cases:
+
+    - It is a view or a foreign table.
+    - It is missing, but another table's name differs only in case, which suggests a
+      typo.
+    - It is missing, and the settings name a column that ``cdc init`` would not create.
     """
     views = [table for table in catalog.existing if not is_table(table)]
     refuse_failures(table_requirements(views, config))

@@ -64,20 +64,23 @@ class Since:
 class Unproven:
     """A filter for the outbox rows that may never have been published.
 
-    The filter selects rows in gaps, copies, and the rows of skipped events. A *gap* is
-    a range of xids whose rows the relay may have missed. A *copy* is a row that polling
-    missed because it was inserted with the ``txid`` of an earlier transaction.
+    The filter selects three kinds of row:
+
+    - Rows written by transactions that the relay may have missed.
+    - Rows whose events the relay skipped.
+    - Copied rows. Polling finds new rows by their ``txid`` column, so it misses a row
+      that was inserted with the ``txid`` of an earlier transaction.
 
     Attributes:
-        gaps: the gaps of each table or partition, by oid.
+        gaps: the xid ranges that the relay may have missed, by table or partition oid.
         skipped: the ids of the skipped events.
-        position: the stored position, which is needed to find copies.
-        with_copies: whether to select all copies. If false, a copy is selected only if
-            the transaction that really inserted it may lie in a gap.
-        polled: a ``pg_snapshot``. If it is set, a row is selected only if its ``txid``
-            is visible in this snapshot.
-        queued: the ids of transactions that the relay has yet to publish. Their rows
-            never count as copies, but are still selected if they lie in a gap.
+        position: the relay's stored progress, which is needed to find copied rows.
+        with_copies: whether to select all copied rows. If false, a copied row is
+            selected only if a transaction in ``gaps`` may have inserted it.
+        polled: an optional ``pg_snapshot``. Rows whose ``txid`` is not visible in this
+            snapshot are left out.
+        queued: the xids that the relay has yet to publish. Their rows are not treated
+            as copied, but ``gaps`` can still select them.
 
     """
 
@@ -94,19 +97,19 @@ class Bounds:
     """A filter on outbox rows; the default selects all of them.
 
     Attributes:
-        horizon: only rows written by this 64-bit xid or a later one.
-        published: an SQL condition for each table oid, which matches rows to omit.
-            Restoring a dump gives already published rows new xids, so ``horizon`` alone
-            would select them again.
-        since: only rows from this time or event on. The caller must convert an LSN to a
-            ``horizon``.
-        until: only rows up to and including this time or event.
-        key: only rows with this key, in Postgres' text format.
-        ids: only rows with these ids; an empty string stands for NULL.
-        unproven: only the rows that the source may have missed.
-        txid: only rows with this value in the column ``txid``.
-        any_zone: applies to a time column whose time zone is unknown. If true, a row
-            matches if its time is within range in any zone. If false, only UTC and the
+        horizon: selects rows written by a transaction with at least this 64-bit xid.
+        published: maps a table's oid to an SQL condition for already published rows,
+            which are left out. Restoring a dump gives these rows new xids, so
+            ``horizon`` alone would select them again.
+        since: selects rows starting at this time or event id. To start at an LSN, the
+            caller must find the corresponding xid and set ``horizon``.
+        until: selects rows up to and including this time or event id.
+        key: selects rows with this event key, in Postgres' text format.
+        ids: selects rows with these event ids; an empty string stands for NULL.
+        unproven: selects rows that the relay may never have published.
+        txid: selects rows with this value in the column ``txid``.
+        any_zone: how to compare ``since`` and ``until`` with a column whose time zone
+            is unknown. If true, a row may match in any zone. If false, only UTC and the
             server's default zones are tried.
 
     """

@@ -53,20 +53,18 @@ async def unpublished_rows(
 ) -> Bounds:
     """Return a filter for possibly unpublished rows after a move to another server.
 
-    The stored position has a horizon: the xid below which everything is published. That
-    xid applies only to the old server. So a horizon for the new server is derived from
-    the rows' ``txid`` values and timestamps.
+    The relay tracks its progress as an xid below which every row is published. That xid
+    is valid only on the old server. This function finds an equivalent xid on the new
+    server, using the rows' ``txid`` column and timestamps.
 
     Args:
-        connection: a connection to the new server, with the snapshot of ``selection``
-            open.
-        selection: the outbox tables.
-        position: the position that was reached on the old server. Its horizon must not
-            be None.
-        oldest_open: the snapshot's xmin.
-        own_from: the xid from which transactions ran on the new server. None means all
-            transactions since the tables were created, as when a dump was restored into
-            another cluster or database.
+        connection: a connection to the new server, in an open transaction.
+        selection: the outbox tables, as that transaction sees them.
+        position: the relay's progress on the old server. It must include the xid
+            described above, ``coverage.horizon``.
+        oldest_open: the xmin of the open transaction's snapshot.
+        own_from: the first xid that the new server assigned itself. Pass None if all
+            rows were written on the new server, for example by restoring a dump.
         is_copy: whether the tables are known to be copies of the old server's tables.
 
     """
@@ -95,10 +93,9 @@ async def unpublished_rows(
 async def _last_copied(
     connection: Connection, selection: Selection, position: Position
 ) -> int:
-    """Return the ``xmin`` that the last published event's row has on this server.
+    """Return the transaction that copied the last published row to this server.
 
-    If the row was copied from another server, its ``xmin`` identifies the transaction
-    that copied it. The result is a 64-bit xid, or 0 if the row is not found.
+    The result is the row's ``xmin`` as a 64-bit xid, or 0 if the row is not found.
     """
     last, found = position.last_transaction, [0]
     if last is None or not last.event_id:

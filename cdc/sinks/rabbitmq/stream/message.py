@@ -35,16 +35,17 @@ _POSITION: Final = len("EEEE-LLLLLLLLLLLLLLLL-SSSSSSSS")
 class PublishingId(NamedTuple):
     """The id by which a RabbitMQ stream recognizes a duplicate event.
 
-    The broker drops a message unless its number is higher than the last number from the
-    same named publisher. An event's ``cdc.position`` is too large for that number. So
-    the low bits become the number, and the high bits choose the publisher.
+    The broker drops a message unless its sequence number is higher than the last number
+    sent under the same publisher name. An event's ``cdc.position`` header always
+    increases, but does not fit in that number. So the header is split between the
+    publisher name and the number.
 
     Attributes:
-        part: identifies the publisher. It consists of the position's first field (the
-            epoch) and the high bits of the LSN.
-        number: the low bits of the LSN, combined with the event's index in its
-            transaction. Commits are at least 40 bytes of WAL apart, which leaves
-            distinct numbers for 160 million events per transaction.
+        part: the text that goes into the publisher name. It holds the header's first
+            field and the high bits of the commit LSN.
+        number: the sequence number. It combines the low bits of the commit LSN with the
+            event's index in its transaction. Commits are at least 40 bytes of WAL
+            apart, which leaves room for 160 million events per transaction.
 
     """
 

@@ -36,8 +36,9 @@ async def has_restored_rows(
 ) -> bool:
     """Return whether a table has a row that was restored from another cluster.
 
-    The sign is a ``txid`` above the id of the transaction that wrote the row. Only rows
-    with a ``txid`` of at least ``since`` are examined.
+    A restore keeps a row's ``txid`` column, but gives the row a new ``xmin``. So this
+    looks for a row whose ``txid`` is higher than its ``xmin``. Only rows with a
+    ``txid`` of at least ``since`` are examined.
     """
     query = _RESTORED.format(
         table=table.source, oid=table.oid, since=str(since), txid=TXID, xid=ROW_XID
@@ -49,12 +50,11 @@ async def has_restored_rows(
 async def refuse_restored_rows(
     connection: Connection, tables: Iterable[TableName]
 ) -> None:
-    """Raise RequirementMissing if a row's ``txid`` is ahead of the xid counter.
+    """Raise RequirementMissing if a row's ``txid`` column names a future transaction.
 
-    Such rows were restored from another cluster's dump. Polling would publish them
-    again when this cluster's xid counter reaches their ``txid``, possibly much later.
-    Until that time, the relay could neither replay the rows nor mark them as possibly
-    unpublished.
+    Such a row was restored from another cluster's dump. Polling would publish the row
+    again when this cluster reaches that transaction id, possibly much later. Until
+    then, the relay could neither replay the row nor track it as unpublished.
     """
     for table in tables:
         name = identifier(table)
