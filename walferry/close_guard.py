@@ -69,10 +69,12 @@ class PendingRow:
 def run_after_pending_rows(
     connection: Any, steps: Steps[Any], *, autocommit: bool
 ) -> Any:
-    """Run the queries in ``steps``, and return their result.
+    """Run the queries in ``steps`` after any outbox rows that await an async flush.
 
-    If ``connection`` is a SQLAlchemy ``AsyncSession`` with unflushed outbox rows, it is
-    flushed first. For any asynchronous connection, the result must be awaited.
+    A SQLAlchemy ``AsyncSession`` may hold outbox rows that it has not inserted yet.
+    Flushing those rows first keeps the outbox in order.
+
+    Returns the result of ``steps``, or a coroutine if the connection is asynchronous.
     """
     session = resolved(connection)
     if not hasattr(session, "sync_session"):
@@ -131,14 +133,15 @@ class _Guard:
                 await closing
 
     async def would_lose_rows(self, connection: Any) -> bool:
-        """Return whether closing would discard uncommitted outbox rows by mistake.
+        """Return whether the application seems to have forgotten to commit outbox rows.
 
-        A transaction that wrote only outbox rows suggests a forgotten commit. If it
-        also wrote to other tables, closing counts as an intended rollback.
+        Uncommitted outbox rows count as forgotten in two cases:
 
-        Writes to other tables are ignored if the SQLAlchemy session has committed
-        before. The application may have meant the outbox rows to be part of that
-        earlier commit.
+        - The transaction wrote to no other table.
+        - The SQLAlchemy session has committed before, so the application may have meant
+          the rows to be part of that commit.
+
+        Otherwise, closing the connection is taken to be a deliberate rollback.
         """
         # A failed transaction or a lost connection has already raised to the caller.
         with suppress(Exception):
@@ -179,9 +182,10 @@ def unwatch(connection: Any) -> None:
 
 @contextmanager
 def watch_scope(connection: Any) -> Iterator[None]:
-    """Wrap a ``tasks_in()`` block, so that a forgotten commit is reported on close.
+    """Wrap a ``tasks_in()`` block, so that ``close()`` reports a forgotten commit.
 
-    If the block raises, its uncommitted outbox rows may be discarded silently.
+    If the block raises, a rollback is expected. Closing the connection then discards
+    the uncommitted outbox rows without reporting them.
     """
     _scope_guard(connection)
     try:
@@ -277,7 +281,10 @@ def _unwrapped(connection: Any) -> Any:
 
 
 def _owns_transaction(connection: Any) -> bool:
-    """Return whether closing the connection is what would end its transaction."""
+    """Return whether the application must call ``commit()`` on this object itself.
+
+    For example, this is false inside Django's ``atomic()``, which commits on exit.
+    """
     if hasattr(connection, "in_atomic_block"):
         return not connection.in_atomic_block and not connection.autocommit
     if is_session(connection):
@@ -287,13 +294,20 @@ def _owns_transaction(connection: Any) -> bool:
 
 
 def _written_tables(outboxes: set[str]) -> Steps[set[str]]:
-    """Return the kinds of table with uncommitted writes: "outbox" and "other"."""
+    """Return which kinds of table the open transaction has written to.
+
+    The set contains "outbox" for a table in ``outboxes``, and "other" for any other
+    table.
+    """
     rows = yield Query(_WRITTEN_TABLES, (sorted(outboxes),))
     return {"outbox" if row[0] else "other" for row in rows}
 
 
 def _unflushed(connection: Any) -> set[str]:
-    """Return the kinds of table that the next flush writes: "outbox" and "other"."""
+    """Return which kinds of table a SQLAlchemy session has unflushed changes for.
+
+    The set contains "outbox" for an outbox table, and "other" for any other table.
+    """
     if not is_session(connection):
         return set()
     # `dirty` includes objects whose attributes were set to the values they had.

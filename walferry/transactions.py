@@ -64,7 +64,11 @@ async def transaction(database: Any) -> AsyncIterator[Any]:
 
 
 async def ask(connection: Any, steps: Steps[T], *, autocommit: bool | None = None) -> T:
-    """Run queries on a synchronous or asynchronous connection."""
+    """Run the queries that ``steps`` yields, and return the generator's result.
+
+    The connection may be synchronous or asynchronous. It must be in a transaction
+    unless ``autocommit`` is true.
+    """
     result = run(connection, steps, autocommit=autocommit)
     answer: T = await result if inspect.iscoroutine(result) else result
     return answer
@@ -90,10 +94,11 @@ def complete(database: Any, work: Coroutine[Any, Any, T]) -> Any:
 
 
 async def committed(database: Any, steps: Steps[T]) -> T:
-    """Run queries in the caller's transaction if one is open, else in a new one.
+    """Run the queries that ``steps`` yields in a transaction, and return the result.
 
-    Leaving an implicit transaction open would turn the caller's later transactions into
-    savepoints, which would never be committed.
+    If the caller has a transaction open, the queries join it. Otherwise a new
+    transaction is begun and committed. Without that commit, the driver would turn the
+    caller's later transactions into savepoints, which would never be committed.
     """
     if is_open(database):
         return await ask(database, steps, autocommit=True)

@@ -76,21 +76,20 @@ def relay_page(  # noqa: PLR0913 - one argument per part of the page
     now_s: float,
     parked: Sequence[Entry] = (),
 ) -> Page:
-    """Build the status page.
+    """Build the relay's status page.
 
     Args:
-        status: the response of /status.
-        health: decides the page's level, and which alarms it shows.
-        mismatch: the mismatch between the source and the stored position that needs an
-            operator, if any.
-        samples: recent measurements of throughput and latency, each paired with its
-            age.
+        status: the JSON body that /status returns.
+        health: the relay's current problems and their overall severity.
+        mismatch: the error, if an operator must act because the database does not match
+            the relay's stored position.
+        samples: recent measurements of throughput and latency, as ``(age, sample)``.
         taken: the number of events published to each topic.
-        view: the source's state when it was last read.
+        view: the latest result of monitoring Postgres. Only its alarms are used.
         source: the page's sections about the replication slot or the polling backlog.
-        now_s: Unix time.
-        parked: the oldest parked events, except those that only wait behind another
-            parked event.
+        now_s: the current Unix time.
+        parked: the oldest events that were rejected and set aside. Events that merely
+            wait behind a rejected event are not included.
 
     """
     state, level = State(status["state"]), health.level
@@ -120,7 +119,10 @@ def relay_page(  # noqa: PLR0913 - one argument per part of the page
 
 
 def _findings_advice(health: Health, view: View | None) -> Iterator[Advice]:
-    """Yield the relay's own findings, then the alarms about its source and server."""
+    """Yield the status page's problems and remedies for the active alarms.
+
+    Alarms about the relay itself come first, followed by alarms about Postgres.
+    """
     own = health.own_alarms
     shown = set(SERVER_KINDS)
     for finding in health.findings:
@@ -143,9 +145,10 @@ def _relay_advice(
     mismatch: SourceMismatch | None,
     now_s: float,
 ) -> Iterator[Advice]:
-    """Yield advice on the problem that the status page shows as ``reason``.
+    """Yield the status page's advice on why the relay is stopped or delayed.
 
-    Then yield a warning for each sink problem that ``reason`` does not mention.
+    ``reason`` is the main problem, as shown in the page's summary. Its remedies come
+    first, followed by a warning for each other problem with the sink.
     """
     if mismatch is not None:
         choices = [f"`{command}`: {what}" for command, what in mismatch.choices.items()]

@@ -44,16 +44,25 @@ _CHECK_SETTINGS: Final = "audit with the relay's settings, before rows are updat
 
 
 def recent_since_ms(newest_ms: int | None, now_ms: int) -> int:
-    """Return the time from which rows count as recent, given the newest row's time."""
+    """Return the time from which an audit regards outbox rows as recent.
+
+    An audit is inconclusive if it can check none of the recent rows. ``newest_ms`` is
+    the time at which the newest row was written.
+    """
     return max((newest_ms or 0) - RECENT_MS, now_ms - IDLE_MS)
 
 
 class BlindSpots:
-    """Counts the rows that the audit could not check, to tell if it is inconclusive.
+    """Decides whether an audit is inconclusive because of rows it could not check.
 
-    For example, an audit is inconclusive if it could not check any recent row. A row is
-    recent if it was written at or after ``since_ms``, or if its time is unknown.
-    ``recent`` is the total number of recent rows.
+    For example, an audit is inconclusive if it could check none of the recent rows.
+
+    Args:
+        recent: the total number of recent rows.
+        since_ms: a row is recent if it was written at or after this time. A row with an
+            unknown time also counts as recent.
+        now_ms: the current time, for finding rows that have been pending too long.
+
     """
 
     def __init__(self, *, recent: int, since_ms: int, now_ms: int) -> None:
@@ -65,12 +74,11 @@ class BlindSpots:
         self._overdue = 0
 
     def add(self, verdict: Verdict, row: Row, *, is_in_doubt: bool) -> None:
-        """Count a row if the audit could not tell whether its event was delivered.
+        """Count a row if ``verdict`` leaves open whether its event was delivered.
 
-        An UPDATE or a table rewrite can make an old row look new. ``is_in_doubt`` is
-        true if the verdict depends on the row's real age. If the row is old, retention
-        or compaction explains why the sink lacks its event. If the row is new, the
-        event is lost.
+        ``is_in_doubt`` means that the sink lacks the event and the row's age is
+        uncertain, as after an UPDATE or a table rewrite. The audit then cannot tell a
+        lost event from an old event that the broker has expired or compacted away.
         """
         if row.time_ms is None or row.time_ms >= self._since_ms:
             self._recent -= verdict in WITHHELD

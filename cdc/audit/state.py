@@ -64,16 +64,18 @@ class SentinelRow(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AuditState:
-    """Where the next incremental audit starts. Only a clean audit saves this state.
+    """An audit's saved progress, which lets the next audit skip the checked rows.
+
+    Progress is saved only if the audit found no problems.
 
     Attributes:
         relay: the relay's name.
-        history: a token that changes when the relay moves to another server, timeline
-            or source.
+        history: a string that changes when the relay moves to another server or
+            timeline, or switches between a slot and polling.
         horizon: every row with an xid below this value has been audited.
         server_started_us: the server's start time; None in a file from release 0.2.0.
-        anchor: the newest row below ``horizon``, if any. Finding this row after a
-            Postgres restart shows that the server was not restored to an earlier point.
+        anchor: the newest audited row, if any. If this row still exists after a
+            Postgres restart, the server was not restored to a time before the row.
 
     """
 
@@ -119,7 +121,11 @@ def save_state(path: Path, state: AuditState) -> None:
 
 
 async def next_state(config: RelayConfig, position: Position) -> AuditState:
-    """Return the state to save if an audit at this position has no findings."""
+    """Return the state that lets the next audit skip the rows checked by this audit.
+
+    ``position`` is the relay's stored position for this audit. Save the result only if
+    the audit finds no problems.
+    """
     horizon = position.coverage.horizon or 0
     return AuditState(
         relay=position.name,

@@ -28,20 +28,21 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RecoveryAssessment:
-    """Whether a relay can continue, and which rows it may have missed.
+    """The findings from which ``cdc recover`` plans a relay's recovery.
 
-    The assessment is made without the leader lock, so the relay may be running.
+    They are gathered without the leader lock, so the relay may still be running.
 
     Attributes:
         reason: why the relay cannot continue; empty if it can.
-        stored: the stored position, if there is one.
-        position: the stored position, adjusted to the server's current state; None if
-            the adjusted position cannot be determined yet.
-        missing: the rows that may be unpublished because of ``reason``.
+        stored: the position that the relay last saved, if any.
+        position: the position to continue from on the current server; None if it cannot
+            be determined yet.
+        missing: a filter that selects the outbox rows that the relay may have missed.
         accept_at: the LSN at which ``cdc adopt --accept-gap`` would resume.
         lacks_published: whether this server may have lost rows that were already
             published, as after a restore.
-        queued: how many waiting events a polling relay can send without any recovery.
+        queued: the number of events in a polling relay's backlog. The relay will
+            publish these events without a recovery.
 
     """
 
@@ -58,7 +59,11 @@ class RecoveryAssessment:
 async def count_missing(
     config: RelayConfig, sink: Sink, position: Position, bounds: Bounds
 ) -> Progress:
-    """Count the rows within the bounds, and those of them that the sink lacks."""
+    """Count the events that a recovery would publish, by doing a dry run.
+
+    ``bounds`` selects the outbox rows to examine. The result tells how many rows were
+    selected, and how many of their events are missing from the sink.
+    """
     async with (
         await connect(config.target) as connection,
         RowPublisher(config=config, sink=sink, dry_run=True) as run,
@@ -72,10 +77,11 @@ async def count_missing(
 async def count_unproven(
     config: RelayConfig, sink: Sink, position: Position
 ) -> tuple[Progress, str]:
-    """Count the outbox rows that the relay may have missed and will not go back for.
+    """Count the outbox rows that the relay has moved past but may not have published.
 
-    Returns the counts and an error message. The message is empty unless the parking
-    store has lost its events. The rows of such lost events are included in the counts.
+    Returns the counts and an error message, which is normally empty. If the store of
+    parked events has lost its contents, the message reports the loss, and the counts
+    include the rows of the lost events.
     """
     tables, lost = [table.oid for table in position.identity.tables], ""
     async with (

@@ -59,10 +59,11 @@ def new_run_id() -> str:
 
 @contextmanager
 def suggesting_park(command: str = "") -> Iterator[None]:
-    """Add advice on parking to any error that the block raises for a rejected row.
+    """If the block fails on a rejected row, tell the operator how to park the row.
 
-    The advice is to run ``command`` with ``--park``. If no command is given, it is to
-    set ``CDC_ON_REFUSED=park``.
+    Parking sets the row's event aside so that publishing can continue. The error is
+    re-raised with a hint to run ``command`` with ``--park``. If ``command`` is empty,
+    the hint suggests ``CDC_ON_REFUSED=park``.
     """
     remedy = f"{command} --park" if command else "run once with CDC_ON_REFUSED=park"
     try:
@@ -77,16 +78,19 @@ def suggesting_park(command: str = "") -> Iterator[None]:
 
 @dataclass(slots=True, kw_only=True)
 class RowPublisher:
-    """Publishes table rows; as a context manager, opens the sink and parking store.
+    """Publishes rows from the outbox table, for a recovery, backfill or replay.
+
+    Use it in ``async with``, which opens the sink and the store of parked events.
 
     Attributes:
-        lease: the relay's lock, if the caller holds it.
-        before_send: raises if that lock may be lost; see :class:`cdc.sinks.Sink`.
-        dry_run: count the rows without publishing them.
-        reads_back: whether to read the sink first, and omit the events that it already
-            has. Applies only if the caller holds the relay's lock.
+        lease: the relay's leader lock, if the caller holds it.
+        before_send: a callback that stops the sink from sending, by raising, if the
+            leader lock may have been lost.
+        dry_run: whether to count the rows without publishing them.
+        reads_back: whether to read the sink first, to avoid publishing duplicates.
+            Applies only if :meth:`publish` is given ``stream``.
         run_id: the value of each event's ``cdc.replay`` header.
-        progress: the counts of the latest call to :meth:`publish`.
+        progress: the row counts from the latest call to :meth:`publish`.
 
     """
 
@@ -128,11 +132,11 @@ class RowPublisher:
         await self._connection.reconnect()
 
     def accounted(self, position: Position) -> Position:
-        """Adjust ``position`` if the parking store has lost its events.
+        """Return a position from which recovery will find any lost parked events.
 
-        The returned position marks the outbox rows of those events as possibly
-        unpublished, so that recovery reads them again. If the store is intact,
-        ``position`` is returned unchanged.
+        Rejected events are set aside in the parking store. If that store has lost its
+        contents, the returned position marks the events' outbox rows as possibly
+        unpublished. Otherwise ``position`` is returned unchanged.
         """
         try:
             self.store.verify(position)
@@ -152,10 +156,13 @@ class RowPublisher:
         return position
 
     def annotate(self, position: Position) -> Position:
-        """Return ``position`` with the results of this run, ready to be stored.
+        """Return a copy of ``position`` with what later runs must know about this run.
 
-        The position gets a summary of the parked and skipped events. It also gets the
-        highest ``seq`` among the outbox rows that were restored from another cluster.
+        Two things are added:
+
+        - A summary of the parked and skipped events.
+        - The highest ``seq`` of the outbox rows that were restored from another
+          cluster. Later runs use this number to tell restored rows from new rows.
         """
         restored_seq = max(position.coverage.restored_seq, self._restored_seq)
         position = position.with_coverage(restored_seq=restored_seq)
@@ -171,21 +178,21 @@ class RowPublisher:
         backlog: DiskSet | None = None,
         survey: Survey | None = None,
     ) -> Progress:
-        """Publish rows; return when all are acknowledged, parked or skipped.
+        """Publish outbox rows, and wait until each is delivered, parked or skipped.
 
         Args:
-            snapshot: the snapshot to read from.
-            bounds: which rows to read.
-            stream: the stored position and where streaming will resume. Only a caller
-                that holds the leader lock passes this. If it is None, events are
-                published even if the sink has them, and rejected rows are reported but
-                not parked.
-            retries: the earlier outcomes to retry. For example, ``[Outcome.SKIPPED]``
-                publishes the rows that were skipped before.
-            backlog: the rows to omit because the stream will deliver them, each as
-                ``(table, id, key)``.
-            survey: the row counts for the same snapshot and bounds, if the caller has
-                them.
+            snapshot: the Postgres snapshot to read the rows from.
+            bounds: the filter that selects the rows, such as a time range.
+            stream: the relay's stored position and the LSN where streaming will resume.
+                Passing it requires the leader lock, except in a dry run. Without
+                ``stream``, events are published even if the sink already has them, and
+                rejected rows are reported instead of parked.
+            retries: which previously rejected rows to try again. For example,
+                ``[Outcome.SKIPPED]`` publishes the rows that were skipped before.
+            backlog: the rows to omit because streaming will deliver them later. Each
+                item is ``(table, id, key)``.
+            survey: the result of ``snapshot.survey()`` for ``bounds``. Passing it
+                avoids counting the rows again.
 
         """
         config = self.config
@@ -228,11 +235,15 @@ class RowPublisher:
         retries: Collection[Outcome],
         backlog: DiskSet | None,
     ) -> AsyncIterator[Exclusions]:
-        """Yield the information needed to decide which rows not to publish.
+        """Yield an object that tells :meth:`publish` which rows to leave out.
 
-        A row is left out if the sink already has its event, if the stream will deliver
-        it, or if a parked event blocks its key. The sink's reader stays open during the
-        block.
+        A row is left out in these cases:
+
+        - The sink already has the row's event.
+        - Streaming will deliver the event later.
+        - The event must wait behind a parked event with the same key.
+
+        A connection for looking up events in the sink stays open during the block.
         """
         log, published = self.store.log, None
         blocking, unread = await rows.parked_events(log, stream) if stream else ((), ())
@@ -264,11 +275,11 @@ class RowPublisher:
         )
 
     async def _position(self, stream: StreamState | None) -> Position | None:
-        """Return the relay's stored position; None if it is missing or not needed.
+        """Return the relay's stored position, taking it from ``stream`` if possible.
 
-        If ``stream`` is given, its position is returned. Otherwise the position store
-        is read only if there are parked or skipped events, because the position is
-        needed to recognize the rows of those events.
+        Without ``stream``, the position is needed only to recognize the rows of parked
+        or skipped events. Returns None if there are no such events, or if no position
+        is stored.
         """
         if stream is not None or self.store.log.held is None:
             return stream.position if stream else None

@@ -15,12 +15,14 @@ if TYPE_CHECKING:
 
 
 class SinkConnection:
-    """Keeps a sink open during an ``async with`` block.
+    """Keeps a sink open during a recovery's ``async with`` block.
 
     Args:
-        sink: not open yet.
-        lease: the relay's lock, if it is held. The sink then fences earlier leaders.
-        before_send: see :class:`cdc.sinks.Sink`.
+        sink: the sink to open.
+        lease: the relay's leader lock, if the caller holds it. With the lock, opening
+            the sink also fences earlier leaders.
+        before_send: a callback that the sink runs before sending. It raises if the
+            leader lock may have been lost.
 
     """
 
@@ -63,7 +65,10 @@ class SinkConnection:
             self._reader = None
 
     async def disconnect(self) -> None:
-        """Close the sink and its reader, abandoning what is unacknowledged."""
+        """Close the connections that write to the sink and read from it.
+
+        This does not wait for pending events to be acknowledged.
+        """
         await self._reading.aclose()
         await self._writing.aclose()
 

@@ -44,7 +44,7 @@ _BETWEEN_ATTEMPTS_S: Final = 0.5
 
 
 async def may_be_dropped(connection: Connection, rows: Rows) -> bool:
-    """Return whether a partition is old enough and all its rows are published."""
+    """Return whether ``rows.partition`` is past retention and fully published."""
     upper = rows.partition.upper
     if upper is None:
         return False
@@ -65,9 +65,10 @@ async def may_be_dropped(connection: Connection, rows: Rows) -> bool:
 
 
 async def drop_partition(connection: Connection, rows: Rows) -> str | None:
-    """Drop a fully published partition; return the reason if that was not possible.
+    """Drop ``rows.partition``, provided that all its rows are published.
 
-    The connection's ``lock_timeout`` must be :data:`LOCK_LIMIT_S`.
+    Returns None on success, or the reason why the partition was kept. The caller must
+    have set the connection's ``lock_timeout`` to :data:`LOCK_LIMIT_S`.
     """
     partition = rows.partition
     if not partition.may_drop:

@@ -47,7 +47,11 @@ def by_name(settings: Settings) -> dict[str, Any]:
 
 
 def secrets_of(settings: Settings) -> list[str]:
-    """Return each spelling of each secret, longest first, for masking in logs."""
+    """Return the secret strings to mask in logs, longest first.
+
+    One secret may give several strings, such as a password with and without URL
+    encoding.
+    """
     forms = {
         form
         for _, value, masking in _leaves(settings, ())

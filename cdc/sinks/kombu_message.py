@@ -46,7 +46,10 @@ class TaskHeader(BaseModel):
 
     @classmethod
     def of(cls, event: Event) -> Self:
-        """Parse an event's header; raise ValueError if it is invalid."""
+        """Parse the event header that holds the Celery task's routing and properties.
+
+        Raises ValueError if the header is invalid.
+        """
         try:
             return cls.model_validate_json(dict(event.headers)[PREBUILT_HEADER] or b"")
         except ValidationError as exc:
@@ -55,7 +58,11 @@ class TaskHeader(BaseModel):
             raise ValueError(f"header {place} is invalid: {error['msg']}") from None
 
     def envelope(self, event: Event, **more_properties: str) -> str:
-        """Return kombu's JSON message; raise ValueError if the row is invalid."""
+        """Encode an event as the JSON message that a Celery worker reads via kombu.
+
+        ``more_properties`` are added to the message's properties. Raises ValueError if
+        the event's payload or headers are invalid.
+        """
         properties = self.properties | more_properties
         headers = properties.pop("headers", None) or {}
         try:

@@ -37,10 +37,10 @@ class Progress:
 
     Attributes:
         moved_at: when the slot's position last changed, or was first read.
-        inactive_from: since when the consumer has been absent. None if it is connected,
-            or if the time is unknown.
-        lacks_start: whether the true start of a stall is unknown. That is so if the
-            stall predates the first reading, and our role may not see other sessions.
+        inactive_from: when the consumer's current absence began. None if the consumer
+            is connected, or if the time is unknown.
+        lacks_start: whether the consumer may have been stuck for longer than reported.
+            Dating a stall that began before monitoring did requires pg_monitor.
         reads_in_batches: whether the consumer connects only briefly to read, as a
             scheduled job does.
 

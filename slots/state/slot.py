@@ -56,15 +56,18 @@ class Slot:
         active_reply_at: when the consumer last sent a status update.
         xmin_age: age in transactions of the rows retained for a standby's queries.
         catalog_xmin_age: age in transactions of the catalog rows kept for decoding.
-        safe_wal_bytes: how much WAL can be written before the slot is at risk, and
-            negative once it is. None if the server has no limit or the slot is lost.
+        safe_wal_bytes: how much more WAL can be written before the slot exceeds
+            ``max_slot_wal_keep_size``; negative if the slot is over that limit. None if
+            the server has no limit or the slot is lost.
         two_phase_at: the LSN from which prepared transactions are sent (18 and later).
         inactive_since: when the slot became inactive (17 and later).
         invalidation_reason: why the slot was invalidated (17 and later).
         synced: whether it was synchronized from a primary (17 and later).
-        decoded_transactions: counted since creation or the last statistics reset.
+        decoded_transactions: how many transactions the slot has decoded since it was
+            created or its statistics were reset.
         statistics_reset_at: when the statistics were last reset.
-        relay_pid: a session of the slot's walferry relay, if that is running.
+        relay_pid: the backend pid of a session that the slot's walferry relay has open;
+            None if no relay is running.
         is_walferry: whether the slot is known to belong to a walferry relay.
 
     """
@@ -240,16 +243,17 @@ class Checkpoint(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Reading:
-    """All slots of a cluster and the context to diagnose them, from one round trip.
+    """The state of a server and all its replication slots, read in one round trip.
 
-    Distances are never negative, and None means unknown rather than zero. A slot can be
-    ahead of the WAL on a standby that is replaying, or on a promoted standby that
-    missed the end of the old primary's WAL. Such a slot retains nothing.
+    The methods that measure WAL in bytes return None if the amount is unknown. They
+    never return a negative number: a slot that is ahead of the server's WAL retains 0
+    bytes. A slot can be ahead on a standby that is still replaying, or that was
+    promoted before it had received all WAL.
 
     Attributes:
         blockers: the oldest open write transactions in the cluster.
         blocker_count: the total number of open write transactions.
-        written: the known history of WAL positions, oldest first.
+        written: earlier WAL positions and when each was reached, oldest first.
         checkpoint: the last checkpoint, if it was read.
 
     """
@@ -315,10 +319,12 @@ class Reading:
         return self.server.is_in_recovery and bool(slot.synced)
 
     def ahead_bytes(self, slot: Slot) -> int:
-        """Return how far a primary's slot is beyond the end of the WAL.
+        """Return how many bytes a slot's position lies beyond the end of the WAL.
 
-        Commits up to that position would be skipped silently. Standbys are exempt,
-        because a synchronized slot may be ahead of the replay position.
+        This can happen after a failover. The slot then silently skips all commits until
+        the WAL reaches the slot's position.
+
+        Returns 0 on a standby, where a synchronized slot may safely be ahead of replay.
         """
         position, end = slot.position, self.server.wal_position
         if slot.is_lost or self.server.is_in_recovery or not position or end is None:

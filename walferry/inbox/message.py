@@ -106,10 +106,13 @@ def read(message: Any) -> Message:  # noqa: PLR0911 - one for each client
 
 
 def _mapping(message: Mapping[Any, Any]) -> Message:
-    """Build a Message from a mapping that holds a Redis stream entry or plain headers.
+    """Build a Message from a mapping.
 
-    A stream entry may be given as FastStream's raw message, or as a dict of the entry's
-    fields.
+    The mapping may be:
+
+    - FastStream's raw message for a Redis stream entry
+    - the fields of a Redis stream entry
+    - the headers of any message
     """
     match message:
         case {"type": "stream", "data": fields, "message_ids": [entry_id]}:
@@ -250,13 +253,14 @@ def _amqp(
 
 
 def _aggregate_scope(routing_key: str, event_type: Any) -> str:
-    """Return the routing key without the event type, as a prefix for the message key.
+    """Return a prefix that keeps the message keys of different entity types apart.
 
-    For example, ``invoice.Paid`` with event type ``Paid`` gives ``"invoice "``.
+    A failed message holds back later messages with the same key. Without a prefix,
+    customer 1 would block invoice 1.
 
-    A failed message holds back later messages with the same prefixed key. The prefix
-    keeps customer 1 from blocking invoice 1. The event type is removed because it
-    varies between the events of one entity.
+    The prefix is the routing key without the event type, so that all events of one
+    invoice share it. For example, ``invoice.Paid`` with event type ``Paid`` gives
+    ``"invoice "``.
 
     If it is unclear which part of the routing key is the event type, the prefix is
     empty. An empty prefix may hold back too many events, but never reorders them.
@@ -273,9 +277,10 @@ def _aggregate_scope(routing_key: str, event_type: Any) -> str:
 
 
 def ordering_keys(message: Message) -> set[str]:
-    """Return the keys under which to look for earlier failures that block ``message``.
+    """Return the ordering keys to look up before ``message`` may be handled.
 
-    A message must wait while an earlier one with one of these keys is set aside.
+    Messages that share an ordering key must be handled in order. If the inbox has set
+    aside a failed message under one of the returned keys, ``message`` must wait.
     """
     if message.ordered_by is None:
         return set()
@@ -321,10 +326,11 @@ def _storable(value: bytes) -> str:
 
 
 def event_id(message: Message) -> str:
-    """Return the ``id`` header, which is the same in every delivery of an event.
+    """Return the ``id`` header, by which the inbox detects duplicate deliveries.
 
     Raises:
-        UsageError: the header is missing, or is a number that another event may reuse.
+        UsageError: the header is missing or consists only of digits. A numeric id is
+            unsafe because another table, or a restored table, may reuse the number.
 
     """
     text = message.header("id")

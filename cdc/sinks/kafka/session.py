@@ -46,9 +46,9 @@ _log = structlog.get_logger("cdc.sinks.kafka")
 
 
 class Session:
-    """The Kafka sink's work with one producer, from connecting until closing.
+    """Publishes events to Kafka for the lifetime of one producer.
 
-    It sends each topic's events, or queues them until their topic is ready.
+    If a topic is not ready, its events are queued while other topics continue.
     """
 
     def __init__(self, sender: Sender) -> None:
@@ -112,7 +112,10 @@ class Session:
         return self.sender.once is not None and not self.sender.once.unreadable
 
     def troubles(self) -> list[str]:
-        """Describe the delays: waiting topics, and silent or throttling brokers."""
+        """Return the reasons why publishing is delayed, for the relay's status.
+
+        A topic may not be ready, or a broker may be unresponsive or enforcing a quota.
+        """
         lines, in_flight = self._waiting.troubles(), self.sender.in_flight
         delay = in_flight.silence() or in_flight.throttling()
         return [*lines, delay] if delay else lines

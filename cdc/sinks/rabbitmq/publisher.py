@@ -54,22 +54,20 @@ _log = structlog.get_logger("cdc.sinks.rabbitmq")
 
 
 class Publisher:
-    """Publishes events on one channel.
+    """Publishes events on one AMQP channel, and tracks RabbitMQ's confirms.
 
     Args:
         connection: a connection that is logged in, and not yet used for publishing.
-        encode: builds the AMQP message for an event. Its second argument is the object
-            that tracks the event's delivery.
-        broker: translates the broker's refusals into errors.
+        encode: builds an AMQP message from an event and its batch's ``BatchDelivery``.
+        broker: checks exchanges, and converts RabbitMQ's error replies to exceptions.
         limit_s: the timeout for a confirm, not counting time under a resource alarm.
         before_send: called before each write. If it raises, the publisher fails.
-        taken: the counts of delivered events by routing key, which the publisher
-            updates.
+        taken: the publisher counts delivered events in this dict, by routing key.
 
     Attributes:
-        suspects: the messages that were in flight when the broker rejected a message
-            without identifying it. The next session works out which message was
-            rejected.
+        suspects: the unconfirmed messages that may have caused RabbitMQ to close the
+            channel or connection. After reconnecting, the sink works out which of these
+            messages was at fault.
 
     """
 
@@ -143,10 +141,11 @@ class Publisher:
     def accept(
         self, events: Sequence[Event]
     ) -> tuple[BatchDelivery, RecordRefused | None]:
-        """Queue events in order, and send those that may be sent now.
+        """Queue events for publishing in order, and start sending them.
 
-        Returns the delivery, and the error for the first event that is rejected
-        permanently. That event and all later ones are not queued.
+        Returns an object that tracks the delivery of the queued events, and an error or
+        None. An error means that an event cannot be encoded as an AMQP message. Only
+        the events before that event are queued.
         """
         delivery, rejected = BatchDelivery(), None
         messages: list[Message] = []
@@ -179,7 +178,7 @@ class Publisher:
 
     @property
     def troubles(self) -> list[str]:
-        """One line for each cause of delay."""
+        """The reasons why publishing is delayed, as lines for the relay's status."""
         held = self._waiting()
         lines = [self._trouble(key) for key in islice(held, MAX_LISTED_KEYS)]
         if more := sum(1 for _ in held):
@@ -208,9 +207,10 @@ class Publisher:
         self._progress.set()
 
     def _rejections(self, events: Iterator[Event]) -> Iterator[RecordRefused]:
-        """Yield the errors of all remaining events that cannot be encoded.
+        """Yield an error for each event that cannot be encoded as an AMQP message.
 
-        Finding them one at a time would cost a reconnect for each.
+        Each failed batch costs a reconnect, so all invalid events of a batch are
+        reported together.
         """
         for event in events:
             try:
@@ -235,7 +235,11 @@ class Publisher:
         )
 
     def _send(self) -> None:
-        """Send all that may be sent now, in one write."""
+        """Send, in one write, the queued messages that do not have to wait.
+
+        For example, a message waits if it could overtake an earlier message that
+        RabbitMQ may still reject.
+        """
         if self.broken is not None:
             return
         taken = self._routes.take(self._clock_s)
@@ -324,7 +328,10 @@ class Publisher:
             _log.info("broker_answers")
 
     def _log_route_changes(self) -> None:
-        """Log the routing keys that were paused or have resumed."""
+        """Log each routing key for which publishing has just paused or resumed.
+
+        A key is paused when RabbitMQ returns or nacks its messages, for example.
+        """
         for key in self._held - self._routes.held.keys():
             self._held.remove(key)
             _log.info("route_found", topic=key)
@@ -336,7 +343,11 @@ class Publisher:
                 _log.warning("route_held", topic=key, trouble=self._trouble(key))
 
     async def _poll_exchange(self, exchange: str) -> None:
-        """Poll an exchange whose name comes from a row, until it accepts messages."""
+        """Wait until an exchange can be published to, then send its queued messages.
+
+        An outbox row may name an exchange that does not exist. Publishing to that
+        exchange without checking would make RabbitMQ close the channel.
+        """
         pause_s = FIRST_PAUSE_S
         while self.broken is None:
             async with self._channel_lock:
@@ -360,7 +371,10 @@ class Publisher:
             self._end(CdcError(f"messages cannot be sent again: {exc!r}"))
 
     async def _watch(self) -> None:
-        """Retry paused routing keys, and enforce the confirm timeout."""
+        """Periodically resend returned or nacked messages, and check for late confirms.
+
+        The publisher fails if RabbitMQ has not confirmed a message within the timeout.
+        """
         clock = asyncio.get_running_loop().time
         last = clock()
         while self.broken is None:

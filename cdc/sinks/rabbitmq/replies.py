@@ -26,7 +26,12 @@ _OCTETS: Final = (1 << 12, 1 << 11)
 
 
 def decode(data: bytes, *, is_returned: bool) -> Any:
-    """Decode one frame. For a returned message, decode no property but its id."""
+    """Decode one AMQP frame from RabbitMQ.
+
+    ``is_returned`` means that the frame belongs to a message that RabbitMQ sent back as
+    unroutable. Only ``message_id`` is decoded from such a message's properties, because
+    pamqp may fail on the other properties.
+    """
     if data[0] == _HEADER and is_returned:
         size, flags = _CONTENT.unpack_from(data, _PAYLOAD)
         mark = _message_id(data, flags) if flags & _MESSAGE_ID else None

@@ -24,9 +24,10 @@ if TYPE_CHECKING:
 async def unpublished_in(
     connection: Connection, position: Position, tables: Iterable[int]
 ) -> dict[int, tuple[Gap, ...]]:
-    """Return the xid ranges (gaps) whose rows may be unpublished, by partition oid.
+    """Return the ranges of transaction ids whose rows the relay may have missed.
 
-    Partitions without a gap are omitted.
+    ``tables`` holds the oids of the outbox tables. The result maps the oid of each
+    affected partition to its ranges.
     """
     found = {
         partition.oid: gaps_of(position, partition.root, partition.lineage)
@@ -45,7 +46,13 @@ def is_unproven(
     *,
     id_column: str | None,
 ) -> sql.Composable:
-    """Build the SQL condition for a partition's rows that may be unpublished."""
+    """Build a SQL condition that matches a partition's possibly unpublished rows.
+
+    The relay has moved past these rows, but has no proof that it published them.
+
+    ``time_column`` and ``id_column`` name the columns with a row's creation time and
+    event id. ``zones`` lists the time zones that the creation time may be in.
+    """
     with_txid = has_txid(table)
     gaps = gaps_of(position, partition.root, partition.lineage)
     in_gap = is_in_a_gap(gaps, time_column, zones, with_txid=with_txid)

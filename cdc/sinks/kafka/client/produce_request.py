@@ -66,7 +66,10 @@ class _Header(NamedTuple):
 
 
 class _Pending(NamedTuple):
-    """Stands in for a request in aiokafka's connection, to parse the response."""
+    """Tells aiokafka how to parse the response to a request that we encoded ourselves.
+
+    aiokafka's connection keeps this object in place of one of its own request objects.
+    """
 
     RESPONSE_TYPE: Any
 
@@ -109,7 +112,10 @@ def _string(text: str) -> bytes:
 
 
 def throttle_of(response: object) -> float:
-    """Return any response's throttle time in seconds, capped to bound the wait."""
+    """Return how many seconds a Kafka response asks the client to pause.
+
+    The result is at most ``_LONGEST_THROTTLE_S``.
+    """
     return min(getattr(response, "throttle_time_ms", 0) / 1000, _LONGEST_THROTTLE_S)
 
 

@@ -170,9 +170,10 @@ def _is_denied(partitions: Iterable[tuple[int, int]]) -> bool:
 
 
 def _errors_unless_denied(answer: Any) -> Iterable[int]:
-    """Return a response's error codes, or none if a topic was denied.
+    """Return the error codes to act on in an AddPartitionsToTxn response.
 
-    One denied partition makes the coordinator report an error for all others.
+    If an ACL denies access to one topic, Kafka reports errors for the other topics too.
+    In that case the result is empty, and the caller handles the denial itself.
     """
     if any(_is_denied(partitions) for _, partitions in answer.errors):
         return []

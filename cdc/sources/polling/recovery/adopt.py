@@ -95,7 +95,14 @@ HAVING min(txid::text) = max(txid::text)
 async def adopt(
     config: RelayConfig, positions: PositionStore, *, accept_gap: Lsn | None = None
 ) -> list[str]:
-    """Make the stored position agree with the database; return what was done."""
+    """Run ``cdc adopt`` for a polling relay, and return the lines to print.
+
+    A relay stops if the database no longer matches its stored position, as after a
+    restore. This command rewrites the position so that polling can continue.
+
+    With ``accept_gap``, the command only clears the alarm about a slot that the relay
+    lost before it switched to polling.
+    """
     if accept_gap is not None:
         return await _accept_outage(config, positions, accept_gap)
     async with locked(config, positions) as (connection, lock):
@@ -146,10 +153,11 @@ async def adopt(
 async def _accept_outage(
     config: RelayConfig, positions: PositionStore, lsn: Lsn
 ) -> list[str]:
-    """Run ``cdc adopt --accept-gap``, which here can only clear an outage alarm.
+    """Run ``cdc adopt --accept-gap LSN`` for a polling relay; return the output lines.
 
-    An outage is a period in which the relay's slot was lost. A polling relay can still
-    have that alarm from before its switch to polling.
+    A relay that lost its slot and then switched to polling may still have an alarm
+    about the lost slot. This command only clears that alarm. ``lsn`` must be the LSN at
+    which the slot's outage ended.
     """
     async with locked(config, positions) as (connection, lock):
         state = await load_state(connection, config, positions)
@@ -205,13 +213,13 @@ async def _require_mismatch(lease: PollLease) -> None:
 
 
 async def _continue_in_place(lease: PollLease) -> list[str]:
-    """Repair the stored position so that polling resumes from the recorded polls.
+    """Try to repair the stored position without rebuilding the poll table.
 
     The poll table records each poll and the sequential numbers given to its events.
-    Rebuilding that table instead would renumber all unacknowledged events.
+    Keeping these numbers lets the sink recognize events that it already has.
 
-    Returns the lines to print. If the poll table does not match the stored position,
-    nothing is changed and the list is empty.
+    Returns the lines to print. An empty list means that nothing was changed, and that
+    the caller must rebuild the poll table.
     """
     state = lease.state
     ends, stored = await state.ends(), state.stored
@@ -252,15 +260,19 @@ async def _continue_in_place(lease: PollLease) -> list[str]:
 async def _lower_counts(
     state: PollState, shrunk: list[Poll], *, is_replayed: bool
 ) -> None:
-    """Update the poll table after rows of recorded polls were deleted from the outbox.
+    """Correct the event counts of polls whose rows have since been deleted.
 
-    ``shrunk`` holds the affected polls with their new event counts, which are normally
-    stored. A poll's events are numbered consecutively, so the remaining events get new
-    numbers. A sink that deduplicates by number will no longer recognize them.
+    The poll table records how many events each poll found. A poll's events are numbered
+    consecutively, so lowering its count renumbers the remaining events. A sink that
+    deduplicates by number will no longer recognize those events.
 
-    ``is_replayed`` means that a replay from the outbox table has to follow anyway. In
-    that case, if any poll has shrunk, all of the relay's polls are deleted instead. The
-    replay publishes their events, and detects duplicates by event id.
+    Args:
+        state: provides the poll table.
+        shrunk: the polls that have lost rows, with their corrected counts.
+        is_replayed: whether the outbox must be replayed afterwards anyway. If so, all
+            of the relay's polls are deleted instead of correcting any count. The replay
+            publishes their events, and detects duplicates by event id.
+
     """
     if is_replayed and shrunk:
         await state.polls.clear()
@@ -275,10 +287,10 @@ def _unused_number(state: PollState, above: int) -> int:
 
 
 async def _rebuild(state: PollState) -> tuple[Position, list[str]]:
-    """Rewrite this relay's entries in the poll table, so that polling can resume.
+    """Queue all unacknowledged events again, so that polling can resume.
 
-    The entries assign each event a sequential number. Unacknowledged events are queued
-    again under new numbers.
+    The poll table records each poll and the sequential numbers given to its events.
+    This relay's entries in that table are replaced, so the events get new numbers.
 
     Runs in the caller's transaction. Returns the new position and the lines to print.
     """
@@ -312,14 +324,14 @@ async def _rebuild(state: PollState) -> tuple[Position, list[str]]:
 async def _still_covered(
     state: PollState, published: Visibility, max_seq: int, now: Visibility
 ) -> tuple[Covered, ...]:
-    """Return the tables whose old rows can still count as published after a restore.
+    """Return the tables in which polling missed no row before a dump was restored.
 
-    The relay stores a hash of each row that polling reads, so a row without a stored
-    hash was missed. The caller is about to reset the ``txid`` column, which invalidates
-    these hashes. Afterwards, missed rows cannot be told from published rows.
+    The relay keeps its record of what was published from these tables. All rows of the
+    other tables will count as possibly unpublished.
 
-    A table with a missed row is therefore left out of the result, and all its rows
-    count as possibly unpublished.
+    Call this before :func:`_requeue`, which takes the same arguments. Missed rows are
+    detected from stored hashes of the polled rows, and ``_requeue`` invalidates the
+    hashes by changing the ``txid`` column.
     """
     if state.stored is None:
         return ()
@@ -337,9 +349,10 @@ async def _still_covered(
 
 
 async def _with_all_rows(state: PollState, poll: Poll) -> Poll:
-    """Return a copy of ``poll`` with an up-to-date count of its rows.
+    """Return a copy of ``poll`` with its outbox rows counted again.
 
-    The count includes rows in partitions that were attached after the poll was made.
+    A poll covers the rows committed between two snapshots. Their number can change
+    later, for example if a partition that contains such rows is attached.
     """
     tables = state.outbox.of(poll)
     events, _ = await count_between(state.connection, tables, poll.prev, poll.now)
@@ -365,7 +378,19 @@ async def _replace_polls(
 async def _requeue(
     state: PollState, published: Visibility, max_seq: int, now: Visibility
 ) -> None:
-    """Reset the ``txid`` of restored rows: to 0 if published, and to 1 if not."""
+    """Mark which outbox rows still need publishing after a dump was restored.
+
+    The ``txid`` column holds transaction ids from the old cluster, which mean nothing
+    on this one. Unpublished rows get ``txid`` 1, so that the caller can queue them.
+    Published rows get ``txid`` 0 if polling could otherwise select them again.
+
+    Args:
+        state: provides the connection and the outbox tables.
+        published: the old cluster's snapshot up to which rows were published.
+        max_seq: the highest ``seq`` that was polled before the dump.
+        now: a current snapshot of this cluster.
+
+    """
     for table in state.outbox.tables:
         savepoints = sql.SQL(_SAVEPOINTS).format(
             table=table.source,

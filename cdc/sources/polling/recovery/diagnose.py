@@ -26,10 +26,11 @@ if TYPE_CHECKING:
 async def diagnose(
     config: RelayConfig, positions: PositionStore, *, skips: bool
 ) -> RecoveryAssessment:
-    """Compare the poll table with the stored position.
+    """Find out for ``cdc recover`` whether a polling relay can continue.
 
-    Raises RowsLeftBehind if a replaced outbox table still has unpublished rows, because
-    no recovery step publishes those. ``skips`` (``--skip-missing``) suppresses this.
+    Raises RowsLeftBehind if an outbox table was replaced and the old table still has
+    unpublished rows, which recovery cannot publish. If ``skips`` (``--skip-missing``)
+    is true, that problem is reported in the result instead.
     """
     async with inspect(config, positions) as state:
         stored = state.stored
@@ -65,10 +66,12 @@ async def _verify(state: PollState, positions: PositionStore) -> None:
 async def _with_missing(
     state: PollState, found: RecoveryAssessment, stored: Position
 ) -> RecoveryAssessment:
-    """Return ``found`` with the bounds of the rows that may be unpublished.
+    """Work out which outbox rows recovery may have to publish.
 
-    Normally these are all rows. If the database was restored from a dump or copied, the
-    rows that were published from the original are excluded.
+    Normally any row may be unpublished. In a restored or copied database, rows are
+    excluded if the relay is known to have published them from the original database.
+
+    Returns a copy of ``found`` whose ``missing`` attribute selects the rows.
     """
     config, ends = state.config, await state.ends()
     position = replace(stored, epoch=stored.epoch + 1).with_coverage(

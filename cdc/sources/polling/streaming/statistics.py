@@ -96,10 +96,11 @@ class DeletionWatch:
     async def resume(
         cls, state: PollState, position: Position, newest: Poll, reading: WriteCounters
     ) -> Self:
-        """Resume detecting deleted rows, from the counts saved in ``position``.
+        """Create a DeletionWatch that continues from the relay's previous run.
 
-        If ``position`` has no usable counts, counting starts anew from ``reading``,
-        which holds Postgres's current counters.
+        That run saved its counts of inserted and polled rows in ``position``. If the
+        counts are missing or unusable, counting starts anew. ``reading`` holds
+        Postgres's current write counters, and ``newest`` is the latest poll.
         """
         tally = position.polling.tally
         if tally is None or not 0 <= newest.end - tally.number < TIMELINE_STEP // 2:
@@ -108,20 +109,26 @@ class DeletionWatch:
         return cls(tally, newest.end - tally.number, position.losses.deleted_rows)
 
     def note_poll(self, poll: Poll) -> None:
-        """Count the rows of a new poll."""
+        """Add a poll's rows to the total that is compared with Postgres's inserts."""
         self._polled += poll.events
 
     def note_copies(self, rows: int) -> None:
-        """Count the rows that have a copied ``txid`` as if they had been polled.
+        """Keep copied outbox rows from being reported as deleted.
 
-        ``INSERT ... SELECT *`` can give a new row the ``txid`` of an old transaction.
-        Postgres counts the insert but no poll selects the row, so the row would look
-        lost. ``rows`` is how many such rows the outbox has now.
+        ``INSERT ... SELECT *`` copies an old transaction id into the new row's ``txid``
+        column, so polling never selects the row. Postgres still counts the insert, as
+        it would for a row that was deleted before a poll.
+
+        ``rows`` is the number of such copies that are now in the outbox.
         """
         self._tally = with_copies(self._tally, rows)
 
     def suspects_loss(self, reading: WriteCounters, newest: Poll) -> bool:
-        """Return whether rows seem to be deleted unread, without recording the loss."""
+        """Return whether rows seem to have been deleted before a poll saw them.
+
+        This is a dry run of :meth:`compare`. It lets the caller rule out other
+        explanations before a loss is recorded.
+        """
         return self._tallied(reading, newest)[1] > 0
 
     def compare(self, reading: WriteCounters, newest: Poll) -> bool:
@@ -139,7 +146,10 @@ class DeletionWatch:
         return lost > 0
 
     def annotate(self, position: Position) -> Position:
-        """Return ``position`` with the counts of inserted, polled and lost rows."""
+        """Return a copy of ``position`` that includes this object's row counts.
+
+        Storing the copy lets the detection of deleted rows continue after a restart.
+        """
         position = position.with_polling(tally=self._tally)
         return position.with_losses(deleted_rows=self.rows)
 
@@ -154,14 +164,14 @@ class DeletionWatch:
 
 
 async def _count_rows(state: PollState) -> int:
-    """Count the rows that are already in the outbox, up to a limit.
+    """Count the existing outbox rows, so that they are not mistaken for deleted rows.
 
-    When the detection of deleted rows starts, these rows are treated as polled.
-    Postgres's statistics may report their inserts late, and an insert without a polled
-    row would look like a loss.
+    The relay suspects a deletion when Postgres reports more inserts than the relay has
+    polled. Postgres may report inserts late, so the rows that exist when this
+    comparison starts are treated as polled. The count stops at ``_FIRST_CREDIT``.
 
-    Rows that predate the ``txid`` column are counted too, because the column may have
-    been added only seconds ago.
+    Rows that predate the ``txid`` column are included, because the column may have been
+    added only seconds ago.
     """
     rows = sql.SQL(" UNION ALL ").join(
         sql.SQL("SELECT FROM {}").format(table.source) for table in state.outbox.tables

@@ -29,10 +29,10 @@ if TYPE_CHECKING:
 async def diagnose(
     config: RelayConfig, positions: PositionStore, bounds: Mapping[str, str]
 ) -> RecoveryAssessment:
-    """Compare the server with the stored position, and return what is wrong.
+    """Find out for ``cdc recover`` whether the relay can continue from its slot.
 
-    ``bounds`` holds the options, such as ``--since``, that select the rows if a
-    resnapshot is needed.
+    If the slot lacks events, recovery has to read them from the outbox table.
+    ``bounds`` holds the command's options that limit this read, such as ``--since``.
     """
     async with inspect(config, positions) as state:
         known, server = state.position(), state.server

@@ -33,9 +33,10 @@ SELECT pg_catalog.pg_current_snapshot()::text,
 
 
 async def wait_for_transactions(lease: Lease, *, timeout_s: float) -> None:
-    """Wait out transactions that would block a new slot, before dropping the old one.
+    """Wait until the open transactions that would block creating a slot have ended.
 
-    Raises SlotNotReady on timeout; the hint lists the transactions.
+    Recovery calls this before it drops the old slot, so that a timeout leaves the old
+    slot in place. A timeout raises SlotNotReady, whose hint lists the transactions.
     """
     source, connection = lease.config.source, lease.connection
     trial = f"cdc_trial_{secrets.token_hex(4)}"
@@ -65,14 +66,16 @@ async def wait_for_transactions(lease: Lease, *, timeout_s: float) -> None:
 async def create_new_slot(
     exporter: Connection, lease: Lease, *, timeout_s: float
 ) -> tuple[Lsn, str | None]:
-    """Create a slot; return its consistent point and its exported snapshot's name.
+    """Create the relay's slot, and export a snapshot for reading the existing rows.
 
-    A server with very many open transactions and subtransactions cannot export a
-    snapshot (40001, "initial slot snapshot too large"). The name is then None, and any
-    snapshot taken after the consistent point will do: see :func:`overlap_of`.
+    Returns the LSN at which the slot starts, and the snapshot's name. ``exporter`` is a
+    replication connection, which must stay idle until the snapshot is imported.
 
-    ``exporter`` is a replication connection that must stay idle until the snapshot is
-    imported. Raises SlotNotReady on timeout; the hint lists the blockers.
+    The name is None if too many transactions and subtransactions are open for Postgres
+    to export a snapshot (40001, "initial slot snapshot too large"). The caller must
+    then take its own snapshot; see :func:`overlap_of`.
+
+    A timeout raises SlotNotReady, whose hint lists the blocking transactions.
     """
     source, connection = lease.config.source, lease.connection
     options: dict[str, Any] = {

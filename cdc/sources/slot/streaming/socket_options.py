@@ -33,9 +33,13 @@ def tcp_buffer_bytes(descriptor: int) -> int:
 
 
 def limit_buffer(descriptor: int, size_bytes: int, *, within_s: float) -> None:
-    """Set the receive buffer's size if the round-trip time is at most ``within_s``.
+    """Limit a socket's receive buffer to ``size_bytes`` if Postgres is on this host.
 
-    Does nothing except for a TCP socket on Linux.
+    A small buffer fills sooner, so TCP merges the walsender's messages and saves CPU
+    time. Over a network, a small buffer would reduce throughput. Postgres counts as
+    local if the round-trip time is at most ``within_s``.
+
+    Only TCP sockets on Linux are affected.
     """
     if sys.platform == "linux":
         with _borrowed(descriptor) as sock, suppress(OSError):  # not a TCP socket

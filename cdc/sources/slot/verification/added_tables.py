@@ -34,9 +34,10 @@ _log = structlog.get_logger("cdc.relay")
 def new_tables(
     position: Position | None, tables: Mapping[TableName, int]
 ) -> dict[TableName, int]:
-    """Return those of ``tables`` whose oid the stored position does not list yet.
+    """Return the outbox tables that were added since the relay stored ``position``.
 
-    Empty if there is no position or it lists no table, as before the first start.
+    ``tables`` maps the name of each configured table to its oid. Before the relay's
+    first start, ``position`` is None or lists no tables, and no table counts as added.
     """
     known = (
         {covered.table for covered in position.coverage.covered} if position else set()
@@ -45,17 +46,19 @@ def new_tables(
 
 
 def additions_name(relay: str) -> str:
-    """Return the position store's key for tables that ``cdc init`` adds to a relay."""
+    """Return the position store's key for the list of a relay's newly added tables.
+
+    ``cdc init`` writes the list, and the relay reads it at its next start.
+    """
     return f"{relay}+added"
 
 
 async def read_additions(positions: PositionStore, position: Position) -> Position:
-    """Read which tables ``cdc init`` has added to an existing relay.
+    """Read which tables ``cdc init`` has added that the relay has not yet picked up.
 
-    ``cdc init`` lists these tables in a second ``Position`` object, stored apart from
-    the relay's own ``position``. This function returns that second object. Its list is
-    empty if no tables were added on this cluster, or if the relay has already picked
-    them up.
+    Only the leader may write the relay's ``position``, so ``cdc init`` stores the
+    tables in a separate ``Position``, which is returned. Its ``coverage.covered`` lists
+    the tables, and is empty if there are none for this cluster.
     """
     name = additions_name(position.name)
     if stored := await positions.read(name):
@@ -69,9 +72,10 @@ async def read_additions(positions: PositionStore, position: Position) -> Positi
 async def record_additions(
     config: RelayConfig, positions: PositionStore, position: Position
 ) -> list[str]:
-    """Record newly configured tables; return a message to print for each.
+    """Store the starting point of each outbox table that ``cdc init`` adds to a relay.
 
-    At its next start, the relay publishes the rows written to them from now on.
+    Once restarted, the relay publishes all rows written to these tables since this
+    call. Returns one line per table, which asks the operator to restart the relay.
     """
     async with await connect(config.target) as connection:
         tables = await require_tables(connection, config.source)
@@ -88,7 +92,10 @@ async def record_additions(
 
 
 def warn_of_earlier_rows(position: Position, new: Mapping[TableName, int]) -> None:
-    """Warn if a table that is new to the relay has rows that it may never stream."""
+    """Warn if a newly added outbox table already had rows when it was added.
+
+    The slot may never deliver those rows. ``new`` maps the added tables to their oids.
+    """
     for name, oid in new.items():
         if gaps_of(position, oid):
             reason = (

@@ -184,7 +184,7 @@ def slot_requirements(
 ) -> Iterator[CheckResult]:
     """Check that this relay can stream from the slot.
 
-    A missing or physical slot yields that one failure only.
+    If the slot is missing or is a physical slot, the remaining checks are skipped.
     """
     if slot is None:
         yield missing_slot(config)
@@ -270,10 +270,10 @@ def _slot_kind(
 
 
 def slot_in_use(slot: Slot, application: str) -> CheckResult:
-    """Warn if another consumer is streaming from the slot.
+    """Warn if a consumer other than this relay is streaming from the slot.
 
-    This relay is recognized by its ``application`` name, which it shares with its
-    ``cdc`` commands unless the DSN sets one.
+    ``application`` is the ``application_name`` that identifies this relay's sessions.
+    By default, the relay and its ``cdc`` commands connect under the same name.
     """
     name = "slot.free"
     if not slot.active:
@@ -298,7 +298,11 @@ def second_slot(name: str) -> str:
 def warnings(
     server: ServerInfo, *, are_rows_ordered: bool = False
 ) -> Iterator[CheckResult]:
-    """Check for settings that work now but may cause trouble later."""
+    """Check for server settings that work now but may cause trouble later.
+
+    ``are_rows_ordered`` means that the outbox tables have ``txid`` and ``seq`` columns.
+    Recovery can sort rows by these columns, so ``track_commit_timestamp`` may be off.
+    """
     name = "postgres.max_slot_wal_keep_size"
     if server.slot_wal_keep_mb < 0:
         yield warning(
