@@ -73,7 +73,12 @@ class Dotenv:
 
 
 def settings_paths(*, must_exist: bool = True) -> tuple[Path, Path]:
-    """Return the TOML file and the dotenv file; ``--config`` replaces one of them."""
+    """Return the paths of the two settings files, by default ``cdc.toml`` and ``.env``.
+
+    A ``--config`` file with a name like ``prod.env`` replaces ``.env``. Any other name
+    replaces ``cdc.toml``. With ``must_exist``, a missing ``--config`` file raises
+    BadSettingsFile.
+    """
     toml, dotenv = Path("cdc.toml"), Path(".env")
     if not (named := os.environ.get(CONFIG_VARIABLE)):
         return toml, dotenv
@@ -127,10 +132,13 @@ def key_name(key: str) -> str:
 
 
 def read_toml(path: Path, leaves: Collection[str] = ()) -> dict[str, Any]:
-    """Return a TOML file's values by ``CDC_`` variable name; empty if it is missing.
+    """Read a TOML settings file into a dict keyed by environment variable name.
 
-    A table whose variable name is in ``leaves`` is returned as one value, and its keys
-    keep their case.
+    For example, ``name`` under ``[slot]`` becomes ``CDC_SLOT__NAME``. A missing file
+    gives an empty dict.
+
+    ``leaves`` lists the variables that must not be flattened further. If such a
+    variable's value is a TOML table, the table is returned as a dict, unchanged.
     """
     text = "" if _is_absent(path) else read_text(path)
     try:

@@ -8,10 +8,13 @@ from walferry.tasks import request_scope
 
 
 class TasksMiddleware:
-    """ASGI middleware: ``api.add_middleware(TasksMiddleware)``.
+    """ASGI middleware that makes ``tasks_in()`` work in a FastAPI ``def`` dependency.
 
-    FastAPI runs each ``def`` dependency in a copy of the request's context. This
-    middleware lets all copies share the session that was passed to ``tasks_in()``.
+    ``tasks_in()`` selects the database session through which tasks are written to the
+    outbox. FastAPI runs a ``def`` dependency with a copy of the context variables, so
+    without this middleware the endpoint would not see the selected session.
+
+    Install it with ``api.add_middleware(TasksMiddleware)``.
     """
 
     def __init__(self, app: Any) -> None:

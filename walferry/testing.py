@@ -67,7 +67,11 @@ class Emitted:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Scheduled(Emitted):
-    """A delayed event or task that is still waiting. For a task, ``name`` is its id."""
+    """A delayed event or task that has not been moved into the outbox yet.
+
+    ``name`` is the name under which the event was scheduled. For a task, ``name`` is
+    the task id.
+    """
 
     name: str
     due_at: datetime
@@ -77,11 +81,12 @@ _Event = TypeVar("_Event", bound=Emitted)
 
 
 def emitted(connection: Any, *, table: str = TABLE, since: Moment | None = None) -> Any:
-    """Return the events that are visible to the connection, oldest first.
+    """Return the outbox events that the connection can see, oldest first.
 
-    They include those of its open transaction, so a test need not commit. Await the
-    call if the connection is asynchronous. The pytest fixture passes ``since``, which
-    hides earlier events.
+    Events from the connection's open transaction are included, so a test need not
+    commit. Await the call if the connection is asynchronous.
+
+    The pytest fixture passes ``since`` to hide events that predate the test.
     """
     return _inspect(connection, _read(table, since))
 
@@ -123,7 +128,11 @@ def assert_scheduled(  # noqa: PLR0913 - one argument per field to match
     table: str = TABLE,
     since: Moment | None = None,
 ) -> Any:
-    """Assert that exactly one waiting event matches, and return it."""
+    """Assert that exactly one pending delayed event matches, and return that event.
+
+    ``key``, ``payload`` and ``name`` are compared only if they are passed. Await the
+    call if the connection is asynchronous.
+    """
     wanted = {"key": key, "payload": payload, "name": name}
     return _inspect(
         connection, _only(_read_delayed(table, since), "Scheduled", event_type, wanted)
@@ -151,9 +160,10 @@ def make_due(
 ) -> Any:
     """Move delayed events into the outbox now, as if they were due, and return them.
 
-    ``name`` selects one event; by default all are moved.
+    To move only one event, pass the ``name`` under which it was scheduled.
 
-    It does the relay's work in the connection's own transaction, and does not commit.
+    No relay is needed. The events are moved in the connection's current transaction,
+    which is not committed.
     """
     return _inspect(connection, _move(name, table, since))
 

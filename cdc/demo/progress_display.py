@@ -18,7 +18,10 @@ _WIDTH = 40
 
 
 class Picture:
-    """Progress, redrawn in place on a terminal and otherwise printed every 10%."""
+    """Shows how many of the demo's events have been committed and acknowledged.
+
+    A terminal gets live progress bars. Other outputs get a line for every 10%.
+    """
 
     def __init__(self, console: Console | None = None) -> None:
         self._console = console or Console()

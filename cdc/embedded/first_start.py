@@ -109,7 +109,10 @@ async def _outage(settings: Settings) -> CdcError | SlotError | None:
 
 
 def _config(settings: Settings) -> RelayConfig:
-    """Return a configuration whose connections may go through a pooler."""
+    """Return the relay configuration with which to connect to Postgres during setup.
+
+    This is always a polling configuration, because polling permits a connection pooler.
+    """
     return source_named(SourceName.POLLING, settings).config
 
 

@@ -110,18 +110,21 @@ class Batches(Protocol):
 
 
 class Parking:
-    """Parks, skips and retries a relay's rejected events.
+    """Keeps a relay running by setting aside the events that cannot be delivered.
 
-    One instance lasts across reconnects. Enter it as an async context manager while the
-    relay is the leader. Give the source the filter from :meth:`refusals`, and wrap the
-    source with :meth:`carry`. Pass each position through :meth:`annotate` before
-    storing it.
+    Such an event is either skipped or parked, which means saved for a later retry. This
+    class also sends the retries. One instance lasts across reconnects. To use it:
+
+    - Enter it as an async context manager while the relay is the leader.
+    - Give the event source the filter that :meth:`refusals` returns.
+    - Wrap the event source with :meth:`carry`.
+    - Pass the relay's position through :meth:`annotate` before storing the position.
 
     Args:
         settings: the relay's parking settings.
         sink: the sink, which the caller must open.
-        runtime: counts rejected and parked events.
-        most: the limit on parked events.
+        runtime: holds the counters of rejected and parked events.
+        most: the maximum number of parked events.
 
     """
 
@@ -230,19 +233,23 @@ class Parking:
         return self._store.annotate(position)
 
     def check_before_writing(self, check: Callable[[], None]) -> None:
-        """Call ``check`` before each write to the store, until the context exits."""
+        """Register a leadership check to run before each write to the parking store.
+
+        ``check`` should raise if the relay has lost its leader lock. It stays
+        registered until this object's ``async with`` block ends.
+        """
         if self._store.place is not None:
             self._store.place.before_send = check
 
     def learn(self, rejection: RecordRefused) -> bool:
-        """Remember an event that the sink rejected; return whether to reconnect.
+        """Remember a rejected event, so that the relay does not send it again.
 
-        True means that the relay can continue by itself: after reconnecting, it parks
-        or skips the event, or leaves it parked, instead of sending it again.
+        Returns True if the relay should reconnect and continue without the event, which
+        will be parked or skipped. Returns False if the relay must stop, because:
 
-        False means that the relay must stop. With ``CDC_ON_REFUSED=stop``, an operator
-        has to decide about the event. Reconnecting is also useless if the error names
-        no event, or one that is already remembered, because the error would recur.
+        - ``CDC_ON_REFUSED=stop`` is set and the event is not already parked, or
+        - the error does not say which event was rejected, or
+        - the event is already known to be rejected, so reconnecting has not helped.
         """
         position = rejection.event_position
         is_parked = position in self.log.events
@@ -349,11 +356,13 @@ class Parking:
                 self._source.interrupt()
 
     def _retry_if_requested(self, known: set[str]) -> bool:
-        """Schedule a retry of parked events if there is a new operator request.
+        """Schedule a retry of parked events if ``cdc parked`` has made a new request.
 
-        ``known`` holds the names of the requests that were already seen. Returns True
-        if a retry was scheduled. In that case, earlier rejections and the size limits
-        learned from them are forgotten, because the operator may have fixed the cause.
+        ``known`` names the requests that are not new. Returns whether a retry was
+        scheduled.
+
+        The operator may have fixed the cause of the rejections. So a new request clears
+        the list of failed retries, and the message size limits inferred from errors.
         """
         if self.log.requests.keys() <= known:
             return False
@@ -457,10 +466,13 @@ def completed() -> Delivery:
 
 
 class Retry:
-    """A delivery of retried events, complete once they are removed from the store.
+    """An awaitable that finishes the retry of a batch of parked events.
+
+    It waits for the sink's acknowledgement, and then removes the events from the
+    parking store.
 
     Attributes:
-        delivery: the delivery that the sink returned.
+        delivery: the awaitable that completes when the sink acknowledges the batch.
 
     """
 

@@ -45,21 +45,22 @@ _log = structlog.get_logger("cdc.relay")
 class Release:
     """Retries or discards parked events, which were set aside as undeliverable.
 
-    The relay creates a new instance each time it reconnects.
+    The relay creates a new instance each time it reconnects. Events are identified by
+    their position, the value of their ``cdc.position`` header.
 
     Args:
-        store: the open parking store.
+        store: the open store of parked events.
         settings: the relay's parking settings.
-        refusals: the filter that holds back new events while an earlier event with
-            their key is parked. This class tells it which events are still parked.
-        failed: maps an event's position to the reason why its retry failed. These
-            events stay parked.
-        reader: reads the sink back, to find what an interrupted retry has delivered.
+        refusals: the filter that stops a new event from overtaking a parked event with
+            the same key. This class keeps the filter up to date.
+        failed: the reason for each failed retry, by position. These events stay parked.
+        reader: reads events from the sink, to avoid duplicates after an interrupted
+            retry.
 
     Attributes:
-        in_flight: positions of retried events that are not acknowledged yet.
-        waits_for: the ``cdc.position`` that the stream must reach before the remaining
-            parked events can be retried; empty if no event waits for the stream.
+        in_flight: the positions of retried events that are not acknowledged yet.
+        waits_for: the highest position of any parked event that the source has not
+            caught up with; otherwise empty. Such events cannot be retried yet.
 
     """
 
@@ -87,17 +88,18 @@ class Release:
         self.waits_for = ""
 
     async def round(self, reached: str, epoch: int) -> AsyncGenerator[EventBatch, None]:
-        """Go through the parked events once, and yield batches of those to retry now.
+        """Make one pass over the parked events, and yield batches of events to retry.
 
-        The caller sends no streamed event until the iteration has ended.
+        The caller must send no events from the source until the iteration has ended.
 
-        ``reached`` is the ``cdc.position`` up to which the stream has been sent. An
-        event with a higher position stays parked, so that it does not overtake events
-        that the stream has yet to resend.
+        Args:
+            reached: the ``cdc.position`` up to which the source's events have been
+                sent. A parked event with a higher position waits, so that it does not
+                overtake events that the source has yet to resend.
+            epoch: the counter at the start of the source's current positions, which
+                changes after a restore. A parked event with a higher epoch does not
+                wait, because the source would never reach its position.
 
-        ``epoch`` is the first field of this stream's positions, and changes after a
-        restore. The stream never reaches a position with a higher epoch, so an event
-        with such a position does not wait.
         """
         async with self._lock:
             self._is_running = True
@@ -128,12 +130,11 @@ class Release:
         await self._answer()
 
     def track(self, batch: EventBatch) -> set[str]:
-        """Register a batch of retried events, and return their positions.
+        """Start tracking a batch of retried events; return their positions.
 
-        Pass the result to :meth:`delivered` when the batch completes.
-
-        The returned set is shared: :meth:`keep_parked` removes from it the events that
-        turn out not to be deliverable.
+        Pass the returned set itself, not a copy, to :meth:`delivered` when the batch is
+        acknowledged. Until then, :meth:`keep_parked` may remove undeliverable events
+        from the set.
         """
         positions = {position_of(event.headers) for event in batch.events}
         self._batch_of |= dict.fromkeys(positions, positions)
@@ -212,10 +213,17 @@ class Release:
         turns: RetrySchedule,
         blocked: Keys,
     ) -> list[Event]:
-        """Rebuild the next parked events to retry from their documents.
+        """Deserialize the parked events that can be retried now.
 
-        An event that is still unmappable or too large stays parked, and blocks the
-        later events of its key.
+        An event stays parked if it is still too large, or if its row still cannot be
+        converted to a message.
+
+        Args:
+            documents: the position and the stored JSON of each parked event.
+            turns: selects the events to retry, in the right order for each key.
+            blocked: the message keys whose events must wait behind a failed event. This
+                method adds the keys of new failures.
+
         """
         events = []
         for position, document in documents:
@@ -240,7 +248,11 @@ class Release:
         return event_in(document, self._settings.mapping, now_ms=now_ms)
 
     async def _remove_delivered(self) -> None:
-        """Remove from the store all events that an interrupted retry has delivered."""
+        """Remove parked events that are already in the sink, to avoid duplicates.
+
+        An interrupted retry may have delivered events without removing them from the
+        parking store.
+        """
         found: dict[str, set[tuple[str, str]]] = {}
         async for documents in self._store.documents():
             delivered = set()
@@ -256,7 +268,10 @@ class Release:
         self._was_interrupted = False
 
     async def _read_back(self, topic: str) -> set[tuple[str, str]]:
-        """Return the positions and ids of parked events that are already in a topic."""
+        """Search a topic for parked events that an interrupted retry already delivered.
+
+        Returns the ``cdc.position`` and the event id of each match.
+        """
         since_ms = (self._log.began_ms or 0) - _CLOCK_SKEW_MS
         if self._settings.mapping.columns.timestamp:
             since_ms = 0  # records have the time of their rows
@@ -270,11 +285,11 @@ class Release:
         return found
 
     async def _answer(self) -> None:
-        """Answer each retry or discard request that has been carried out.
+        """Report the results of finished retries and discards to ``cdc parked``.
 
-        The answer is written to the parking store, where the operator's command waits
-        for it. This method also stores why retries have failed, and deletes obsolete
-        entries from the store.
+        The results are written to the parking store, where that command waits for them.
+        This also saves the reason for each failed retry, and deletes obsolete entries
+        such as results that no command has collected.
         """
         async with self._lock:
             if self._is_running:

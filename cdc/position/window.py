@@ -20,16 +20,18 @@ if TYPE_CHECKING:
 class SentBatch:
     """A batch of events that was sent to the sink, and awaits acknowledgement.
 
+    ``Window.add`` sets ``number``, ``before`` and ``after``.
+
     Attributes:
-        events: the number of its events.
-        size_bytes: the bytes that it counts toward the window's limit.
-        sent_at: when it was published, on the monotonic clock.
-        committed_at_s: when its first transaction committed, in Unix time.
-        transactions: the number of commits in it.
-        rejected: how many of its events were parked or skipped.
-        last: the last transaction that commits in it, if any.
-        number: its sequence number, from 1. The window sets ``number``, ``before`` and
-            ``after``.
+        events: the number of events in the batch.
+        size_bytes: the batch's size, as counted toward the limit on bytes in flight.
+        sent_at: when the batch was sent, on the monotonic clock.
+        committed_at_s: when the batch's first transaction committed, in Unix time.
+        transactions: how many transactions end in this batch. A transaction can span
+            several batches.
+        rejected: how many of the events were parked or skipped instead of sent.
+        last: the last transaction that ends in this batch, if any.
+        number: the batch's sequence number, starting at 1.
         before: the previous unacknowledged batch.
         after: the next unacknowledged batch.
 
@@ -48,18 +50,19 @@ class SentBatch:
 
 
 class Window:
-    """Tracks the batches in flight, and the position that may be confirmed.
+    """Limits the unacknowledged data, and tracks which LSN is safe to confirm.
 
     Args:
-        limit_bytes: the size at which the window is full.
-        start: the position at which the stream starts, which is already confirmed.
+        limit_bytes: the window is full, and sending must pause, when this many bytes
+            await the sink's acknowledgement.
+        start: the LSN at which the stream starts, which is already confirmed.
 
     Attributes:
-        events: the number of events in flight.
-        size_bytes: the total size of the events in flight.
+        events: the number of unacknowledged events.
+        size_bytes: the total size of the unacknowledged events.
         position: the LSN before which the sink has acknowledged every event.
-        last: the last transaction with events before ``position``, if any.
-        oldest: the oldest unacknowledged batch, which holds back the position.
+        last: the newest transaction up to ``position`` that contained events, if any.
+        oldest: the oldest unacknowledged batch, which ``position`` cannot pass.
         full_since: when the window became full, on the monotonic clock. It is None
             while the window has room.
 
@@ -86,10 +89,11 @@ class Window:
 
     @property
     def unacknowledged(self) -> int:
-        """How many batches were sent after the newest acknowledged one.
+        """The number of batches by which the sink's acknowledgements trail the sends.
 
-        Older unacknowledged batches are not counted: they are delayed by something
-        other than the sink's speed, such as a missing topic.
+        For example, this is 3 if batch 10 was sent last and batch 7 is the highest one
+        acknowledged. If batch 5 is still waiting, it does not count: its delay has a
+        cause other than the sink's speed, such as a missing topic.
         """
         return self._sent - self._newest_acknowledged
 
@@ -144,11 +148,12 @@ class Window:
             self.full_since = None
 
     def shrink(self, batch: SentBatch, events: int, size_bytes: int) -> SentBatch:
-        """Remove the acknowledged events of a batch from the in-flight totals.
+        """Make room for more sends after the sink has acknowledged part of a batch.
 
         ``events`` and ``size_bytes`` say how much of the batch is still unacknowledged.
-        Returns a new ``SentBatch`` that describes the removed events. The position does
-        not pass the batch until the whole batch is acknowledged.
+        Returns a new ``SentBatch`` that describes the acknowledged part.
+
+        The LSN in :attr:`position` does not advance past a partly acknowledged batch.
         """
         done = SentBatch(
             events=batch.events - batch.rejected - events,
@@ -163,10 +168,11 @@ class Window:
         return done
 
     def offer(self, position: Lsn) -> None:
-        """Advance to an LSN that has no events, as soon as nothing is in flight.
+        """Let the relay's position advance over WAL that contains no events.
 
-        That is a keepalive's ``wal_end`` outside a transaction, or the end of a
-        transaction that has no events.
+        ``position`` is the end of that WAL. It comes from a keepalive between
+        transactions, or from the commit of a transaction without events. The advance
+        waits until the sink has acknowledged every batch.
         """
         self._offered = max(self._offered, position)
         self._advance_if_empty()

@@ -65,7 +65,11 @@ class ReplayRequest:
     dry_run: bool = False
 
     def check(self) -> None:
-        """Raise SettingsError for bounds that are missing, empty or contradictory."""
+        """Raise SettingsError unless the options make a valid selection of rows.
+
+        For example, ``--unproven`` cannot be combined with ``--since``, and a replay
+        with no filter at all is refused.
+        """
         is_bounded = any(
             bound is not None for bound in (self.since, self.until, self.key, self.ids)
         )
@@ -79,7 +83,7 @@ class ReplayRequest:
         parse_range(self.since, self.until)
 
     def described(self) -> str:
-        """Return the parsed bounds, for the confirmation prompt."""
+        """Describe the filters, such as ``--key 42``, for the confirmation prompt."""
         bounds = parse_range(self.since, self.until)
         ids = None if self.ids is None else f"of {counted(len(self.ids), 'id')}"
         parts = {
@@ -102,10 +106,11 @@ async def replay(
 ) -> tuple[str, Progress]:
     """Publish outbox rows again; return the replay's id and its row counts.
 
-    Each event carries the id in its ``cdc.replay`` header.
+    Each event carries the replay's id in its ``cdc.replay`` header.
 
-    For ``cdc replay --unproven``, the work is done by the callback ``unproven``, which
-    needs the relay's lock. Any other replay can run alongside the relay.
+    The callback ``unproven`` implements ``cdc replay --unproven``, which sends the rows
+    that were skipped or may never have been published. That mode needs the relay's
+    leader lock. Any other replay can run while the relay is publishing.
     """
     config = config if request.table is None else _only(request.table, config)
     attempt = partial(_attempt, config, sink, request, unproven)
@@ -199,10 +204,13 @@ async def _bounds(run: RowPublisher, request: ReplayRequest) -> Bounds:
 
 
 def horizon_since(position: Position | None, lsn: Lsn, command: str) -> int:
-    """Return a lower bound for the xids that committed at ``lsn`` or later.
+    """Convert the LSN of a ``--since`` option to the xid from which to select rows.
 
-    The bound comes from past Postgres snapshots, which the relay keeps in its stored
-    position. Raises SettingsError if all those snapshots are newer than ``lsn``.
+    Every transaction that committed at ``lsn`` or later has at least this xid. The xid
+    comes from past Postgres snapshots, which the relay keeps in its stored position.
+
+    Raises SettingsError if no snapshot is old enough. ``command`` is the CLI command to
+    show in the error's hint.
     """
     horizon = None if position is None else horizon_at(position, lsn)
     if horizon is None:

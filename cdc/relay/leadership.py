@@ -53,8 +53,9 @@ PREPARED: Final = 0
 class UnreadablePosition(OperatorNeeded):
     """The stored position cannot be read; ``epoch`` is 0 where it names none.
 
-    ``epoch`` is the counter at the start of every ``cdc.position`` header. Its value is
-    taken from the text of the unreadable position, if it can be found there.
+    Every event's ``cdc.position`` header starts with a counter called the epoch. The
+    ``epoch`` attribute is salvaged from the unreadable text, so that a replacement
+    position can continue the count.
     """
 
     def __init__(self, message: str, stored: StoredPosition) -> None:
@@ -86,7 +87,10 @@ async def stored_position(positions: PositionStore, name: str) -> Position | Non
 
 
 def begun_position(stored: StoredPosition | None) -> Position | None:
-    """Parse a stored position; return None if no relay has run with it yet."""
+    """Parse a relay's stored position; return None if the relay has never run.
+
+    The initial position that setup stores does not count as a run.
+    """
     return None if stored is None or stored.term == PREPARED else parse_stored(stored)
 
 

@@ -93,13 +93,13 @@ _MAX_MARKED_TABLES: Final = 16
 
 @dataclass(frozen=True, slots=True)
 class LockHolder:
-    """The Postgres backend that holds a relay's lock.
+    """The Postgres backend that holds a relay's leader lock.
 
     Attributes:
         streams: whether the holder is publishing events. This is false for an
             operator's command, and for a relay that is still starting.
-        announced: two hashes that identify where the holder publishes. The first is of
-            the broker's address, and the second is of the topic settings.
+        announced: a hash of the holder's broker address, and a hash of its topic
+            settings. They let a standby check that it has the same destination.
 
     """
 
@@ -142,10 +142,10 @@ async def take_lock(replication: Connection, name: str, *, wait_s: float) -> boo
 
 
 async def announce(replication: Connection, destination: Destination | None) -> None:
-    """Let standby relays see where the leader publishes.
+    """Let standby relays check that they have the same broker and topics as the leader.
 
-    The leader takes an advisory lock whose key is the pair of hashes in
-    ``destination``. Standbys can read that key from ``pg_locks``.
+    ``destination`` holds hashes of the leader's broker address and topic settings. The
+    leader uses them as the key of an advisory lock, which standbys see in ``pg_locks``.
     """
     if destination is not None:
         lock = sql.SQL("SELECT pg_catalog.pg_try_advisory_lock_shared({}, {})")
@@ -197,10 +197,10 @@ async def lock_holder(connection: Connection, name: str) -> LockHolder | None:
 
 
 def command_lock(name: str) -> str:
-    """Return the name of the lock by which a command asks a relay's processes to pause.
+    """Return the name of the advisory lock that a CLI command takes to pause a relay.
 
-    While a command holds it, the leader drains and releases the leader lock, and no
-    standby takes that. They resume when the command ends, or dies.
+    While the command holds this lock, the leader finishes its sends and steps down, and
+    no standby takes over. The relay resumes when the command exits or crashes.
     """
     return f"{name}\tcommand"
 
@@ -211,7 +211,7 @@ def wanted_condition(name: str) -> bytes:
 
 
 async def is_wanted(connection: Connection, name: str) -> bool:
-    """Return whether a command asks for a relay's lock; see :func:`command_lock`."""
+    """Return whether a CLI command is asking the relay called ``name`` to pause."""
     query = b"SELECT " + wanted_condition(name)
     return await connection.row(query, limit_s=_ANSWER_LIMIT_S) == (True,)
 

@@ -49,10 +49,13 @@ class NameTaken(OperatorNeeded):
 
 
 async def require_original(sink: Sink, *, wait_s: float = 0.0) -> None:
-    """Raise OperatorNeeded if this database is a copy and the original feeds the sink.
+    """Keep a relay on a cloned database from publishing to the original's destination.
 
-    The sink performs the check. If the sink is unavailable or denies access, nothing is
-    raised. The check is repeated when the relay tries to become the leader.
+    Raises OperatorNeeded if a relay of the same name publishes there from another
+    database. ``wait_s`` gives that relay time to stop, as it would after a failover.
+
+    The check is skipped if the sink is unavailable or denies access. It runs again when
+    this relay tries to become the leader.
     """
     with suppress(SinkUnavailable, SinkUncertain, SinkDenied, RequirementMissing):
         await sink.check_takeover(wait_s=wait_s)
@@ -73,7 +76,11 @@ async def reporting_copy(sink: Sink) -> AsyncIterator[None]:
 
 
 def name_taken(config: RelayConfig, found: Comparison, evidence: str = "") -> NameTaken:
-    """Return the error for a relay name that is in use for other outbox tables."""
+    """Return the error for a relay whose name was last used with other outbox tables.
+
+    ``found`` describes those other tables. ``evidence`` is a phrase for the message
+    that says why the relay that reads them cannot be replaced, such as "is running".
+    """
     both = [*(table.name for table in found.tables), *map(str, config.source.tables)]
     hint = (
         f"for a second relay, set {own_names(config)} and run `cdc init`; to move this"
@@ -103,7 +110,11 @@ def refuse_foreign(config: RelayConfig, found: Comparison) -> None:
 async def require_own_tables(
     connection: Connection, config: RelayConfig, recorded: Sequence[TableIdentity]
 ) -> None:
-    """Raise NameTaken if the ``recorded`` tables are another relay's, not ours."""
+    """Raise NameTaken if this relay's name is in use for different outbox tables.
+
+    ``recorded`` lists the tables that a relay of this name last read. They are compared
+    with the tables in ``config``.
+    """
     catalog = await read_catalog(connection, config.source, recorded)
     refuse_foreign(config, compare_tables(recorded, catalog))
 
@@ -111,10 +122,11 @@ async def require_own_tables(
 async def other_tables(
     connection: Connection, config: RelayConfig, position: Position
 ) -> Comparison | None:
-    """Compare a position's tables with the configured ones.
+    """Detect a stored position that was written for different outbox tables.
 
-    Returns the comparison if the position belongs to other tables of this database, and
-    otherwise None.
+    A position lists the tables that its relay was reading. If those are in this
+    database but are not the configured tables, return a description of the mismatch.
+    Otherwise return None.
     """
     recorded, known = recorded_tables(position), position.identity
     catalog = await read_catalog(connection, config.source, recorded)
@@ -134,11 +146,14 @@ async def require_own_position(
     is_drained: Callable[[Comparison], Awaitable[bool]],
     is_leader: bool,
 ) -> None:
-    """Raise NameTaken if the stored position is still needed for other tables.
+    """Raise NameTaken if switching this relay to different tables could lose events.
 
-    A relay may be moved to other tables only if it is stopped and its previous tables
-    have no pending events. ``is_drained`` returns False if events are pending, or if it
-    cannot tell.
+    The stored position lists the tables that the relay read before. Switching away from
+    them is allowed if no other process runs the relay and all their events are
+    published, or if an operator has agreed with ``cdc adopt``.
+
+    ``is_drained`` must return True only if those events are known to be published.
+    ``is_leader`` says whether the caller itself holds the relay's leader lock.
     """
     found = await other_tables(connection, config, position)
     if found is None or position.identity.may_move:
@@ -177,11 +192,18 @@ def confirmed_move(position: Position) -> tuple[Position, list[str]]:
 async def require_stopped(
     positions: PositionStore, known: Position, *, database: str, started_us: int
 ) -> None:
-    """Raise NameTaken if a relay on another server or database writes this position.
+    """Raise NameTaken if a relay of the same name runs on another server or database.
 
-    The leader lock excludes only relays of the same database. A relay elsewhere can
-    only be detected by its periodic writes of the position, so this may wait for a few
-    heartbeat intervals.
+    The leader lock cannot detect such a relay, because advisory locks are local to a
+    database. But a running relay regularly rewrites its stored position, so this may
+    watch the position for a few heartbeat intervals.
+
+    Args:
+        positions: the store to watch.
+        known: the position that the caller last read from the store.
+        database: the name of the caller's database.
+        started_us: when the caller's Postgres server started; identifies the server.
+
     """
     identity, stop = known.identity, known.last_stop
     is_here = (identity.database, identity.server_started_us) == (database, started_us)
@@ -207,8 +229,8 @@ async def unused_names(
 ) -> str:
     """Suggest settings that give a second relay its own name, slot and publication.
 
-    The suggested slot name differs from the names of all slots on the server. See
-    :func:`own_names` for ``keeps_name``.
+    The suggested slot name is not yet used on the server. With ``keeps_name``, the
+    relay keeps its current name, and only the slot and publication get new names.
     """
     taken = [name for (name,) in await connection.rows(_SLOT_NAMES)]
     return own_names(config, keeps_name=keeps_name, taken=taken)
@@ -217,11 +239,16 @@ async def unused_names(
 def own_names(
     config: RelayConfig, *, keeps_name: bool = False, taken: Sequence[str] = ()
 ) -> str:
-    """Suggest settings for a name, slot and publication that no other relay uses.
+    """Suggest ``CDC_`` settings that give a relay its own name, slot and publication.
 
-    With ``keeps_name``, the suggestion sets ``CDC_NAME`` to the relay's current name.
-    The default name is derived from the slot name, so a new slot would otherwise rename
-    the relay.
+    The names are based on the first outbox table, such as ``walferry_orders``.
+
+    Args:
+        config: the relay's current configuration.
+        keeps_name: set ``CDC_NAME`` to the relay's current name. Omitting the setting
+            would not keep the name, because its default follows the slot name.
+        taken: slot names to avoid.
+
     """
     source = config.source
     name = stem = _named_after_table(config)
@@ -238,7 +265,11 @@ def own_names(
 
 
 def has_suggested_slot(config: RelayConfig) -> bool:
-    """Return whether the slot has a name that :func:`own_names` gives this relay."""
+    """Return whether the configured slot is named after the first outbox table.
+
+    walferry suggests such names for a second relay: for the table ``orders``, they are
+    ``walferry_orders``, ``walferry_orders_2`` and so on.
+    """
     pattern = rf"{_named_after_table(config)}(_\d+)?"
     return re.fullmatch(pattern, config.source.slot) is not None
 

@@ -129,16 +129,18 @@ async def prune(
 ) -> list[TablePruned]:
     """Delete old, published rows; return a report for each table.
 
-    ``position`` is the relay's checkpoint, and the caller must have verified that it
-    belongs to this server. Only rows below its horizon (the xid below which the relay
-    has processed every transaction) are deleted; if it has none, all rows stay. The
-    rows in ``held``, whose events are parked or skipped, also stay.
+    ``position`` is the relay's checkpoint. It holds an xid below which the relay has
+    processed every transaction, and only rows from those transactions are deleted. If
+    the checkpoint has no such xid, nothing is deleted. The caller must have verified
+    that the checkpoint belongs to this server.
+
+    ``held`` lists rows to keep because their events were parked or skipped.
 
     Raises:
-        RequirementMissing: a table or its age column is missing.
-        OperatorNeeded: the horizon belongs to another server.
-        SlotError: a privilege is missing (the hint is the GRANT), a foreign key
-            references the rows, or the server is unavailable.
+        RequirementMissing: a table, or the column that gives a row's age, is missing.
+        OperatorNeeded: the checkpoint's xid comes from another server.
+        SlotError: a privilege is missing, a foreign key references the rows, or the
+            server is unavailable.
 
     """
     async with configured(connection, _LIMITS):
@@ -330,15 +332,15 @@ class _TablePruner:
         return bool(has_index)
 
     async def _try_by_index(self, rows: Rows, *, dry_run: bool) -> bool:
-        """Delete a partition's old rows by using the index on the age column.
+        """Try to delete a partition's old rows through the index on their timestamp.
 
-        Returns False if the caller must scan the table block by block instead: there is
-        no index, a query timed out, or the role lacks the privilege to skip a locked
-        row. A dry run only counts the rows.
+        A dry run only counts the rows. Returns False if the caller must scan the
+        partition block by block instead, which happens in these cases:
 
-        A query can time out because it must step over all older rows that have to stay.
-        Splitting it by age would not help, since millions of rows may have the same
-        age.
+        - There is no such index.
+        - A row is locked, and the role lacks the privilege for ``SKIP LOCKED``.
+        - A query timed out, as it can when many old rows must be kept. Shorter time
+          ranges would not help, since millions of rows may share a timestamp.
         """
         if not await self._has_index(rows):
             return False
@@ -357,7 +359,10 @@ class _TablePruner:
         return True
 
     async def _count_by_blocks(self, rows: Rows) -> int:
-        """Record how many rows must be kept, and return how many could be deleted."""
+        """Return the number of deletable rows, by scanning a partition block by block.
+
+        The rows that must be kept are counted too, for the table's pruning report.
+        """
         deletable = 0
         async for count, *kept in scan(
             self._connection,
@@ -369,10 +374,12 @@ class _TablePruner:
         return deletable
 
     async def _delete_by_index(self, rows: Rows) -> bool:
-        """Delete rows in batches, oldest first; return False at a locked row.
+        """Delete old, published rows in batches, oldest first.
 
-        Each batch begins at the age where the last one ended: index entries of deleted
-        rows stay until a vacuum, and would be walked over again and again.
+        Returns False if a locked row stopped the deletion, and True otherwise.
+
+        Each batch starts at the timestamp where the previous batch ended. This avoids
+        rescanning the index entries of deleted rows, which remain until a vacuum.
         """
         since, is_over = "-infinity", False
         while not is_over:
@@ -410,10 +417,14 @@ class _TablePruner:
                 self._done.add_kept(*kept)
 
     async def _batch(self, rows: Rows, template: sql.SQL, **bounds: Any) -> Any:
-        """Delete a batch, then pause; return the statement's result row.
+        """Run one DELETE statement, then sleep to limit the load on the server.
 
-        Returns None if rows are locked and we may not skip them. SKIP LOCKED needs the
-        UPDATE privilege and locks every row, so it is only used after a lock timeout.
+        ``bounds`` fills the placeholders in ``template`` that select the batch. Returns
+        the statement's result row.
+
+        After a lock timeout, the statement is retried with ``SKIP LOCKED``. The first
+        attempt avoids that clause, which locks every row and needs the UPDATE
+        privilege. If the role lacks that privilege, None is returned without a retry.
         """
         began_at = time.monotonic()
         try:

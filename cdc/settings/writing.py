@@ -32,10 +32,16 @@ a Debezium connector may reach the same servers under other names.
 
 
 def additions(proposed: Mapping[str, Any], given: RawSettings) -> dict[str, Any]:
-    """Return the proposed settings that the TOML file lacks, without secrets.
+    """Return the ``proposed`` settings that should be added to the TOML file.
 
-    A server address that is already set is kept. Raises SettingsError if any other
-    proposed setting already has a different value in the environment or in a file.
+    ``given`` holds the user's current settings. The result leaves out:
+
+    - secrets
+    - settings that are already in the TOML file
+    - server addresses that the user has already set
+
+    Raises SettingsError if a proposed value, other than a server address, conflicts
+    with a value in the environment or in a settings file.
     """
     wanted = {
         name: value

@@ -55,11 +55,13 @@ class Steps:
     async def run(
         self, connection: Connection, step: Callable[[int], Awaitable[T]]
     ) -> tuple[T, int]:
-        """Call ``step(size)``, retrying with a smaller size after each timeout.
+        """Run one batch of a job, retrying with a smaller batch after each timeout.
 
-        Returns the step's result and the size that succeeded. If even size 1 times out,
-        it is repeated with a long timeout, because the job could otherwise never
-        finish.
+        ``step`` does the work, and takes the batch size as its argument. Returns the
+        result of ``step`` and the size that succeeded.
+
+        If even a batch of size 1 times out, that batch is retried with a long timeout,
+        because the job could otherwise never finish.
         """
         while True:
             size = self.size

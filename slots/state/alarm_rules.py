@@ -152,7 +152,7 @@ class Diagnosis:
 
     @property
     def gap_bytes(self) -> int | None:
-        """The WAL that is confirmed, but still retained."""
+        """The bytes of WAL from the slot's restart_lsn to its confirmed_flush_lsn."""
         return self.reading.gap_bytes(self.slot)
 
     @property
@@ -199,7 +199,10 @@ def diagnose(
     limits: Limits,
     was: Mapping[Kind, Level] = _NO_PREVIOUS_LEVELS,
 ) -> Diagnosis:
-    """Diagnose a slot; ``was`` holds the previous levels, for hysteresis."""
+    """Find the problems of a slot, such as too much lag or a missing consumer.
+
+    ``was`` holds each problem's previous severity, which keeps an alarm from flapping.
+    """
     found = Diagnosis(reading, slot, trend, budget(reading, slot, limits))
     if slot.is_lost:
         return replace(
@@ -240,7 +243,10 @@ def _urgency(found: Diagnosis) -> tuple[Level, bool, float, int]:
 def server_health(
     reading: Reading, limits: Limits, was: Mapping[Kind, Level] = _NO_PREVIOUS_LEVELS
 ) -> tuple[Finding, ...]:
-    """Return the server-wide problems: few free slots, or no limit on retained WAL."""
+    """Return the server-wide problems: few free slots, or no limit on retained WAL.
+
+    ``was`` holds each problem's previous severity, which keeps an alarm from flapping.
+    """
     server, used = reading.server, len(reading.slots)
     limit = server.max_replication_slots
     text = f"{used} of {limit} replication slots are in use"
@@ -285,10 +291,11 @@ def loss(reading: Reading, slot: Slot) -> tuple[str, str]:
 
 
 def _unless_demoted(reading: Reading, slot: Slot, remedy: str) -> str:
-    """Return ``remedy``, preceded by advice to drop the slot if it may be a leftover.
+    """Return ``remedy``, preceded by advice to drop the slot if it may be obsolete.
 
-    That applies to a relay's slot on a standby, unless it is synchronized from the
-    primary: it may date from before a switchover, when this server was the primary.
+    When a primary becomes a standby, the relay's old slot can stay behind there. So the
+    advice is added for a relay's slot on a standby, unless Postgres synchronizes that
+    slot from the current primary.
     """
     if not (slot.is_walferry and reading.server.is_in_recovery) or slot.synced:
         return remedy

@@ -42,18 +42,19 @@ class Decision(Enum):
 
 
 class NewerValues:
-    """Decides which outbox rows may be sent to a compacted topic.
+    """Keeps recovery from overwriting a compacted topic's values with older rows.
 
     First pass the topic's records to :meth:`note`. Then call :meth:`judge` once for
-    each row, in publishing order.
+    each outbox row, in publishing order.
 
     Args:
         known: temporary disk storage for the state of each message key.
-        transactions: compares transaction ids.
-        copies: compares a row with the topic's records if the row's ``txid`` column may
-            have been copied from an older row.
-        inserts: yields the rows that ``copies`` needs.
-        reread: reads all outbox rows again, in order. Pass None if their exact order is
+        transactions: orders a row and a record by their transaction ids.
+        copies: orders a row and a record by other columns. This is needed if ``INSERT
+            ... SELECT *`` may have copied the row's ``txid`` from an old row.
+        inserts: yields the rows that may be such copies, and the rows that share a
+            message key with them.
+        reread: yields all outbox rows in order. Pass None if their exact order is
             unknown.
 
     """
@@ -74,11 +75,12 @@ class NewerValues:
         self._reread = reread
 
     async def read_copies(self) -> None:
-        """Load the outbox rows whose ``txid`` may have been copied from an older row.
+        """Load the outbox rows whose order cannot be told from ``txid`` alone.
 
-        Rows that share a message key with such a row are loaded too. Call this before
-        :meth:`note`, which matches the topic's records with the loaded rows. Only the
-        first call has an effect.
+        ``INSERT ... SELECT *`` gives a new row the ``txid`` of an older row. This loads
+        each row that may be such a copy, and the other rows with its message key.
+
+        Call this before passing any records to :meth:`note`. Repeated calls do nothing.
         """
         read, self._inserts = self._inserts, None
         if read is not None:
@@ -87,7 +89,10 @@ class NewerValues:
                     self._copies.note_row(row)
 
     def note(self, topic: str, records: Iterable[Record]) -> None:
-        """Read the next records of a topic, and remember the latest one of each key."""
+        """Remember the latest record of each message key, to compare rows with later.
+
+        Call this with each batch of records that is read from the topic.
+        """
         for record in records:
             xid = self._transactions.note(topic, record)
             self._copies.note_last(topic, record, xid)
@@ -98,18 +103,19 @@ class NewerValues:
         marks_of: Callable[[Event, int], list[Member]],
         looks_replayed: Callable[[Event], bool],
     ) -> None:
-        """Find, for each message key, the newest outbox row that the topic holds.
+        """Find the outbox rows that a newer record in a compacted topic has superseded.
 
-        Older rows with that key are outdated. They must not be sent again, even though
-        compaction may have removed their records. Each row's rank by age is stored, so
-        that :meth:`judge` can recognize the outdated rows.
+        Compaction can make these rows look unpublished, but resending them would
+        overwrite newer values. The result is saved for :meth:`judge`.
 
-        ``marks_of`` returns the identifiers by which to look for a row among the
-        records read from the topic.
+        Args:
+            topic: the compacted topic, whose records have already been read.
+            marks_of: takes a row's event and xid, and returns the lookup keys for
+                finding the row among those records.
+            looks_replayed: tells whether a replay has published a record with the same
+                contents as a row. A match supersedes the older rows with that message
+                key, but does not prove that the matching row itself was published.
 
-        ``looks_replayed`` tells whether a replay has published a record with the same
-        contents as a row. Such a match makes the older rows outdated, but does not
-        prove that the matching row itself was published.
         """
         if self._reread is None:
             return
@@ -120,10 +126,14 @@ class NewerValues:
                         self._rank(event, marks_of(event, xid), looks_replayed)
 
     def judge(self, row: Candidate, mark: Member, *, is_there: bool) -> Decision:
-        """Decide whether to send a row, omit it, or leave it to an operator.
+        """Decide whether to send a row, omit it, or leave the choice to an operator.
 
-        ``is_there`` tells whether the topic already has the row's record. ``mark`` is
-        the identifier under which :meth:`rank_rows` stored the row's rank by age.
+        Args:
+            row: the outbox row that recovery may publish to a compacted topic.
+            mark: identifies the row in the results of :meth:`rank_rows`, which show
+                whether the topic holds a newer row with the same message key.
+            is_there: whether the topic already contains the row's event.
+
         """
         event, entry = row.event, row.entry
         if entry is not None and entry.reason == ORDER_UNKNOWN:
@@ -175,11 +185,16 @@ class NewerValues:
 def decision_on_copy(
     copy: Comparison, by_txid: Decision, by_xmin: Decision
 ) -> Decision:
-    """Decide whether to send a row whose ``txid`` may be copied from an older row.
+    """Decide whether to send a row whose inserting transaction is uncertain.
 
-    It is unknown which transaction inserted the row, so the caller passes a decision
-    for each possibility. ``by_txid`` assumes the transaction in the row's ``txid``
-    column. ``by_xmin`` assumes the transaction in the row's ``xmin``.
+    The ``txid`` column normally names that transaction, but ``INSERT ... SELECT *``
+    copies the column from an older row.
+
+    Args:
+        copy: the comparison of the row with its key's latest record in the topic.
+        by_txid: the right decision if the row's ``txid`` is the inserting transaction.
+        by_xmin: the right decision if the row's ``xmin`` is the inserting transaction.
+
     """
     if copy.looks_older and copy.origin is Origin.REWRITTEN:
         decision = Decision.OMIT
@@ -193,15 +208,18 @@ def decision_on_copy(
 
 
 def _by_columns(copy: Comparison, by_txid: Decision, by_xmin: Decision) -> Decision:
-    """Decide from a row's ``seq`` and timestamp whether to send it or omit it.
+    """Decide whether to send a row, checking its ``txid`` against its other columns.
 
-    The row's ``txid`` column may have been copied from an older row. ``by_txid`` is the
-    decision to take if ``txid`` names the inserting transaction. ``by_xmin`` is the
-    decision to take if ``xmin`` names that transaction.
-
-    No single column is reliable: sequences can be reset, times can be postdated, and
-    transactions can commit out of order. So the other columns overrule ``txid`` only if
+    The row's ``txid`` may have been copied from an older row. But ``seq`` and the
+    timestamp can mislead too: sequences can be reset, times can be postdated, and
+    transactions can commit out of order. So those two columns overrule ``txid`` only if
     they agree with each other.
+
+    Args:
+        copy: the comparison of the row with its key's latest record in the topic.
+        by_txid: the right decision if the row's ``txid`` is the inserting transaction.
+        by_xmin: the right decision if the row's ``xmin`` is the inserting transaction.
+
     """
     origin, has_higher_seq, later_ms, began_earlier, is_overlapped, *_ = copy
     if has_higher_seq and later_ms >= 0 and not (began_earlier or is_overlapped):
@@ -221,10 +239,15 @@ def _by_columns(copy: Comparison, by_txid: Decision, by_xmin: Decision) -> Decis
 
 
 def _if_earlier(origin: Origin, by_txid: Decision) -> Decision:
-    """Decide whether to send a row that seems older than its key's value in the topic.
+    """Decide whether to send a row that seems older than its key's latest record.
 
-    The row has a lower ``seq`` than the row that produced the topic's value. Neither
-    its timestamp nor its ``xmin`` contradicts that order.
+    The row has a lower ``seq`` than the row that produced the record, and neither its
+    timestamp nor its ``xmin`` contradicts that order.
+
+    Args:
+        origin: the reason why recovery selected the row.
+        by_txid: the decision that the row's ``txid`` column suggests.
+
     """
     if origin in (Origin.GAP_OF_COPIES, Origin.REWRITTEN):
         return _if_agreed(Decision.OMIT, by_txid)
@@ -234,16 +257,22 @@ def _if_earlier(origin: Origin, by_txid: Decision) -> Decision:
 def _if_inconclusive(
     copy: Comparison, by_txid: Decision, by_xmin: Decision
 ) -> Decision:
-    """Decide whether to send a row that may be older or newer than the topic's value.
+    """Decide whether to send a row whose age is unclear from its ``seq`` and timestamp.
 
-    The row was compared with the last record of its key, with one of two results.
-    Either the row has a lower ``seq`` but a later timestamp. Or the ``seq`` values are
-    not comparable, and the timestamp does not show that the row is newer.
+    A row must not overwrite a newer record with the same key in a compacted topic. This
+    function handles two cases in which either could be the newer:
 
-    Neither result proves that the row is older. A new row may have copied both ``txid``
-    and ``seq`` from an old row, the two transactions may have overlapped, or the record
-    may have been polled late. So the decision depends on ``copy.origin``, the reason
-    why recovery selected the row.
+    - The row is older by ``seq``, but newer by timestamp.
+    - The order by ``seq`` is unknown, and the row does not look newer by timestamp.
+
+    A new row can look like this if its columns were copied from an old row, if the two
+    transactions overlapped, or if the record was polled late.
+
+    Args:
+        copy: the comparison of the row with its key's latest record.
+        by_txid: the right decision if the row's ``txid`` is the inserting transaction.
+        by_xmin: the right decision if the row's ``xmin`` is the inserting transaction.
+
     """
     origin, has_lower_seq = copy.origin, copy.has_higher_seq is False
     if origin is Origin.UNDATED_GAP:

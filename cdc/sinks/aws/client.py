@@ -42,8 +42,9 @@ class Client:
     Each call has a time limit, is not retried, and raises only walferry's errors.
 
     Args:
-        settings: those of the sink.
-        remedy_for_missing: says what to do about a queue or topic that is not found.
+        settings: the settings of the SQS or SNS sink.
+        remedy_for_missing: returns advice for the operator when a queue or topic does
+            not exist.
 
     """
 

@@ -43,20 +43,20 @@ _log = structlog.get_logger("cdc.sinks.kafka")
 
 
 class InFlight:
-    """The unacknowledged record batches of one producer.
+    """Tracks a producer's record batches until Kafka acknowledges them.
 
     The first failure stops the producer.
 
     Args:
-        offsets: tracks the Kafka offset at which each acknowledged batch ends. The
-            relay's next run uses these offsets to look for events that were already
-            sent. Pass None for at-least-once delivery.
+        offsets: collects the end offset of each acknowledged batch. After a restart,
+            the relay uses these offsets to find the events that it already sent. Pass
+            None for at-least-once delivery.
 
     Attributes:
         error: the first failure. No batch may be submitted once this is set.
-        on_failure: called on every failure, always with the first error.
-        events: the number of unacknowledged events. The caller increases this number
-            before it packs new events into batches.
+        on_failure: a callback that receives ``error`` whenever anything fails.
+        events: the number of unacknowledged events. The caller adds new events to this
+            count before packing them into batches.
 
     """
 
@@ -105,12 +105,11 @@ class InFlight:
         self._fail_batches(first)
 
     def wind_down(self, limit_s: float) -> None:
-        """Keep a Kafka quota from delaying the shutdown beyond ``limit_s``.
+        """Keep Kafka's throttling from delaying a shutdown beyond ``limit_s`` seconds.
 
-        If the producer is throttled when most of that time has passed, its
-        unacknowledged batches fail with Withdrawn, and the next run sends them. The
-        backlog can be large, because the producer's queues can fill up before the first
-        response reveals a quota.
+        The producer can queue a large backlog before it learns that a quota applies. If
+        the producer is throttled shortly before the deadline, its unacknowledged
+        batches fail with Withdrawn. The relay sends those events after its next start.
         """
         if self._stop_timer is None:
             self._stop_timer = asyncio.get_running_loop().call_later(

@@ -48,9 +48,10 @@ class BatchDelivery:
 
 
 def count(taken: dict[str, TopicCount], arrived: Mapping[str, int]) -> None:
-    """Add the counts in ``arrived`` to ``taken``, the totals by routing key.
+    """Update the running totals of delivered events for each routing key.
 
-    Above ``MAX_COUNTED_KEYS``, the least recently used keys are evicted.
+    ``taken`` holds the totals, and ``arrived`` holds the numbers to add. Only the
+    ``MAX_COUNTED_KEYS`` most recently used routing keys are kept.
     """
     now_s = time.time()
     for route, events in arrived.items():

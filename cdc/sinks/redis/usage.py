@@ -55,10 +55,13 @@ class Usage(NamedTuple):
 
 @dataclass(slots=True)
 class _Scan:
-    """The progress of a ``SCAN`` that adds up the keys that have an expiry.
+    """The state of a ``SCAN`` that measures the memory used by keys with a TTL.
 
-    ``databases`` are still to be scanned. ``count`` and ``size`` (in bytes) are the
-    totals so far.
+    Attributes:
+        databases: the Redis databases that remain to be scanned.
+        count: how many keys with a TTL have been found so far.
+        size: the total size of those keys, in bytes.
+
     """
 
     databases: list[int]
@@ -80,7 +83,10 @@ class Meter:
         self._is_allowed = True
 
     def add_keys(self, names: Iterable[str | bytes]) -> None:
-        """Add streams or queues to the relay's own keys, to measure them directly."""
+        """Register the Redis keys of streams or queues that the relay writes to.
+
+        These keys are measured one by one, and count as memory that Redis cannot evict.
+        """
         new = {name.encode() if isinstance(name, str) else name for name in names}
         self._own.update(islice(new - self._own, _MAX_OWN_KEYS - len(self._own)))
 

@@ -30,7 +30,7 @@ class PollingProbe:
     async def lag(
         self, connection: Connection, limits: Limits
     ) -> tuple[Lag, Sequence[Finding]]:
-        """Return the backlog and its alarms."""
+        """Return the number and age of unpublished events, and any problems found."""
         del connection, limits  # polling has its own planner settings and thresholds
         async with open_connection(self.config) as own:
             try:
@@ -42,7 +42,11 @@ class PollingProbe:
             return lag, await findings(state, backlog)
 
     async def check_start(self, positions: PositionStore) -> None:
-        """Verify the poll table as a starting relay does."""
+        """Check that the relay could resume from the polls logged in ``walferry_poll``.
+
+        Raises PollMismatch if that table disagrees with the stored position or with the
+        outbox rows. Raises RequirementMissing if ``cdc init`` has not been run.
+        """
         async with inspect(self.config, positions) as state:
             oldest, _ = await state.verify(is_leader=False)
             await state.verify_counts(oldest)
@@ -50,7 +54,11 @@ class PollingProbe:
     async def position(
         self, positions: PositionStore, *, stored_only: bool = False
     ) -> Position | None:
-        """Return the stored position, after verifying it against the poll table."""
+        """Return the relay's stored position, or None if no position is stored.
+
+        Raises PollMismatch if the position disagrees with ``walferry_poll``, the table
+        in which the relay logs its polls. ``stored_only`` has no effect.
+        """
         del stored_only  # polling always returns the stored horizon
         async with inspect(self.config, positions) as state:
             if state.stored is None:

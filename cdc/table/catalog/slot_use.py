@@ -146,7 +146,10 @@ async def read_table_positions(
 
 
 async def read_slot_use(connection: Connection, config: SourceConfig) -> SlotUse | None:
-    """Return the facts about who uses the configured slot; None if it is missing."""
+    """Read the catalog data needed to tell which relay owns the configured slot.
+
+    Returns None if the slot does not exist.
+    """
     slots = {row[0]: SlotActivity(*row) for row in await connection.rows(_SLOTS)}
     slot = slots.pop(config.slot, None)
     if slot is None:

@@ -167,7 +167,10 @@ def _sqs_settings(broker: Any) -> dict[str, str]:
 
 
 def _outbox_amqp() -> Any:
-    """Return the ``amqp`` of the project's Celery app, if that uses the outbox."""
+    """Return the Celery app's ``OutboxAMQP``, which writes tasks to the outbox.
+
+    Returns None if Celery is not imported, or if the app does not use the outbox.
+    """
     if "celery" not in sys.modules:
         return None
     from celery import current_app

@@ -127,13 +127,14 @@ class PollSession(Attempt):
     async def _rejected(
         self, exc: MappingError | RecordRefused, position: Position
     ) -> None:
-        """Handle an event that cannot be mapped, or that the broker has rejected.
+        """Handle a row that cannot become an event, or an event that the sink rejected.
 
         If the event is to be parked or skipped, this raises EventRefused. The relay
-        then reconnects, and parks or skips the event when it reads the event again.
+        then reconnects, reads the event again, and sets it aside.
 
-        Otherwise the relay is about to stop. If a single event caused the error, a
-        remedy is added to ``exc``, and the event's transaction is stored as failed.
+        Otherwise this returns, and the relay stops. If a single event is at fault,
+        advice for the operator is added to ``exc``, and the relay's stored position is
+        updated to say which transaction failed.
         """
         if isinstance(exc, RecordRefused) and self._parking.learn(exc):
             raise EventRefused(str(exc)) from exc
@@ -147,10 +148,10 @@ class PollSession(Attempt):
 
 
 class _Relations:
-    """Provides the row mapper for each polled table.
+    """Holds, for each polled table, the mapper that converts its rows to events.
 
-    Unlike with a slot, every relation is an outbox table, and its columns stay the same
-    throughout a session.
+    Polling reads only outbox tables, so no table has to be filtered out. A mapper never
+    needs updating, because a change to its table's columns ends the polling session.
     """
 
     def __init__(self, mapping: EventMapping) -> None:
@@ -165,11 +166,14 @@ class _Relations:
         return relation in self.mappers
 
     def expire_lookups(self) -> None:
-        """Do nothing: a changed table ends the session."""
+        """Do nothing, since the cached mappers stay valid for the whole session."""
 
 
 class _Checkpointer(Checkpointer):
-    """Adds the newest poll's id and snapshot to each stored position."""
+    """Saves a polling relay's progress, so that it can resume after a restart.
+
+    Each checkpoint includes the id and the Postgres snapshot of the latest poll.
+    """
 
     def __init__(
         self,
@@ -187,9 +191,10 @@ class _Checkpointer(Checkpointer):
 
     @property
     def position(self) -> Position:
-        """The stored position, with the newest poll's database snapshot added.
+        """The relay's last checkpoint, plus the Postgres snapshot of a recent poll.
 
-        The audit needs that snapshot to tell which transactions have been polled.
+        The audit, which looks for unpublished rows, uses the snapshot to tell which
+        transactions the relay has already read.
         """
         return sampled(self._stored, self._sample) if self._sample else self._stored
 

@@ -134,7 +134,10 @@ class UnreadEvents:
             await self._drop_copy(connection)
 
     async def is_empty(self, acknowledged: Lsn) -> bool:
-        """Search to the end of the WAL; return True only if there is no event."""
+        """Return whether the slot holds no event after the LSN ``acknowledged``.
+
+        Also returns False if the search cannot reach the end of the WAL in time.
+        """
         deadline = time.monotonic() + _DRAINED_LIMIT_S
         while time.monotonic() < deadline:
             await self.search(acknowledged, even_active=True)

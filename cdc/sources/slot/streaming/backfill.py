@@ -37,14 +37,14 @@ _log = structlog.get_logger("cdc.recovery")
 
 
 class Backfill:
-    """Publishes the first rows of tables that were added to an existing relay.
+    """Publishes the rows that a relay missed in a newly added outbox table.
 
-    ``cdc init`` adds a table, but the relay streams it only after a restart. The
-    backfill covers the rows written in between. It runs before streaming starts, so
-    that each key stays in order.
+    After ``cdc init`` adds a table, the relay must restart before it streams that
+    table. This class publishes the rows written between ``cdc init`` and the restart.
+    It runs before streaming starts, so that events with the same key stay in order.
 
-    If the backfill is not possible, the rows stay marked as possibly unpublished, and a
-    warning is logged.
+    If the backfill is not possible, a warning is logged, and the relay continues to
+    treat the rows as possibly unpublished.
     """
 
     def __init__(
@@ -55,7 +55,11 @@ class Backfill:
         self._on_start = on_start
 
     async def run(self, lease: Lease, info: SourceInfo) -> Lease:
-        """Publish the rows of added tables; return the lease with the new position."""
+        """Publish the rows that the relay missed in newly added outbox tables.
+
+        ``lease`` holds the leader lock and a copy of the relay's stored position.
+        Publishing can change that position, so continue with the returned lease.
+        """
         known = lease.position()
         new = new_tables(known, info.tables)
         if known is None or not new:
