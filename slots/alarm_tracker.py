@@ -93,12 +93,13 @@ class Change:
 
 
 class Alarms:
-    """The alarms of one server.
+    """Raises and clears alarms about the replication slots of one Postgres server.
 
     Args:
         limits: the alarm thresholds.
         names: the slots that must exist; if empty, all existing slots are watched.
-        relay_slots: the slots known to belong to walferry relays.
+        relay_slots: the slots known to belong to walferry relays. This affects how a
+            missing slot is reported.
         ignored: the kinds of alarm that are never raised.
 
     """
@@ -136,17 +137,20 @@ class Alarms:
         may_lack: bool = False,
         is_recovering: bool = False,
     ) -> tuple[Change, ...]:
-        """Update the alarms and ``history`` from the slots' state; return the changes.
+        """Update the alarms from the slots' current state; return the alarm changes.
 
-        ``consumer`` lists the problems that the slots' consumers have reported, each
-        with its slot name. With ``may_lack``, a watched slot counts as missing only if
-        it was seen before. With ``is_recovering``, a lost or missing slot is only a
-        warning, because its consumer is about to replace it.
+        Raised alarms are listed before cleared alarms. Losing a slot clears its lag
+        alarm, which would look like good news if it were reported first.
 
-        If a slot was recreated, its history is reset.
+        Args:
+            reading: the current state of the server and its slots.
+            history: the earlier readings, to which ``reading`` is added. The history of
+                a recreated slot is reset.
+            consumer: (slot name, problem) pairs reported by the slots' consumers.
+            may_lack: if True, a missing slot is only reported if it was seen before.
+            is_recovering: if True, a lost or missing slot is only a warning, because
+                its consumer is about to replace it.
 
-        The result lists raised alarms before cleared alarms. Losing a slot clears its
-        lag alarm, and reporting that first would look like a recovery.
         """
         now = reading.server.at
         self._compare(reading, history)

@@ -39,15 +39,16 @@ _ENVELOPE_BYTES: Final = 1024
 def sqs_route(
     broker: Any, task: str, message: Message, queues: Sequence[Any]
 ) -> dict[str, object]:
-    """Return a task's SQS queue and send options, to be stored in its outbox row.
+    """Return a Celery task's SQS queue and send options, to store in its outbox row.
 
     Raises UsageError if SQS would refuse the task.
 
     Args:
-        broker: the app's kombu connection.
-        task: the task's name.
-        message: the task.
-        queues: the app's queues, for a task that is sent to an exchange.
+        broker: the Celery app's kombu connection.
+        task: the task's name, for error messages.
+        message: the message that Celery built for the task.
+        queues: the app's queues. If the message is addressed to an exchange, its queue
+            is looked up here.
 
     """
     options = broker.transport_options

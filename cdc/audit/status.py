@@ -47,18 +47,20 @@ _BETWEEN_ATTEMPTS: Final = (State.STARTING, State.WAITING, State.RETRYING)
 
 @dataclass(slots=True)
 class RelayStatus:
-    """What is known about a relay.
+    """The information about a relay that ``cdc status`` shows.
 
     Attributes:
         processes: the heartbeats of the relay's processes; None if Postgres could not
             be queried.
         holder: the Postgres session that holds the leader lock.
         is_paused: whether a command such as ``cdc recover`` has paused the relay.
-        last_run: the position that the last leader stored. It is only a placeholder
-            until a polling relay has finished its first snapshot.
-        parked: the number of parked events; None if the sink could not be queried.
-        delayed: statistics about the delayed events that are waiting; None if delayed
-            events are not in use, or could not be queried.
+        last_run: the relay's stored position, which says how far it has published. A
+            new polling relay stores a placeholder until it has finished its initial
+            read of the outbox.
+        parked: the number of events set aside as undeliverable; None if the sink could
+            not be queried.
+        delayed: statistics about the events scheduled for later delivery; None if that
+            feature is not in use, or the query failed.
 
     """
 
@@ -104,7 +106,11 @@ class RelayStatus:
 
     @property
     def state(self) -> str:
-        """The leader's state or, without one, that of another process."""
+        """The relay's overall state, such as streaming or stopped.
+
+        A relay may run as several processes. The leader's state takes precedence over
+        the states of the other processes.
+        """
         if self.processes is None:
             return UNKNOWN
         if self.leader:
@@ -119,7 +125,10 @@ class RelayStatus:
 
     @property
     def is_recovering(self) -> bool:
-        """Whether a recovery is under way, so that a lost slot needs no operator."""
+        """Whether a recovery, such as the replacement of a lost slot, is under way.
+
+        A relay that a command has paused also counts as recovering.
+        """
         has_begun = bool(self.position and self.position.recovery.unfinished)
         return (
             self.is_paused
@@ -129,10 +138,11 @@ class RelayStatus:
 
     @property
     def losses(self) -> KnownLosses:
-        """The event losses that are recorded in the relay's stored position.
+        """The incidents in which the relay lost, or may have lost, events.
 
-        A period without a replication slot is left out while the recovery from it is
-        unfinished. That recovery decides at its end whether events may be lost.
+        The loss of the replication slot is not listed while the relay is still
+        recovering from it. Whether events may be missing is only known once the
+        recovery ends.
         """
         if self.position is None:
             return KnownLosses()
@@ -206,7 +216,10 @@ async def read_status(
 
 
 async def _copy_problem(sink: Sink, limit_s: float) -> Problem | None:
-    """Return a problem if this database is a copy that uses the original's sink."""
+    """Check that the relay's database is not a clone of another relay's database.
+
+    Returns a problem if it is a clone and both relays are set up for the same sink.
+    """
     try:
         with suppress(TimeoutError, SlotError):  # the other queries report these
             await asyncio.wait_for(require_original(sink), limit_s)

@@ -51,9 +51,10 @@ UNCHECKED: Final = tuple(
 
 
 class Dating(enum.IntEnum):
-    """Says which write a row's timestamp refers to: the INSERT, or the last write.
+    """Tells the audit whether a row's timestamp is really the time of its INSERT.
 
-    If the row has no timestamp, the value says which write its xid refers to.
+    For some rows only the time of the last write is known, and that write may have been
+    an UPDATE. For a row without a timestamp, the same distinction applies to the xid.
     """
 
     INSERT = 0
@@ -64,22 +65,22 @@ class Dating(enum.IntEnum):
 
 
 class Row(NamedTuple):
-    """An outbox row as the audit compares it, with hashes in place of its contents.
+    """A summary of an outbox row, which the audit compares with the sink's records.
 
     Attributes:
-        content: hash of topic, id, key, value and type.
-        headers: hash of the headers that ``content`` does not cover, or NO_HEADERS.
-        stream: hash of topic and key; None without a key.
+        content: a hash of the event's topic, id, key, value and type.
+        headers: a hash of the headers that ``content`` does not cover, or NO_HEADERS.
+        stream: a hash of the topic and key, which groups the events that must stay in
+            order. It is None if the event has no key.
         xid: the 32-bit id of the transaction that last wrote the row.
-        time_ms: the earliest time at which the row can have been committed; None if the
-            table provides no such time.
-        if_absent: the verdict to give if the sink has no record of the row. It is
-            derived from the relay's stored position and parked events.
-        may_be_updated: the row has no insert time, and ``xid`` may be that of an
-            UPDATE.
-        column_ms: the value of its timestamp column, if one is mapped.
-        insert_xid: the 32-bit transaction id used to sort the rows of one key, if
-            known.
+        time_ms: the row's earliest possible commit time, if known.
+        if_absent: the audit's verdict if the row is not found in the sink, such as
+            ``pending``, ``parked`` or ``missing``.
+        may_be_updated: True if the time of the INSERT is unknown and ``xid`` may belong
+            to a later UPDATE.
+        column_ms: the value of the row's timestamp column, if one is configured.
+        insert_xid: the 32-bit transaction id by which rows with the same key are
+            sorted, if known.
         dating: whether ``time_ms`` refers to the INSERT or to the row's last write.
 
     """
@@ -102,9 +103,10 @@ class Row(NamedTuple):
 
 
 class Copy(NamedTuple):
-    """A record that was read from the sink, with its id, content and headers hashed.
+    """A record that the audit has read from the sink, to compare with an outbox row.
 
-    ``position`` is its ``cdc.position`` header; None if a replay wrote the record.
+    The record's id, content and headers are kept only as hashes. ``position`` is the
+    ``cdc.position`` header, or None if the record was published by a replay.
     """
 
     id_hash: int
@@ -125,19 +127,21 @@ def judge(
     explain: Callable[[Row], Verdict],
     own_since: str = "",
 ) -> tuple[Verdict, Sequence[Copy]]:
-    """Compare an outbox row with the sink's records, without checking their order.
+    """Decide whether an outbox row reached the sink intact and without duplicates.
 
-    Returns the verdict, and the records on which it is based.
+    Returns the verdict, and the records on which it is based. Order is not checked.
 
-    ``rows`` holds all outbox rows with this row's id, and ``copies`` all sink records
-    with that id. Unless the id is a UUID, another table or relay may use it too.
+    Args:
+        row: the row to check.
+        rows: all outbox rows with the same id. Unless the id is a UUID, other tables or
+            relays may use it too.
+        copies: all sink records with that id.
+        explain: returns the verdict for a row that the relay considers published, but
+            that is not in the sink.
+        own_since: the ``cdc.position`` from which ids are known not to be reused. A
+            failover can lose a row and reuse its serial id and xid, so an earlier
+            record may belong to the lost row.
 
-    A failover can also cause serial ids and transaction ids to be reused. A record
-    whose ``cdc.position`` is before ``own_since`` may therefore belong to a different
-    row, which was lost in the failover.
-
-    ``explain`` is called for the verdict if the relay considers the row published, but
-    the sink has no record of it.
     """
     if len(copies) == 1 and copies[0][:3] == row[:3]:
         return Verdict.VERIFIED, copies
@@ -168,9 +172,11 @@ def judge(
 
 
 def has_extra_copy(row: Row, rows: Sequence[Row], matches: Sequence[Copy]) -> bool:
-    """Return whether the sink has an extra record of a row because of a replay.
+    """Return whether a replay has left a duplicate of ``row`` in the sink.
 
-    Other outbox tables may have identical rows, each of which accounts for one record.
+    ``matches`` holds the sink records that are identical to ``row``. ``rows`` holds the
+    rows with the same id from all outbox tables. One record is expected per identical
+    row, so two records for two identical rows are not duplicates.
     """
     if all(copy.position for copy in matches):
         return False
@@ -178,10 +184,13 @@ def has_extra_copy(row: Row, rows: Sequence[Row], matches: Sequence[Copy]) -> bo
 
 
 def first_copy(row: Row, copies: Sequence[Copy]) -> Copy | None:
-    """Return the sink record of a row's first delivery, ignoring replayed records.
+    """Return the record of a row's first delivery, for checking the order of events.
 
-    This record determines the row's place in the order of its key. Returns None if no
-    record matches, or if the matches differ in ``cdc.position`` or partition.
+    ``copies`` holds the sink's records with the row's id. Records that came from a
+    replay, or whose content differs from the row's, are ignored.
+
+    Returns None if no record remains. Also returns None if the first delivery is
+    ambiguous, because the remaining records differ in ``cdc.position`` or partition.
     """
     streamed = [
         copy for copy in copies if copy.position and copy.content == row.content
@@ -194,10 +203,13 @@ def first_copy(row: Row, copies: Sequence[Copy]) -> Copy | None:
 def overtaken(
     firsts: Iterable[tuple[Row, Copy, str]],
 ) -> Iterator[tuple[Row, Copy, str]]:
-    """Yield the events that were first delivered after a later event of their key.
+    """Yield the events that reached the sink out of order.
 
-    ``firsts`` holds each event's row, first record and verdict, sorted by key,
-    partition and offset.
+    An event is out of order if it follows an event with the same key and a higher
+    ``cdc.position`` in the same partition.
+
+    ``firsts`` has one tuple per event: the outbox row, the event's first record in the
+    sink, and the audit's verdict. Sort the tuples by key, partition and offset.
     """
     stream, highest = None, ""
     for row, copy, verdict in firsts:

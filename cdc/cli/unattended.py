@@ -9,7 +9,10 @@ from slots.program import echo
 
 
 def ask_or_warn(question: str, *, yes: bool) -> None:
-    """Ask on a terminal; without one, warn and proceed."""
+    """Ask the user to confirm an action, unless ``--yes`` was given.
+
+    If standard input is not a terminal, print a warning and proceed without asking.
+    """
     if not yes and not sys.stdin.isatty():
         warn("no terminal, so this runs without confirmation; --yes silences this")
     ask(question, yes=yes)

@@ -78,7 +78,10 @@ class _Demo:
         self._received = Received()
 
     async def run(self) -> int:
-        """Write, publish, read and compare; return the exit code."""
+        """Send sample events through a relay, and check that they reach the sink.
+
+        Returns the demo's exit code.
+        """
         set_up_logs(self._settings, name="demo")
         core = "the compiled core" if IS_COMPILED else "pure Python (no compiled core)"
         self._picture.say(f"source: {self._settings.source}; the relay uses {core}")

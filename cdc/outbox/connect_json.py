@@ -67,10 +67,13 @@ def encoder(
     """Return a function that encodes a column's values as Kafka Connect JSON.
 
     Args:
-        column_type: a ``bytea`` value is expected as raw bytes.
-        schema: JSON for the envelope of ``schemas.enable``; empty for no envelope.
-        expands: embed a JSON object instead of quoting it.
-        keeps_nulls: an embedded object keeps its null members.
+        column_type: the column's Postgres type. For ``bytea``, pass raw bytes to the
+            returned function.
+        schema: a Connect schema, as JSON. If given, each value is wrapped in an object
+            with ``schema`` and ``payload`` fields, as with ``schemas.enable``.
+        expands: whether a value that holds a JSON object is written as an object,
+            rather than as a quoted string.
+        keeps_nulls: whether such an object keeps its null fields.
 
     """
     encode: Callable[[bytes], bytes] = (
@@ -134,11 +137,13 @@ def _expanded(value: bytes, *, keeps_nulls: bool) -> bytes:
 
 
 def _align(values: list[Any], untyped: tuple[object, ...]) -> None:
-    """Give sibling JSON objects the same members, in place, as Debezium does.
+    """Give all JSON objects in ``values`` the same fields, in place.
 
-    Debezium infers one schema for all objects in an array, so a member that only some
-    of them have becomes null in the others. A member whose values are all among
-    ``untyped`` has no schema, and is dropped.
+    This imitates Debezium, which infers one schema for all objects in an array. A field
+    that only some objects have is set to null in the other objects.
+
+    ``untyped`` lists the values from which Debezium cannot infer a type. A field that
+    only ever has such values is dropped.
     """
     objects = [value for value in values if isinstance(value, dict)]
     names = dict.fromkeys(
@@ -163,7 +168,11 @@ def _align(values: list[Any], untyped: tuple[object, ...]) -> None:
 
 
 def _uniform(array: list[Any], untyped: tuple[object, ...]) -> list[Any]:
-    """Return the non-null items; raise ValueError if they have no common schema."""
+    """Return a JSON array's non-null items, checking that they all have one type.
+
+    Raises ValueError if the types differ, or if the first of these items is in
+    ``untyped``. That tuple lists the values from which Debezium cannot infer a type.
+    """
     items = [item for item in array if item is not None]
     kinds = {(type(item), type(item) is int and item in _INT32) for item in items}
     if len(kinds) > 1 or next(iter(items), None) in untyped:

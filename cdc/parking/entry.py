@@ -39,23 +39,23 @@ class Outcome(enum.StrEnum):
 
 
 class Entry(NamedTuple):
-    """Describes an event and what became of it, such as being parked or discarded.
+    """The details of a parked, skipped or discarded event, without its payload.
 
-    The payload is not included. An invalid row, which could not be converted to an
-    event, is described in the same way.
+    An entry can also describe an invalid row, which is an outbox row that could not be
+    converted to an event.
 
     Attributes:
-        event_id: empty if the row has no id.
+        event_id: the event's id; empty if the row has no id.
         topic: the event's topic; None for an invalid row.
         at_ms: the Unix time at which the event was committed or discarded.
-        xid: the lower 32 bits of the event's transaction id. It is 0 if recovery has
-            given the event a position at which that id is not valid, as after a
-            restore.
+        xid: the lower 32 bits of the event's transaction id. It is 0 if that id is no
+            longer meaningful, as for an event recovered after a database restore.
         is_behind: whether the event is parked only because an earlier event with the
             same key is parked.
         table: the outbox table of an invalid row; otherwise empty.
         checksum: the payload's checksum; None for an invalid row.
-        is_recovered: whether the event was parked during a resnapshot or a replay.
+        is_recovered: whether the event was parked during a recovery or a replay, rather
+            than during normal streaming.
         event_type: the event's type, truncated if long; empty if absent or unknown.
 
     """
@@ -83,7 +83,7 @@ class Entry(NamedTuple):
         return bool(self.xid) and epoch_of(self.position) == epoch
 
     def facts(self) -> dict[str, Any]:
-        """Return the entry as JSON members."""
+        """Return the entry as a dict, for JSON output and for storage."""
         return {
             "version": VERSION,
             "outcome": self.outcome.value,
@@ -100,7 +100,10 @@ class Entry(NamedTuple):
         }
 
     def document(self) -> bytes:
-        """Serialize the entry for the store. Version 0.1 ignores such documents."""
+        """Serialize the entry as JSON, to be stored alongside the parked events.
+
+        walferry 0.1 ignores these entries when it reads that store.
+        """
         return orjson.dumps(self.facts())
 
 
@@ -158,15 +161,21 @@ def checksum_of(value: bytes | None) -> int:
 
 
 def epoch_of(event_position: str) -> int:
-    """Return the epoch of a ``cdc.position``."""
+    """Return the epoch, which is the first part of a ``cdc.position`` header.
+
+    The epoch changes after a database restore, for example.
+    """
     return int(event_position.partition("-")[0], 16)
 
 
 class XidRange(NamedTuple):
-    """Summarizes a set of events by their oldest and newest 32-bit xid.
+    """The range of transaction ids that a set of events spans.
 
-    ``position`` is the lowest ``cdc.position`` among the events. ``first`` is 0 if the
-    xid of any of them is unknown.
+    Attributes:
+        position: the lowest ``cdc.position`` header among the events.
+        first: the oldest 32-bit xid, or 0 if any event's xid is unknown.
+        last: the newest known 32-bit xid.
+
     """
 
     position: str
@@ -176,9 +185,9 @@ class XidRange(NamedTuple):
     def full(self, stored: Position) -> tuple[int, int]:
         """Return the oldest and the newest xid, extended from 32 to 64 bits.
 
-        The high bits are inferred from recent xids in ``stored``. The oldest xid is
-        returned as 0 if it is unknown or may come from another server, as after a
-        restore.
+        The high bits are inferred from recent xids in ``stored``, the relay's stored
+        position. The oldest xid is returned as 0 if it is unknown or may come from
+        another server, as after a restore.
         """
         recent = max(
             [
@@ -195,9 +204,9 @@ class XidRange(NamedTuple):
 
 
 def including(known: XidRange | None, entry: Entry) -> XidRange:
-    """Return the xid range ``known``, widened to include an event.
+    """Return the xid range ``known``, widened to include ``entry.xid``.
 
-    If ``known`` is None, the range has only that event.
+    If ``known`` is None, return a new range that contains only ``entry.xid``.
     """
     xid = entry.xid
     if known is None:

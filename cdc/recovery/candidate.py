@@ -16,11 +16,12 @@ class Candidate:
 
     Attributes:
         xid: the transaction that inserted the row.
-        entry: the event's entry in the parking store, if the event was parked, skipped
-            or discarded earlier.
+        entry: the stored details of why the event was parked, skipped or discarded
+            earlier, if that happened.
         reason: why the event must not be sent; empty if it may be sent.
-        is_undecided: whether the event might overwrite a newer value in a compacted
-            topic. Such an event is skipped, regardless of ``CDC_ON_REFUSED``.
+        is_undecided: True if recovery cannot tell whether a compacted topic already has
+            a newer value for the event's key. Such an event is always skipped, whatever
+            the policy for rejected events (``CDC_ON_REFUSED``).
 
     """
 

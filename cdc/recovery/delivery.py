@@ -89,8 +89,10 @@ class RowDelivery:
     async def run(self, pieces: AsyncGenerator[Piece, None]) -> None:
         """Send the rows; return once each is acknowledged, parked or skipped.
 
-        Raises DeliveryStalled, or an error that would stop the stream too. The
-        generator ``pieces``, which yields the rows in chunks, is closed in every case.
+        ``pieces`` yields the rows in chunks, and is closed even if sending fails.
+
+        Raises DeliveryStalled if the sink takes too long. Errors that would stop a
+        streaming relay are raised here too, instead of being retried.
         """
         with self._handler or nullcontext():
             self._start_pump()

@@ -49,13 +49,15 @@ _log = structlog.get_logger("cdc.relay")
 
 
 class Attempt(ABC):
-    """One session of a relay, from the first connection to the last status update.
+    """One session of a relay, which connects and publishes until it stops or fails.
 
-    The session opens and closes the sink. It calls ``on_state`` with each state that it
-    reaches. For a state other than streaming, it also passes a reason.
+    The session opens and closes the sink. Whenever its state changes, it calls
+    ``on_state`` with the new state and a reason. The reason is empty for streaming.
 
-    Two objects are handed on to the next session. ``parking`` tracks the events that
-    were rejected. ``standby`` tracks what this process knows about the current leader.
+    When the relay reconnects, the new session reuses two objects:
+
+    - ``parking`` tracks the events that were rejected.
+    - ``standby`` tracks what this process knows about the current leader.
     """
 
     def __init__(
@@ -92,28 +94,33 @@ class Attempt(ABC):
 
     @property
     def trusted_position(self) -> Position | None:
-        """The stored position, for deciding which outbox rows are safe to delete.
+        """The relay's position, for deciding which outbox rows are safe to delete.
 
-        This is None until the session streams, and has verified the position.
+        The value is None until the session is streaming and has verified that the
+        position is valid on the connected Postgres server.
         """
         return None if self._relay is None else self._relay.position
 
     @property
     def term(self) -> int | None:
-        """The session's leader term; None until it starts to recover or stream.
+        """The number that identifies this session as the leader.
 
-        The term is the counter in the stored position that fences earlier leaders.
+        Each new leader stores a higher number with its position, which fences earlier
+        leaders. The value is None until the session starts to recover or stream.
         """
         return self._recovery_term if self._relay is None else self._relay.position.term
 
     @property
     def server_notice(self) -> str:
-        """The server's last notice; empty if there was none."""
+        """The last notice that Postgres sent on the replication connection, if any."""
         return ""
 
     @property
     def standby_notice(self) -> str:
-        """Why the server withholds events until a standby has them; usually empty."""
+        """The notice that Postgres sends while it holds back events for a standby.
+
+        The text is empty unless Postgres is waiting for a standby to catch up.
+        """
         return ""
 
     @abstractmethod
@@ -121,7 +128,10 @@ class Attempt(ABC):
         """Publish until :meth:`stop` is called, or raise the error that ends it."""
 
     def stop(self) -> None:
-        """Drain and end; a session that is not streaming yet ends immediately."""
+        """Ask the session to end, with a grace period for the events in flight.
+
+        A session that is not streaming yet ends immediately.
+        """
         self._is_stopping = True
         if self._relay is not None:
             self._relay.stop(grace_s=self._config.grace_s)
@@ -133,14 +143,14 @@ class Attempt(ABC):
     async def _start_recovery(
         self, lease: LeaderLease, position: Position, reason: str
     ) -> None:
-        """Store this relay as the leader, and report that a recovery has begun.
+        """Store ``position``, and report that a recovery has begun for ``reason``.
 
-        Each leader has its own number, called its term. A relay can only write why it
-        stopped into a position that has its own term. Storing ``position`` with this
-        session's term therefore allows a failure of the recovery to be recorded later.
+        A relay may only record why it stopped if the stored position identifies that
+        relay as the leader. Storing the position now therefore lets this relay record a
+        failure of the recovery later.
 
-        After a crash, the next relay starts from ``position``. The caller must pass a
-        position that makes that relay repeat the whole recovery.
+        After a crash, the next relay starts from ``position``. The caller must choose
+        ``position`` so that the next relay repeats the whole recovery.
         """
         await lease.confirm()
         await claim_term(self._sink.positions, position)
@@ -168,7 +178,14 @@ class Attempt(ABC):
     async def _run_with_monitors(
         self, relay: Relay, watching: Coroutine[Any, Any, None]
     ) -> None:
-        """Run the relay until it ends, or until one of its monitors fails."""
+        """Run the relay until it ends, stopping it gracefully if it cannot continue.
+
+        The relay is stopped when:
+
+        - ``watching``, the coroutine that monitors the source, raises an error;
+        - the connection to the sink is lost;
+        - the relay hands its leader lock to a ``cdc`` command.
+        """
         grace_s = self._config.grace_s
 
         async def monitor(watcher: Coroutine[Any, Any, None], name: str) -> None:
@@ -200,10 +217,11 @@ class Attempt(ABC):
             raise Paused
 
     def _with_sink(self, position: Position) -> Position:
-        """Return the position with the sink's address hash and delivery guarantee.
+        """Return ``position`` with the sink's address hash and delivery guarantee set.
 
-        These belong in the session's first position write, because `cdc audit` can read
-        events from the broker long before the next write.
+        The first position that a session stores must already include both values.
+        ``cdc audit`` may run as soon as events reach the broker, which can be long
+        before the position is stored again.
         """
         destination = self._config.destination
         return replace(

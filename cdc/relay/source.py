@@ -64,7 +64,11 @@ class LiveSource(Source, Protocol):
 
 
 class FrameStream(Protocol):
-    """Delivers the messages of an output plugin; see ``ReplicationStream``."""
+    """A stream of logical replication messages, which the relay decodes into events.
+
+    ``ReplicationStream`` reads the messages from a slot. The polling source implements
+    this interface too.
+    """
 
     ended: asyncio.Event
 
@@ -87,7 +91,10 @@ class FrameStream(Protocol):
         """Make a waiting :meth:`read` return."""
 
     def received(self, position: Lsn) -> None:
-        """Note the end of a transaction that was read."""
+        """Tell the stream that a transaction ending at ``position`` has been read.
+
+        The caller may then pass positions up to ``position`` to :meth:`confirm`.
+        """
 
     def confirm(self, position: Lsn) -> None:
         """Declare that the events before ``position`` need not be read again.

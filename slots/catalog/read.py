@@ -146,13 +146,16 @@ async def read(
     relay_slots: Collection[str] = (),
     directory: WalDirectory = _UNKNOWN,
 ) -> Reading:
-    """Read every slot in the cluster, and the context needed to diagnose them.
+    """Read every slot in the cluster, and the server state needed to diagnose them.
 
-    This needs no privileges, but without pg_monitor the sessions of other roles lack
-    their address, state and timestamps.
+    This needs no privileges. Without pg_monitor, however, Postgres hides the address,
+    state and timestamps of other roles' sessions.
 
-    ``relay_slots`` names the slots known to belong to walferry relays, which an
-    inactive slot does not reveal. The caller reads ``directory`` once per connection.
+    ``relay_slots`` names the slots that belong to walferry relays, because Postgres
+    does not show who uses an inactive slot.
+
+    ``directory`` supplies the free disk space and the times of the WAL segments. Get it
+    from :func:`read_wal_directory` once per connection.
     """
     statement = (
         _READING.replace("{blockers}", _BLOCKERS)
@@ -186,7 +189,10 @@ async def get_slot(connection: Connection, name: str) -> Slot | None:
 
 @contextmanager
 def _rejecting_unknown_values() -> Iterator[None]:
-    """Raise ServerRefused for a result that no supported version returns."""
+    """Turn an error in parsing the server's slot data into ServerRefused.
+
+    Such an error suggests that the Postgres version is not supported.
+    """
     try:
         yield
     except (KeyError, TypeError, ValueError) as exc:

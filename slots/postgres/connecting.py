@@ -265,7 +265,7 @@ async def _open(
 
 
 def _options(given: str, *, replication: bool) -> str:
-    """Return libpq's ``options``: ``given``, then walferry's session settings."""
+    """Append walferry's session settings to ``given``, the DSN's libpq ``options``."""
     limits = REPLICATION if replication else DEFAULT_TIMEOUTS
     # Options end at a space, unless it is escaped.
     pinned = {

@@ -56,7 +56,11 @@ def libpq_form(dsn: str) -> str:
 
 
 def _driver_option(pair: str) -> str:
-    """Translate an option of a Python driver; empty if it means nothing to libpq."""
+    """Convert a ``name=value`` URL parameter from a Python driver's form to libpq's.
+
+    For example, ``timeout=5`` becomes ``connect_timeout=5``. Returns an empty string
+    for a known driver parameter that has no libpq equivalent.
+    """
     name, _, value = pair.partition("=")
     if name == "ssl" and value != "true":  # libpq understands ssl=true
         return f"sslmode={_ASYNCPG_SSL.get(value.lower(), value)}"

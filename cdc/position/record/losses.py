@@ -52,12 +52,12 @@ class DeletedRows(NamedTuple):
 
 
 class LostTopic(NamedTuple):
-    """A topic that lost published events.
+    """A topic that was deleted, recreated or truncated after it had received events.
 
     Attributes:
-        topic: the topic's name. For a sink that ``cdc audit`` cannot read, this is a
-            description instead, such as ``stream outbox``. A description is recognized
-            by the space in it.
+        topic: the topic's name. Sinks that ``cdc audit`` does not support use a phrase
+            instead, such as ``stream outbox``. Any value that contains a space is
+            treated as such a phrase.
         at_ms: when the relay noticed the loss, in Unix milliseconds.
 
     """
@@ -94,9 +94,11 @@ class LostTopic(NamedTuple):
 
 
 class Outage(NamedTuple):
-    """A period without a slot; rows inserted and deleted within it were lost.
+    """A period in which the relay had no replication slot, and may have lost events.
 
-    Rows that stayed in the table were published. Times are in Unix milliseconds.
+    Recovery has since published the rows that were still in the outbox table. Any row
+    that was both inserted and deleted during the period is lost. Times are in Unix
+    milliseconds.
     """
 
     since_lsn: Lsn | None
@@ -128,10 +130,12 @@ class Outage(NamedTuple):
 
 
 class SkippedRows(NamedTuple):
-    """Rows that ``cdc adopt`` skipped when it moved the relay to another server.
+    """A possible loss of events from moving the relay to another Postgres server.
 
-    They were written before that server's slot existed, so they are never streamed.
-    ``rows`` is their number, or 0 if they could not be counted.
+    ``cdc adopt`` skipped outbox rows that were written before the new server's slot
+    existed. The slot will never stream those rows.
+
+    ``rows`` is the number of skipped rows, or 0 if they could not be counted.
     """
 
     rows: int

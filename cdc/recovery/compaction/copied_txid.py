@@ -35,13 +35,14 @@ if TYPE_CHECKING:
 
 
 class Origin(Enum):
-    """Why recovery has selected an outbox row.
+    """Why recovery considers an outbox row possibly unpublished.
 
-    The reason hints at whether the row's ``txid`` column can be trusted. The column
-    normally names the inserting transaction, but ``INSERT ... SELECT *`` copies the
-    value from an older row.
+    Recovery uses this reason to judge whether the row's ``txid`` column is reliable.
+    The column normally holds the id of the inserting transaction, but
+    ``INSERT ... SELECT *`` copies the value from an older row.
 
-    In the members below, a gap is a range of xids whose rows the relay may have missed.
+    Several members mention a gap. A gap is a range of transaction ids whose rows the
+    relay may have missed.
     """
 
     UNPOLLED = auto()
@@ -70,27 +71,26 @@ _PASSED: Final = Origin.UNPOLLED, Origin.GAP_OF_COPIES, Origin.REWRITTEN
 
 
 class Comparison(NamedTuple):
-    """Evidence of whether an outbox row is newer than a record in the topic.
+    """Evidence of whether publishing an outbox row would overwrite a newer record.
 
-    The record is the topic's last one with the row's key. Normally the row's ``txid``
-    column tells which is newer, but that value may have been copied from an older row.
+    The record is the last one with the row's key in a compacted topic. Normally the
+    row's ``txid`` column shows which of the two is newer, but that column may have been
+    copied from an older row. The ``seq`` column numbers rows as they are inserted.
 
     Attributes:
-        has_higher_seq: the row has a higher ``seq`` than the outbox row that produced
-            the record. It is None if the values are equal, or that other row is gone.
-        later_ms: how much later the row's timestamp is than the record's; 0 if that is
-            unknown.
-        began_earlier: the row's ``xmin`` precedes the record's transaction.
-        is_overlapped: the record's transaction may have committed after the row's,
-            although the row has the higher ``seq``.
-        looks_older: the row's ``seq`` and timestamp both place it before the record.
+        has_higher_seq: whether the row has a higher ``seq`` than the record's own
+            outbox row. It is None if the values are equal, or the record's row is gone.
+        later_ms: the row's timestamp minus the record's timestamp; 0 if unknown.
+        began_earlier: whether the row's ``xmin`` precedes the record's transaction id.
+        is_overlapped: whether the row may have been committed first, despite having the
+            higher ``seq``.
+        looks_older: whether both ``seq`` and the timestamp say that the row is older.
         copied_by: the row's ``xmin``. If ``txid`` was copied, this is the transaction
             that really inserted the row.
-        has_successor: the table still has a row with this key from the record's
-            transaction, and that row's ``seq`` is at least this row's. That row need
-            not have the record's event id.
-        has_twin: another row has the same key, ``txid`` and ``seq``, so one of the two
-            was copied from the other.
+        has_successor: whether the record's transaction wrote any row with the same key
+            and an equal or higher ``seq``. Only rows still in the table count.
+        has_twin: whether another row has the same key, ``txid`` and ``seq``, which
+            means that one row was copied from the other.
 
     """
 
@@ -106,21 +106,21 @@ class Comparison(NamedTuple):
 
 
 class Copies:
-    """Compares rows that may have a copied ``txid`` with a compacted topic's records.
+    """Helps recovery avoid overwriting a compacted topic's record with an older row.
 
-    ``INSERT ... SELECT *`` copies an old outbox row's ``txid`` column into a new row.
-    The new row then looks older than it is.
+    Recovery normally judges an outbox row's age by its ``txid`` column. But
+    ``INSERT ... SELECT *`` copies that column from an old row, so the new row looks
+    older than it is. This class collects other evidence of such a row's age.
 
-    First pass the outbox rows to :meth:`note_row`, and then the topic's records to
-    :meth:`note_last`.
+    Pass the outbox rows to :meth:`note_row`, then pass the topic's records to
+    :meth:`note_last`, and then call :meth:`compare`.
 
     Args:
-        known: a temporary set on disk, for the rows and records.
-        gaps: the xid ranges whose rows may be unpublished.
-        horizon: the xid from which a resnapshot selects rows, if any.
-        selects_gaps: whether the recovery selects the rows in ``gaps``.
-        selects_unpolled: whether the recovery selects rows that no poll is known to
-            have read.
+        known: temporary disk storage for the rows and records.
+        gaps: the xid ranges whose rows the relay may have missed.
+        horizon: the xid from which the recovery reads rows, if it has a lower limit.
+        selects_gaps: whether the recovery reads the rows in ``gaps``.
+        selects_unpolled: whether the recovery reads rows that polling may have missed.
 
     """
 
@@ -140,18 +140,18 @@ class Copies:
         self._selects_unpolled = selects_unpolled
 
     def note_row(self, row: Insert) -> None:
-        """Index an outbox row for the later comparison with the topic's records.
+        """Remember an outbox row, so that it can be compared with the topic's records.
 
-        Pass each row whose ``txid`` may have been copied from an older row, and the
-        other rows of its key.
+        Call this for each row whose ``txid`` column may have been copied from an older
+        row. Also call it for all rows that share a message key with such a row.
         """
         self._index.add_row(row)
 
     def note_last(self, topic: str, last: Record | Event, xid: int = 0) -> None:
-        """Remember ``last`` as the latest record of its key in a topic.
+        """Remember a key's latest record in a topic, to compare outbox rows with it.
 
-        ``xid`` is the Postgres transaction that wrote the event. Pass 0 if the event
-        was replayed from the table rather than streamed.
+        ``last`` is that record. ``xid`` is the Postgres transaction that wrote the
+        record's outbox row. Pass 0 if the record was published by a replay.
         """
         if self._index.has_rows:
             record = LastRecord(last.event_id, xid, last.timestamp_ms)
@@ -170,13 +170,15 @@ class Copies:
         return row is not None and self._is_in_doubt(row, event)
 
     def compare(self, table: str, event: Event, xid: int) -> Comparison | None:
-        """Collect evidence of whether an outbox row is newer than a topic record.
+        """Collect evidence of whether ``event`` is newer than its key's last record.
 
-        The record is the topic's last one with the row's key. ``xid`` is the value of
-        the row's ``txid`` column.
+        ``event`` comes from a row of the outbox ``table``, and ``xid`` is that row's
+        ``txid`` column. Returns None if no evidence is needed, for one of these
+        reasons:
 
-        Returns None if ``xid`` cannot have been copied from an older row. Also returns
-        None if the key has no record, or if the record has this row's event id.
+        - ``xid`` is reliable, because it cannot have been copied from an older row.
+        - The topic has no record with the event's key.
+        - The key's last record has the same id as ``event``.
         """
         index = self._index
         row = index.has_rows and index.possible_copy(table, event.event_id, xid)

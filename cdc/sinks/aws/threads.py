@@ -20,7 +20,10 @@ _Job: TypeAlias = "tuple[Callable[[], Any], Future[Any]]"
 
 
 class DaemonThreads:
-    """A fixed number of threads. A call that is cancelled while queued never starts."""
+    """A thread pool for blocking AWS calls that does not delay the process's exit.
+
+    A call that is cancelled while it waits for a free thread is never run.
+    """
 
     def __init__(self, count: int) -> None:
         self._count = count

@@ -43,16 +43,15 @@ _MODE: Final = 0o600
 
 
 class SidecarPositions(DiskWork):
-    """The position store of the JSON lines sink.
+    """Stores a relay's progress in a file next to the JSON lines sink's output.
 
     Args:
-        path: the events file. Positions go to ``<path>.position``.
+        path: the output file for events. The position is stored in ``<path>.position``.
 
     Attributes:
-        pace: the position is written ten times a second while events flow, because
-            events after the stored position are duplicated after a crash. Each write
-            costs two extra fsyncs. While only other tables generate WAL, it is written
-            once a second.
+        pace: how often the position is stored. While events flow, this is ten times a
+            second, to limit duplicates after a crash. Each write costs two extra
+            fsyncs. When the WAL advances without events, the rate is once a second.
 
     """
 

@@ -136,11 +136,14 @@ async def check_exactly_once(
 async def _rejects_fenced_producer(
     producer: Producer, topic: str, transactional_id: str
 ) -> bool:
-    """Return whether a partition rejects a producer that another one has fenced.
+    """Test that the broker rejects writes from a producer that has been fenced.
 
-    The check never sends a batch with a higher epoch than the partition has seen. In
-    Redpanda, such a batch fails an assertion if it follows a transaction. The check
-    cannot rely on detecting Redpanda, because a gateway may hide it.
+    The test initializes the same transactional id twice, and then writes to ``topic``
+    with the older producer epoch. Returns True if the test passes.
+
+    The test never sends a batch with a higher epoch than the partition has seen,
+    because after a transaction such a batch triggers an assertion failure in Redpanda.
+    This precaution applies to all brokers, as a gateway may disguise Redpanda.
     """
     place = TopicPartition(topic, 0)
     older = Fence(producer, f"{transactional_id}~check")
@@ -209,7 +212,11 @@ async def _check_topic(
 async def _read_back_problem(
     producer: Producer, settings: KafkaSettings, topic: Topic
 ) -> list[CheckResult]:
-    """Report a topic that exactly-once delivery could not read back after a crash."""
+    """Report a problem if exactly-once delivery is on but ``topic`` is unreadable.
+
+    After a crash, the relay reads the topic to learn which events it has already
+    published. That needs the Read ACL, and the library for the topic's compression.
+    """
     if settings.delivery != "exactly_once":
         return []
     if lacks_codec(topic.compression):

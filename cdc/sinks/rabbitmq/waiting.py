@@ -29,25 +29,25 @@ that its events share, and their key. See :mod:`cdc.sinks.rabbitmq.scope`.
 
 @dataclass(slots=True, eq=False)
 class Message:
-    """A message that is in flight or waiting.
+    """A RabbitMQ message that is waiting to be sent, or to be confirmed by the broker.
 
     Attributes:
-        route: its routing key; see :mod:`cdc.sinks.rabbitmq.destination`.
-        mark: its ``message_id``, which identifies it if the broker returns it as
-            unroutable.
+        route: the routing key; see :mod:`cdc.sinks.rabbitmq.destination`.
+        mark: the AMQP ``message_id``, used to recognize a message that the broker
+            returns as unroutable.
         frames: the encoded AMQP frames.
-        delivery: the ``BatchDelivery`` that tracks its batch.
-        aggregate: identifies the entity that the event is about, such as one order. An
-            aggregate's messages stay in order across routing keys. If None, the message
+        delivery: the ``BatchDelivery`` that tracks the message's batch.
+        aggregate: the entity that the event is about, such as one customer. Messages
+            about one entity stay in order across routing keys. If None, the message
             keeps its order only among messages with the same routing key.
         headers: the event's headers, to identify the event if the broker rejects it.
         is_mandatory: the AMQP ``mandatory`` flag. If set, an unroutable message waits
             until a queue is bound.
-        number: increases in the order of arrival.
-        tag: the broker's delivery tag; 0 until it is sent.
-        is_settled: the broker has responded.
-        is_recalled: the message will be resent to restore order, so the broker's
-            response to this attempt is ignored.
+        number: a sequence number, in the order in which the sink was given messages.
+        tag: the AMQP delivery tag; 0 until the message is sent.
+        is_settled: whether the broker has responded to the message.
+        is_recalled: whether the message must be sent again to keep messages in order.
+            If so, the broker's response to the current attempt is ignored.
 
     """
 
@@ -157,19 +157,20 @@ class WaitingMessages:
             heappush(self._candidates, (line[0], route))
 
     def stall(self, route: str) -> None:
-        """Keep a newly paused routing key from blocking unrelated aggregates.
+        """Keep a newly paused routing key from delaying unrelated messages.
 
-        An aggregate is marked as stalled if its next message is for ``route``. A
-        stalled aggregate may also have messages waiting for other routing keys. Other
-        aggregates may overtake those messages.
+        Suppose that the next message about customer 1 is for ``route``. That customer's
+        later messages must wait too, even those for other routing keys. After this
+        call, messages about other customers may overtake them.
         """
         for number in self.by_route.get(route, ()):
             self._stall_if_held(self.messages[number])
 
     def drop_optional(self, route: str) -> list[Message]:
-        """Remove and return a route's non-mandatory messages.
+        """Remove and return the waiting messages for ``route`` that may be dropped.
 
-        Their ``aggregate`` is always None, so no per-aggregate order needs updating.
+        These are the messages without the AMQP ``mandatory`` flag. They must have no
+        ``aggregate``, because an aggregate's messages can only be removed in order.
         """
         line = [
             self.messages[number] for number in sorted(self.by_route.pop(route, ()))

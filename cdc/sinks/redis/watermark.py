@@ -18,18 +18,18 @@ _MAX_TOPICS: Final = 50
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Watermark:
-    """How far Redis has acknowledged a relay's appends.
+    """Tracks the writes that Redis has acknowledged, to detect when Redis loses data.
 
-    An *append* writes one chunk of events. Appends are numbered consecutively, and
-    Redis keeps the latest number too. If its number is lower than ours, it has lost
-    writes.
+    The relay numbers its writes consecutively. Both Redis and this watermark, which is
+    kept in Postgres, hold the latest number. If Redis has 40 and the watermark has 42,
+    Redis has lost two writes.
 
     Attributes:
         state_id: a random suffix of the Redis key that holds the relay's state.
-        serial: the number of the last append.
-        topics: maps each recently written topic to the number of its last append.
-        run_id: the ``run_id`` of the Redis process whose replicas were counted.
-        replicas: how many replicas that process had. This lets a relay that starts
+        serial: the number of the last write.
+        topics: maps each recently written topic to the number of its last write.
+        run_id: the ``run_id`` of the Redis server process that ``replicas`` describes.
+        replicas: how many replicas that server had. This lets a relay that starts
             during a failover notice that a replica is missing.
 
     """
@@ -61,6 +61,10 @@ class Watermark:
         return [topic for topic, last in self.topics.items() if last > serial]
 
     def rewound(self, serial: int) -> Watermark:
-        """Return the watermark without the appends whose number is above ``serial``."""
+        """Return a copy of this watermark that omits the writes that Redis has lost.
+
+        Writes are numbered consecutively. ``serial`` is the number of the last write
+        that Redis still has.
+        """
         topics = {topic: min(last, serial) for topic, last in self.topics.items()}
         return replace(self, serial=min(self.serial, serial), topics=topics)

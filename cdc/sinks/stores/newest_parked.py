@@ -13,7 +13,11 @@ if TYPE_CHECKING:
 
 
 async def newest_parked(place: ParkingPlace, relay: str) -> str:
-    """Return the newest parked event's position; empty if none or access is denied."""
+    """Return the highest ``cdc.position`` among a relay's parked events.
+
+    Returns an empty string if no events are parked, or if the relay lacks permission to
+    read the store ``place``.
+    """
     parked: set[EventPosition] = set()
     with suppress(SinkDenied):
         async with place:

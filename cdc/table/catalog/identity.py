@@ -48,9 +48,12 @@ async def read_catalog(
     config: SourceConfig,
     recorded: Iterable[TableIdentity] = (),
 ) -> Catalog:
-    """Read the configured tables' oids, and the current names of ``recorded``.
+    """Read the oids and names needed to detect a renamed or replaced outbox table.
 
-    ``recorded`` are the tables of a stored position, which may have been renamed.
+    The tables in ``config`` are looked up by name, to get their current oids.
+
+    ``recorded`` lists the tables that the relay used when it last stored its position.
+    Those tables are looked up by oid, to get their current names.
     """
     ((database_oid,),) = await connection.rows(_DATABASE)
     tables = config.tables

@@ -25,9 +25,10 @@ if TYPE_CHECKING:
 async def pending_upgrade(
     connection: Connection, config: SourceConfig, new: Collection[TableName] = ()
 ) -> list[str]:
-    """Return the statements still needed to give the tables ``txid`` and ``seq``.
+    """Return the SQL still needed to add the ``txid`` and ``seq`` outbox columns.
 
-    ``new`` lists the tables that do not exist yet, but will be created first.
+    ``new`` lists the outbox tables that do not exist yet. The caller will create those
+    tables before it runs the SQL.
     """
     try:
         async with _planning(connection):
@@ -65,7 +66,11 @@ async def _planning(connection: Connection) -> AsyncIterator[None]:
 
 
 async def is_upgraded(connection: Connection, config: SourceConfig) -> bool:
-    """Return whether the tables are known to have ``txid`` and ``seq``."""
+    """Return whether ``cdc init --upgrade`` has been applied to the outbox tables.
+
+    That command adds the ``txid`` and ``seq`` columns. Returns False if the tables
+    cannot be inspected.
+    """
     try:
         return not await pending_upgrade(connection, config)
     except (RequirementMissing, SlotError):
@@ -77,11 +82,13 @@ async def run_upgrade(
     statements: Sequence[str],
     plan_again: Callable[[Connection], Awaitable[Collection[str]]],
 ) -> None:
-    """Run the statements of :func:`pending_upgrade` or :func:`pending_age_indexes`.
+    """Add the missing columns or indexes to the outbox tables.
 
-    A statement may wait for an index build that an earlier command left running. After
-    that wait, ``plan_again`` returns the statements that are still needed, so that the
-    finished index is not rebuilt.
+    ``statements`` comes from :func:`pending_upgrade` or :func:`pending_age_indexes`.
+
+    A statement may wait for an index build that an earlier command left running. To
+    avoid building that index twice, ``plan_again`` is called after the wait. It must
+    return the statements that are still needed, and all others are skipped.
     """
     needed: Collection[str] = statements
     try:

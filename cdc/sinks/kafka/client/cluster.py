@@ -145,7 +145,11 @@ class KafkaClient:
         self.connections = Connections(**arguments)
 
     async def _begin(self) -> None:
-        """Connect. Subclasses extend this, within ``start_limit_s``."""
+        """Connect to the bootstrap servers.
+
+        A subclass may add start-up work here. That work counts towards
+        ``start_limit_s``.
+        """
         await self.connections.bootstrap()
 
     async def discard(self) -> None:
@@ -178,9 +182,10 @@ class KafkaClient:
             ) from exc
 
     def _advertised_address_hint(self) -> str:
-        """Return a hint for when no broker answers.
+        """Return troubleshooting advice for when no broker answers.
 
-        It lists the advertised addresses if none of them is a bootstrap server.
+        If all advertised broker addresses differ from the bootstrap servers, this host
+        may be unable to reach them. The advice then lists the advertised addresses.
         """
         given = {
             address.strip() for address in self.settings.bootstrap_servers.split(",")
@@ -363,10 +368,11 @@ class KafkaClient:
     async def tail(
         self, topic: str, partition: int, start: int
     ) -> AsyncGenerator[list[Any], None]:
-        """Yield records up to the high watermark, even past an open transaction.
+        """Yield a partition's records from offset ``start`` to the high watermark.
 
-        Past the last stable offset, transactional records are skipped, because they may
-        yet be aborted.
+        Unlike a ``read_committed`` consumer, this does not stop at the first open
+        transaction. From that point on it yields only non-transactional records,
+        because transactional records may yet be aborted.
         """
         stable = await self.offset(topic, partition, END, isolation=READ_COMMITTED)
         end = await self.high_watermark(topic, partition)

@@ -42,16 +42,16 @@ _OVERHEAD_BYTES: Final = 1024
 
 
 class KafkaParking(CompactedTopic):
-    """Stores parked events, which await a later retry, in a compacted topic.
+    """Keeps undeliverable events in a compacted topic, so they can be retried later.
 
     It implements :class:`cdc.sinks.ParkingPlace`.
 
     Args:
-        settings: the cluster's settings. The timeouts for events apply here too.
+        settings: the Kafka settings. This store uses the same timeouts as publishing.
         client_id: shown in the broker's logs and quotas.
-        sibling: another store whose open connection is used to check whether the
-            parking topic exists. If the topic is missing, reading opens no new
-            connection.
+        sibling: another store that is already connected to the cluster. A read borrows
+            that connection to check that the parking topic exists, which avoids
+            connecting when there is nothing to read.
 
     """
 
@@ -94,8 +94,8 @@ class KafkaParking(CompactedTopic):
     async def read(self, start: int = 0) -> AsyncIterator[ParkedRecords]:
         """Yield the records from offset ``start`` on, one fetch at a time.
 
-        Yields nothing if the topic does not exist. Raises SinkDenied, with the command
-        that grants all required ACLs as its hint.
+        Yields nothing if the topic does not exist. Raises SinkDenied if an ACL is
+        missing. The error's hint is a command that grants all required ACLs.
         """
         try:
             async for piece in self._read(start):
@@ -138,10 +138,13 @@ class KafkaParking(CompactedTopic):
     async def _documents(
         self, client: KafkaClient, records: list[Any], incomplete: set[bytes]
     ) -> list[tuple[str, bytes | None]]:
-        """Return the (key, document) pairs in fetched records; None is a tombstone.
+        """Convert records from the parking topic to (key, JSON document) pairs.
 
-        A document that was split across several records is reassembled. If one of those
-        is missing or damaged, its key is added to ``incomplete`` instead.
+        The document is None for a tombstone.
+
+        A large document is stored in several chunks, which are joined here. If a chunk
+        is missing or damaged, the document is left out and its key is added to
+        ``incomplete``.
         """
         found = []
         for record in records:
@@ -217,10 +220,10 @@ class KafkaParking(CompactedTopic):
     async def _append_some(
         self, producer: Producer, records: list[tuple[bytes, bytes | None]]
     ) -> int:
-        """Append the first records, and return how many were appended.
+        """Write a prefix of ``records`` to the parking topic; return its length.
 
-        That is as many small documents as fit in one record batch, or else one large
-        document, which is split into chunks.
+        Normally this writes as many records as fit in one Kafka batch. If the first
+        record is too large for a batch, only that record is written, in several chunks.
         """
         topic, limit = self._topic, self._record_bytes
         key, document = records[0]

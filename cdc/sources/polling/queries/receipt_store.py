@@ -103,20 +103,21 @@ _MAX_RUNNING: Final = 200
 
 @dataclass(frozen=True, slots=True)
 class ReceiptStore:
-    """Writes and deletes one relay's receipts, which are kept in the table ``polls``.
+    """Keeps track of which outbox rows a polling relay has read.
 
-    A receipt is a stored hash that proves that polling has read a row.
+    The proof that a row was read is a hash of the row, called a receipt. Receipts are
+    stored under the relay's name, in the Postgres table that ``polls`` names.
     """
 
     polls: TableName
     relay: str
 
     async def add(self, connection: Connection, page: Page) -> bool:
-        """Mark the rows of ``page`` as read, by committing a hash of each row.
+        """Mark a page of outbox rows as read, by committing a hash of each row.
 
-        Call this just before fetching the rows. If the number of rows has changed since
-        the page was planned, the fetch will fail. In that case this method stores
-        nothing and returns False.
+        Call this just before fetching the rows. ``page`` specifies which rows to fetch,
+        and how many to expect. If the actual number differs, the fetch is going to
+        fail, so this method stores nothing and returns False.
         """
         rows = page.rows([_with_receipt(table) for table in page.tables])
         is_whole = sql.SQL("(SELECT sum(events) FROM blocks) = {}").format(
@@ -132,11 +133,13 @@ class ReceiptStore:
         return await connection.row(query) == (True,)
 
     async def add_selected(self, connection: Connection, selection: Selection) -> None:
-        """Mark the rows that a replay is about to publish as read.
+        """Mark the rows of a replay as read, so that they are not replayed again.
 
-        A row is marked by storing its hash. Only rows whose ``xmin`` differs from their
-        ``txid`` column are marked. Without the mark, such a row would look as if
-        polling had missed it, and would be replayed again.
+        ``selection`` describes the rows that the replay is about to publish. A row is
+        marked by storing its hash.
+
+        Only rows whose ``xmin`` differs from their ``txid`` column need the mark.
+        Without it, those rows would look as if polling had missed them.
         """
         query = sql.SQL(
             "WITH step AS (SELECT txid, seq, xmin, {} AS receipt FROM {}) {}"
@@ -147,10 +150,11 @@ class ReceiptStore:
             await connection.run(query.format(receipt(table.id_column), rows, insert))
 
     async def covering_ended(self, connection: Connection) -> Receipts:
-        """Return an xid cutoff for the transactions that have already ended.
+        """Return which transactions have ended by now, for :meth:`backfill`.
 
-        The result also lists the transactions below the cutoff that are still open.
-        :meth:`backfill` later marks the rows of the ended transactions as read.
+        The ended transactions are those with an xid below the result's ``since``,
+        except for the xids in ``running``. :meth:`backfill` later marks their rows as
+        read.
         """
         ((since, running),) = await connection.rows(_ENDED, [_MAX_RUNNING])
         if len(running) == _MAX_RUNNING:
@@ -164,11 +168,13 @@ class ReceiptStore:
         receipts: Receipts,
         polled: Visibility,
     ) -> AsyncIterator[int]:
-        """Mark existing outbox rows as read, by storing a hash of each row.
+        """Add receipts for the outbox rows from before the relay kept receipts.
 
-        The rows that are visible in the snapshot ``polled`` are scanned in batches. A
-        row is marked only if it predates the xid cutoff in ``receipts``. Yields the
-        number of rows scanned in each batch.
+        A receipt is a stored hash that marks a row as read. ``receipts`` says at which
+        xid the relay began keeping them.
+
+        Only the rows that are visible in the Postgres snapshot ``polled`` are scanned.
+        Yields the number of rows scanned after each batch.
         """
         tables = [_with_receipt(table) for table in tables]
         insert = self._insert(predates(receipts))
@@ -180,11 +186,13 @@ class ReceiptStore:
     async def sweep(
         self, connection: Connection, tables: Sequence[PolledTable]
     ) -> AsyncIterator[bool]:
-        """Delete the receipts (row hashes) of deleted outbox rows, oldest first.
+        """Delete the stored hashes of outbox rows that no longer exist, oldest first.
 
-        Receipts are stored in blocks. A block is deleted once the outbox has no row in
-        its range of transaction ids. Between batches, yields whether the last batch
-        deleted any block.
+        The hashes are stored in groups, each covering a range of transaction ids. A
+        group is deleted once the outbox has no row left in that range.
+
+        The work is done in batches. Between batches, this yields whether the last batch
+        deleted anything.
         """
         in_range = "txid BETWEEN ranges.low AND ranges.high"
         rows = rows_where((table, in_range) for table in tables)

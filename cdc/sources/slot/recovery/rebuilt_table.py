@@ -52,11 +52,14 @@ _IS_IN_OLD_TABLE: Final = sql.SQL("new.{id} IN (SELECT old.{id} FROM {old} AS ol
 async def skip_copies(
     lease: Lease, known: Position, position: Position
 ) -> tuple[Position, list[str]]:
-    """Make the relay skip the transactions that copied rows into a new outbox table.
+    """Avoid publishing rows again after a migration copied them to a new outbox table.
 
-    A migration may replace the outbox table and copy the old rows over. wal2json would
-    stream those copies as new events. Returns the updated position, and the lines to
-    print.
+    wal2json would stream the copied rows as new events, so the relay must skip the
+    transactions that copied them. ``known`` is the position from before the migration,
+    and identifies the old table.
+
+    Returns ``position`` with those transactions marked as skipped, and the lines to
+    print for the operator.
     """
     config, connection = lease.config, lease.connection
     found = lease.server.compared_with(known)
@@ -101,9 +104,12 @@ async def skip_copies(
 async def _copied(
     lease: Lease, new: TableName, oid: int, old: TableName | None
 ) -> Counter[int]:
-    """Find the transactions that copied rows into the rebuilt table ``new``.
+    """Find the transactions that copied rows from outbox table ``old`` to ``new``.
 
-    Returns, by xid, how many rows each of them wrote to that table in all.
+    ``oid`` is the oid of ``new``. ``old`` is None if the old table has been dropped.
+
+    The result maps each transaction's xid to the number of rows that it wrote to
+    ``new``, including any rows that were not copies.
     """
     signs: list[sql.Composable] = [_NAMED_THE_TABLE.format(oid), _HAS_OLD_TXID]
     if old is not None:
