@@ -62,16 +62,18 @@ class Disposition(enum.Enum):
 class CdcError(Exception):
     """An error prevents the relay from continuing.
 
-    The base class of the relay's errors. An error that is raised without a message uses
-    the first line of its class's docstring.
+    This is the base class of the relay's errors. An error that is raised without a
+    message uses the first line of its class's docstring.
 
     Attributes:
-        section: the anchor in docs/runbook.md that elaborates on the hint.
-        commit_lsn: the commit LSN of the affected transaction, if there is a known one.
+        hint: tells the operator what to do about the error.
+        section: the anchor of the section in docs/runbook.md that covers the error.
+        commit_lsn: the commit LSN of the affected transaction, if known.
         event_position: the ``cdc.position`` of the affected event; empty unless a
             single, known event is affected.
-        event_id: that event's id, if it is known.
-        event_table: its table; known only for a row that cannot be mapped.
+        event_id: the affected event's id, if known.
+        event_table: the outbox table, if one of its rows cannot be turned into an
+            event.
 
     """
 
@@ -141,7 +143,8 @@ class RowsLeftBehind(PollMismatch):
 class FirstStart(CdcError):
     """The slot does not exist yet; it needs an initial snapshot of existing rows.
 
-    It tells the supervisor to create the slot and publish the existing rows.
+    This is not a failure. The relay's supervisor catches the exception, creates the
+    slot, and publishes the rows that are already in the outbox table.
     """
 
     kind = "first_start"
@@ -344,10 +347,11 @@ class SinkDenied(CdcError):
 
 
 def disposition(exc: BaseException, *, has_streamed: bool) -> Disposition:
-    """Decide how to handle the error that ended a session.
+    """Decide whether the relay retries, stops or takes a snapshot after an error.
 
-    Rejected or unreadable credentials are a configuration error at startup. Once this
-    process has streamed, they are assumed to be a rotation in progress.
+    Rejected or unreadable credentials stop a relay that is just starting. If the
+    process has streamed before (``has_streamed``), the credentials are probably being
+    rotated, so the relay retries.
     """
     match exc:
         case (

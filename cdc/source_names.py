@@ -6,9 +6,9 @@ import enum
 
 
 class SourceName(enum.StrEnum):
-    """The values of ``CDC_SOURCE``, starting with the default.
+    """The ways to read the outbox that ``CDC_SOURCE`` can select, the default first.
 
-    Each is a folder in ``sources/``, whose module ``kind`` defines ``KIND``.
+    Each source is implemented by the class ``cdc.sources.<value>.kind.KIND``.
     """
 
     SLOT = "slot"

@@ -45,22 +45,23 @@ _log = structlog.get_logger("slots.watch")
 
 
 class Watch:
-    """Monitors the slots of one server.
+    """Polls the replication slots of one server, to raise alarms and update metrics.
 
     Args:
         target: the connection parameters. Any role works, but a member of pg_monitor
             also sees details of other sessions.
         limits: the alarm thresholds.
-        names: the slots that must exist; if empty, all existing slots are watched.
-        relay_slots: the slots known to belong to walferry relays. Slots that a relay is
-            seen to use are added.
+        names: the slots to watch, which must exist. If empty, all slots are watched.
+        relay_slots: the slots known to belong to walferry relays. Other slots are
+            recognized as such once a relay connects to them.
         interval_s: the pause between the polls of :meth:`run`.
         sinks: where to send a notification when an alarm changes.
-        metrics: the collector that exports the latest reading.
-        consumer: returns the problems that the slots' consumers report about
-            themselves. It is called at each poll, as are the next two callbacks.
-        may_lack: returns true while the slots in ``names`` need not exist yet.
-        is_recovering: returns true if the consumer of those slots replaces a lost slot
+        metrics: the Prometheus collector to update after each poll.
+        consumer: a callback through which a slot's consumer, such as a relay, adds its
+            own alarms. It returns (slot name, problem) pairs.
+        may_lack: a callback that returns True while the slots in ``names`` need not
+            exist yet.
+        is_recovering: a callback that returns True if the consumer replaces a lost slot
             automatically.
 
     """
@@ -113,7 +114,11 @@ class Watch:
             await self.close()
 
     async def take_baseline(self, sample_s: float, *, is_continuous: bool) -> None:
-        """Read the slots and wait ``sample_s``, so the first poll can compute rates."""
+        """Read the slots and wait ``sample_s``, so the first poll can compute rates.
+
+        ``is_continuous`` says whether the caller will keep polling, rather than poll
+        once. Before Postgres 17, only repeated polls show how long a slot is inactive.
+        """
         self._history = History(is_continuous=is_continuous)
         with suppress(SlotError):  # the poll reports it
             self._history.observe(await self._read())

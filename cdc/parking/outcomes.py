@@ -40,12 +40,16 @@ def is_unique(event_id: str) -> bool:
 
 
 class NullIds(NamedTuple):
-    """The rows without an event id that one transaction wrote to one table.
+    """Tells pruning which transaction wrote rows with a NULL event id to a table.
+
+    Such rows are parked or skipped instead of published, so pruning must keep them. If
+    an operator fills in the ids, only the transaction still identifies the rows.
 
     Attributes:
-        first: the earliest parked or skipped event among these rows.
-        rows: the number of these rows, including any whose events were discarded.
-        since: a lower bound on the 64-bit transaction id of these rows.
+        first: the parking log's entry for the first row that is still parked or
+            skipped. The entry names the table and the transaction.
+        rows: how many rows with a NULL id the transaction wrote to the table.
+        since: a 64-bit xid that is no later than the transaction's own xid.
 
     """
 
@@ -55,14 +59,14 @@ class NullIds(NamedTuple):
 
 
 class HeldRows(NamedTuple):
-    """The rows of parked and skipped events, which retention must keep.
+    """The outbox rows that pruning must keep: their events are parked or skipped.
 
     Attributes:
         ids: the event ids of the rows. An empty string stands for rows without an id.
-        since_xid: set if there are too many events to list in ``ids``. Every row whose
-            xid is at least ``since_xid`` must be kept as well.
-        null_ids: the rows without an id, grouped by transaction. The transaction still
-            identifies such a row after an operator has given the row an id.
+        since_xid: if there are too many events to list in ``ids``, all rows from this
+            transaction id on are kept too. Otherwise None.
+        null_ids: the transactions that wrote rows without an id. Pruning needs these to
+            recognize the rows after an operator has filled in the ids.
 
     """
 
@@ -114,13 +118,14 @@ class Outcomes:
     ) -> Outcome:
         """Return what became of a row's event, such as published, pending or parked.
 
-        ``xid`` is the row's 64-bit transaction id. ``is_in_gap`` is true if ``xid``
-        lies in a range of transactions that the relay may have missed.
+        Args:
+            event_id: the event's id.
+            key: the event's key.
+            xid: the 64-bit id of the transaction that wrote the row.
+            is_in_gap: whether the relay may have missed that transaction.
+            is_passed: whether the caller knows that the relay has moved past the row.
+                If so, the result is never pending, even if the stored position lags.
 
-        The relay stores the xid below which it has handled every transaction. A row
-        with that xid or a higher xid normally counts as pending. A caller that knows
-        that the relay has already moved past the row can override this with
-        ``is_passed``.
         """
         if entry := self.entry_of(event_id, key):
             return entry.outcome
@@ -140,20 +145,20 @@ class Outcomes:
         ]
 
     def entry_of(self, event_id: str, key: bytes | None) -> Entry | None:
-        """Return the record that a row's event was parked, skipped or discarded.
+        """Look up an event among the parked, skipped and discarded events.
 
-        Returns None if there is no such record.
+        Returns the event's entry in the parking log, or None if it is not listed.
         """
         return next(iter(self._candidates(event_id, key)), None)
 
     def claim(self, event: Event, table: str, xid: int) -> Entry | None:
-        """Return the log entry for a row whose event was parked, skipped or discarded.
+        """Match an outbox row to a parked, skipped or discarded event, for a recovery.
 
-        Returns None unless an entry certainly belongs to this row. The test is stricter
-        than in :meth:`entry_of`, because a wrong match could make a recovery leave the
-        row unpublished.
+        Returns the event's entry in the parking log. Each entry is returned only once.
 
-        An entry that has been returned cannot match another row.
+        Returns None unless the match is certain, because a wrong match could leave the
+        row unpublished. Event ids can repeat, so the row's ``table``, its ``xid`` and
+        the content of its ``event`` help to confirm a match.
         """
         for entry in self._candidates(event.event_id, event.key):
             if is_unique(event.event_id) or self._is_same(entry, event, table, xid):

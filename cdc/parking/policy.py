@@ -26,10 +26,12 @@ ASKED: Final = "an operator has parked it"
 
 
 class ParkingSettings(NamedTuple):
-    """The settings of a relay that concern rejected events.
+    """The settings that decide what a relay does with an undeliverable event.
 
     Attributes:
-        parks_key: whether later events with the key of a parked one are parked, too.
+        policy: whether to stop the relay, skip the event, or park it for a later retry.
+        parks_key: whether parking an event also parks later events with the same key,
+            so that they stay in order.
 
     """
 
@@ -40,26 +42,26 @@ class ParkingSettings(NamedTuple):
 
 
 class Refusals:
-    """Marks the events of a stream that must not be given to the sink.
+    """Marks the events that must be skipped or parked instead of sent to the sink.
 
-    Such events are skipped or *parked*, which means stored for a later retry. While no
-    event is parked or rejected, the only cost is one check per batch.
+    To park an event is to store it for a later retry. Events are identified by their
+    position, the value of their ``cdc.position`` header. While no event is parked or
+    rejected, the only cost is one check per batch.
 
     Args:
         policy: what happens to an event that cannot be delivered.
         parks_key: whether parking an event also parks later events with the same key.
-        parked: the parked events by position, in order.
-        ids: maps a position to the id of the event parked there, for events that the
-            stream may redeliver. The id is needed because a change of the outbox tables
-            can give that position to another event.
+        parked: the events that are already parked, by position, oldest first.
+        ids: the ids of the parked events that Postgres may resend, by position. A
+            position alone is ambiguous after the list of outbox tables has changed.
         refused: maps an event's position to the reason why the sink rejected the event
             or an operator parked it.
         limits: maps a topic to a payload size. Events of that size or larger are
             rejected without being sent.
-        is_there: tells whether an event was already delivered. Such an event is passed
-            on even if it exceeds ``limits``, and the sink drops it as a duplicate.
-        scope: returns the group, usually the topic, within which the sink orders the
-            events of a key.
+        is_there: returns whether the sink already has an event. Such an event need not
+            be parked, because the sink drops it as a duplicate.
+        scope: returns an event's ordering group, usually its topic. A parked event
+            blocks its key only within that group.
 
     """
 
@@ -112,9 +114,11 @@ class Refusals:
         ordinal: int,
         error: MappingError,
     ) -> RejectedEvent:
-        """Return a placeholder for a row that cannot be mapped.
+        """Handle an outbox row that could not be turned into an event.
 
-        If the policy is to stop, raises the error with the row's position instead.
+        Returns a ``RejectedEvent``, which stands in for the row until it is parked or
+        skipped. If the relay must stop at this row instead, raises ``error`` with the
+        row's position, id and table filled in.
         """
         ours = headers.of(ordinal)
         error.event_position = position = position_of(ours)
@@ -192,13 +196,14 @@ class Refusals:
         return None if reason and self._is_in_sink(event) else reason
 
     def _is_parked(self, event: Event, position: str) -> bool:
-        """Return whether ``event`` is the one that was parked at ``position``.
+        """Return whether ``event`` is the same event that was parked at ``position``.
 
-        Another event can get that position if the list of outbox tables changes. Both
-        id and key are compared, because two tables may use the same numeric id.
+        A change to the list of outbox tables can give that ``cdc.position`` to another
+        event, so the ids must match. The keys must match too, because two tables may
+        use the same numeric id.
 
-        If the row was parked because it could not be turned into an event, only the id
-        is compared. The current settings may give that row a different key.
+        The keys are not compared if the row was parked for being invalid, because
+        corrected settings may give the row a different key.
         """
         head = self._parked.get(position)
         if head is not None and head.topic is not None and head.key != event.key:
@@ -206,11 +211,12 @@ class Refusals:
         return self._ids.get(position, event.event_id) == event.event_id
 
     def _firsts(self, event: Event) -> list[str]:
-        """Return the positions of the oldest parked events with this event's key.
+        """Return the ``cdc.position`` of parked events that may block ``event``.
 
-        A parked event blocks later events with its key in the same scope, which is
-        usually the topic. A parked row whose topic is unknown blocks its key in every
-        topic. The result has at most one position for each of these two cases.
+        Among the parked events with the same key, at most two are returned:
+
+        - the oldest in the same ordering group, which is usually the topic;
+        - the oldest whose topic is unknown, which blocks the key in every topic.
         """
         if event.key is None:
             return []

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 def first_position(
     name: str, server: ServerState, *, slot: str, plugin: str
 ) -> Position:
-    """Return a new relay's position, which is that of its slot."""
+    """Return the initial position of a new relay, at its slot's confirmed LSN."""
     position = Position(
         name=name,
         term=1,
@@ -103,12 +103,14 @@ def resumed(
 
 
 def after_lossy_failover(position: Position, server: ServerState) -> Position:
-    """Return the position for a promoted standby that lacks some published events.
+    """Return the position to resume from after a failover lost published events.
 
-    Both servers have the same history up to the timeline switch. Acknowledged events
-    before the switch are not resent, and unacknowledged ones keep their
-    ``cdc.position``. The new timeline reuses the LSNs after the switch, so a new epoch
-    (the first part of ``cdc.position``) starts there.
+    The promoted standby reuses the LSNs of the lost events. The ``cdc.position`` header
+    must stay unique, so its first part, the epoch, is incremented for events on the new
+    timeline.
+
+    Events from before the timeline switch keep their ``cdc.position``. They are resent
+    only if the sink had not acknowledged them.
     """
     switch, last = (
         server.switches[position.identity.timeline],
@@ -137,23 +139,25 @@ def after_lossy_failover(position: Position, server: ServerState) -> Position:
 
 
 class ResumeFilter:
-    """Skips the transactions that a slot resends although they are already published.
+    """Drops the already published transactions that a slot resends after a restart.
 
-    The filter checks that the last acknowledged transaction is resent as the relay
-    remembers it. It also drops transactions that an operator has skipped, or that a
-    recovery has already published from the outbox table.
+    If the slot starts before the last acknowledged transaction, it must resend that
+    transaction. Otherwise the server's WAL history has diverged, and the filter raises
+    SourceMismatch.
+
+    The filter also drops transactions that an operator has skipped, or that a recovery
+    has already published from the outbox table.
 
     Args:
-        position: the stored position.
-        start: the slot's own position, where the stream begins.
-        end_lsn: the LSN of the stored position, or of the server's timeline switch if
-            the switch is earlier.
-        has_new_tables: whether tables were added to the configuration. If so,
-            unexpected rows before ``end_lsn`` are published instead of raising
-            SourceMismatch.
+        position: the relay's stored position.
+        start: the LSN at which the slot begins to stream.
+        end_lsn: the LSN up to which the relay has already processed this server's WAL.
+        has_new_tables: whether outbox tables were added to the configuration. If so,
+            rows before ``end_lsn`` that the relay has never seen are published instead
+            of raising SourceMismatch.
 
     Attributes:
-        is_open: filtering has ended, because every further transaction is new.
+        is_open: whether filtering has ended, because every further transaction is new.
 
     """
 
@@ -189,19 +193,20 @@ class ResumeFilter:
         self.passed(transaction.commit_lsn)
 
     def earlier_epoch(self, transaction: Begin) -> int | None:
-        """Return a transaction's epoch, or None if it is in the current epoch.
+        """Return the old epoch for a transaction that predates a lossy failover.
 
-        The epoch is the first part of ``cdc.position``. A failover that loses events
-        starts a new epoch. Transactions from before the failover keep the old epoch.
+        The epoch is the first part of the ``cdc.position`` header. It increases when a
+        failover loses events, but earlier transactions must keep their headers. Returns
+        None if the transaction belongs to the current epoch.
         """
         epoch = self._position.epoch_at(transaction.commit_lsn)
         return None if epoch == self._position.epoch else epoch
 
     def is_already_published(self) -> bool:
-        """Return whether an outbox row of the open transaction is a duplicate.
+        """Return whether to drop the current transaction's rows as already handled.
 
-        Raises SourceMismatch for a row before the stored position that the relay has
-        never seen.
+        Raises SourceMismatch if the transaction is new to the relay although it
+        committed before the relay's stored position.
         """
         if self.is_open:
             return False
@@ -279,12 +284,12 @@ class ResumeFilter:
 class UntilFilter(ResumeFilter):
     """Lets through only the transactions that commit before the LSN ``until``.
 
-    Unlike its base class, this filter stays active for the whole session: ``is_open``
-    remains False. As a result, the slot advances only to published transactions. The
-    next session receives the transactions that commit from ``until`` on.
+    A recovery uses this filter to publish just the older part of a slot's backlog. The
+    later transactions stay in the slot for the relay's next session. To keep the slot
+    from advancing past them, ``is_open`` always remains False.
 
     Attributes:
-        is_reached: every transaction before ``until`` has been read.
+        is_reached: whether every transaction before ``until`` has been read.
         last_commit: the commit LSN of the last transaction whose events were let
             through; 0 before the first such transaction.
 

@@ -59,19 +59,24 @@ class RelationFinder(Protocol):
         """
 
     def expire_lookups(self) -> None:
-        """Drop cached catalog lookups that may not hold for newly read messages."""
+        """Forget cached facts about tables and the publication that may be outdated.
+
+        This is called after each read of the stream, because the new messages may have
+        been written after a catalog change.
+        """
 
 
 class ReplicationSource:
     """Turns a stream of replication messages into batches of events.
 
-    The stream comes from a replication slot, or from polling, which imitates a slot.
+    The messages come from a replication slot. A relay that polls the outbox table
+    produces messages in the same form, and uses this class too.
 
     Args:
         stream: the stream to read, which must already be started.
         assembler: turns the stream's messages into events.
-        relations: looks up a table when the assembler first meets its rows.
-        runtime: counts the skipped changes.
+        relations: looks up how to turn a table's rows into events.
+        runtime: holds the counters of changes that are not published, such as updates.
 
     """
 
@@ -142,8 +147,11 @@ class ReplicationSource:
     async def _gather(self, linger_s: float) -> None:
         """Add the stream's messages to the current batch until it is ready to send.
 
-        It is ready when it is full, or about ``linger_s`` after it got something to
-        send, or when :meth:`interrupt` is called.
+        Returns when any of these happens:
+
+        - the batch is full;
+        - the batch has had something to send for about ``linger_s``;
+        - :meth:`interrupt` is called.
         """
         loop = asyncio.get_running_loop()
         due_at: float | None = None
@@ -174,7 +182,10 @@ class ReplicationSource:
             self.stream.received(assembler.position)
 
     def _report(self) -> None:
-        """Count the skipped changes, and warn once about each unexpected kind."""
+        """Update the counters of changes that are not published, such as deletes.
+
+        Also log one warning for each kind of unexpected input, such as invalid headers.
+        """
         for kind, count in self.assembler.skipped.items():
             self._runtime.totals.skipped[kind.value] += count
         self.assembler.skipped.clear()

@@ -73,17 +73,19 @@ class Problem:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Activity:
-    """What one relay process knows about its own work.
+    """What a relay process is doing, from which :func:`readiness` is computed.
 
     Attributes:
-        reason: why the process is not streaming; ``remedy`` says what to do about it.
-        troubles: what the sink is waiting for.
+        reason: why the process is not streaming.
+        remedy: what an operator should do about ``reason``.
+        troubles: the sink's messages about why delivery is delayed.
         is_stalled: whether the ``troubles`` delay all events, not just some keys or
             topics.
         unacknowledged_s: how long the sink has had events without acknowledging any.
-        unsent_s: the age of the oldest event that has yet to be sent; 0 while the sink
-            is busy with other events.
-        standby_wait: set while Postgres withholds events until a standby has them.
+        unsent_s: the age of the oldest event that still waits in Postgres; 0 while the
+            sink is busy with other events.
+        standby_wait: the problem to report while Postgres withholds events until a
+            standby has received them.
 
     """
 
@@ -113,7 +115,10 @@ class Readiness(NamedTuple):
 
     @property
     def cause(self) -> str:
-        """``reason`` without the leading state name; empty if nothing follows it."""
+        """The text of ``reason`` without its ``"<state>: "`` prefix.
+
+        The result is empty if ``reason`` is just the name of the state.
+        """
         if self.reason == self.state:
             return ""
         return self.reason.removeprefix(f"{self.state}: ")
@@ -127,11 +132,11 @@ class Readiness(NamedTuple):
 
 
 def readiness(activity: Activity) -> Readiness:
-    """Return whether a process is ready, and if not, why.
+    """Return the answer for ``/readyz``: whether a process is ready, and why not.
 
-    A leader is ready unless it can deliver nothing. A backlog, a waiting key or topic,
-    losses, parked events and alarms do not count: a new process would inherit them, so
-    a rolling update or a node drain would never finish.
+    A leader is ready as long as it can deliver some events. It stays ready despite
+    problems that a replacement process would inherit, such as a backlog, a blocked
+    topic or parked events. Otherwise a rolling update would never finish.
     """
     state = activity.state
     if state is State.RESNAPSHOT and activity.troubles:
@@ -147,10 +152,10 @@ def readiness(activity: Activity) -> Readiness:
 
 
 def _delay(troubles: Sequence[str]) -> tuple[str, str]:
-    """Return the sink's first reason for a delay, and its remedy (empty if none).
+    """Summarize the sink's messages about delays as a (reason, remedy) pair.
 
-    Further reasons are only counted, because the text must fit in the relay's
-    heartbeat.
+    The reason quotes only the first message, followed by "and 2 more", for example. It
+    must be short enough for the relay's heartbeat. The remedy may be empty.
     """
     first, *others = troubles
     more = f" (and {len(others)} more: see /status or the log)" if others else ""
@@ -188,18 +193,21 @@ def _while_streaming(activity: Activity) -> Readiness:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Evidence:
-    """What is known about a relay, from inside its process or from outside.
+    """The facts from which :func:`assess` judges a relay's health.
+
+    They are collected by the relay itself, or by a command such as ``cdc status``.
 
     Attributes:
         obstacles: why events are not being delivered, the direct cause first.
         is_blocked: whether a recovery of missed events is stuck waiting for the sink.
-        postgres_fails: whether one of the ``obstacles`` is that Postgres is unreachable
-            or refuses the relay.
+        postgres_fails: whether ``obstacles`` already reports that Postgres is
+            unreachable or refuses the relay.
         parked_reason: why the oldest parked event was rejected, if known.
-        alarms: the alarms of the slot or the backlog.
-        retention: set while pruning is stalled.
-        delayed: set while delayed events are overdue, or cannot be moved.
-        split_brains: the hosts that accept writes on an old timeline.
+        alarms: the alarms about the replication slot, or about the backlog if polling.
+        retention: an alarm if the pruning of old outbox rows is stalled.
+        delayed: an alarm if events that were scheduled for later are overdue, or cannot
+            be moved into the outbox.
+        split_brains: the Postgres hosts that still accept writes on an old timeline.
 
     """
 
@@ -218,11 +226,12 @@ class Evidence:
 
 @dataclass(frozen=True, slots=True)
 class Health:
-    """A relay's health: what keeps it from delivering, and what else is wrong.
+    """A relay's problems, as shown by ``cdc status`` and the status page.
 
     Attributes:
-        findings: lost or parked events, stalled retention, and the source's alarms that
-            do not just repeat one of the ``obstacles``.
+        obstacles: the problems that keep the relay from delivering events.
+        findings: all other problems, such as lost events, stalled pruning or alarms
+            about the replication slot.
 
     """
 
@@ -249,7 +258,10 @@ class Health:
 
     @property
     def own_alarms(self) -> list[Finding]:
-        """The alarms that the relay raises in addition to those of its source."""
+        """The alarms about the relay itself, such as for lost or parked events.
+
+        Alarms about the slot or the backlog are left out: their monitor raises them.
+        """
         stops = [
             Finding(
                 Kind.CONSUMER,
@@ -267,7 +279,7 @@ class Health:
 
 
 def assess(evidence: Evidence) -> Health:
-    """Combine the evidence about a relay into its health."""
+    """Work out which problems to report for a relay, given the facts about it."""
     background = [alarm for alarm in (evidence.delayed, evidence.retention) if alarm]
     findings = *_undelivered(evidence), *background, *_new_alarms(evidence)
     return Health(

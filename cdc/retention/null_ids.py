@@ -52,14 +52,13 @@ async def changed_in(
     held: Sequence[NullIds],
     position: Position,
 ) -> list[NullIds]:
-    """Return the transactions in ``held`` whose rows may have been given an id since.
+    """Find the transactions whose NULL event ids may have been filled in.
 
-    A row with a NULL id is parked or skipped, so pruning must keep it. Pruning
-    recognizes such a row by its NULL id, which no longer works once someone sets the
-    id.
+    Pruning must keep a row that was parked or skipped for having a NULL id. Once an
+    operator sets the id, pruning can recognize the row only by its transaction.
 
-    ``held`` says how many such rows each transaction had. A transaction is returned if
-    fewer of its rows have a NULL id now.
+    ``held`` lists the transactions that wrote NULL ids, each with a row count. Returns
+    the transactions that now have fewer rows with a NULL id.
     """
     oids = [
         covered.table
@@ -94,10 +93,11 @@ async def changed_in(
 
 
 def may_be_one_of(changed: Sequence[NullIds], table: Table) -> sql.Composable:
-    """Return SQL that matches rows possibly written by the transactions ``changed``.
+    """Return an SQL condition for the rows to keep because of ``changed``.
 
-    Rows are matched by their ``txid`` column. A row without a usable ``txid`` matches
-    unless its ``xmin`` is older than all of those transactions.
+    ``changed`` lists transactions whose rows must not be pruned. A row's ``txid``
+    column says which transaction wrote it. If ``txid`` is missing or unusable, the row
+    is kept unless its ``xmin`` predates all the listed transactions.
     """
     if not changed:
         return sql.SQL("false")
@@ -112,7 +112,10 @@ def may_be_one_of(changed: Sequence[NullIds], table: Table) -> sql.Composable:
 
 
 def warning_for(changed: NullIds, table: Table) -> str:
-    """Return a warning that says which rows are kept, and how to allow pruning."""
+    """Return a warning that pruning cannot find a parked or skipped event's row.
+
+    The warning says which rows are kept as a precaution, and how to release them.
+    """
     entry = changed.first
     rows = "the rows of its transaction" if has_txid(table) else "all later rows"
     option = " --skipped" if entry.outcome is Outcome.SKIPPED else ""

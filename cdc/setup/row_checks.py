@@ -37,13 +37,16 @@ _SHOWN: Final = 5
 
 
 class RowChecks:
-    """Checks column types, sampled rows and the privileges to read and delete rows.
+    """Checks that outbox rows can be published, for ``cdc check`` and ``cdc init``.
+
+    The checks cover the column types, a sample of the existing rows, and the privileges
+    to read and delete rows.
 
     Args:
         settings: the relay's settings.
-        position: the relay's stored position; None if the relay has never run. Without
-            a position, any invalid sampled row is taken as a sign that future rows will
-            be invalid too.
+        position: the relay's stored position, which shows whether the relay has yet to
+            reach an invalid row. Pass None if the relay has never run. An invalid row
+            is then taken as a sign that future rows will be invalid too.
         max_event_bytes: the sink's size limit.
 
     Attributes:
@@ -171,11 +174,12 @@ class RowChecks:
         return row.problem and f"event {row.event_id}: {row.problem}"
 
     def _is_ahead(self, row: SampledRow) -> bool:
-        """Return whether this invalid row is still ahead of the relay.
+        """Return whether the relay certainly has yet to get past this invalid row.
 
-        An invalid row stops the relay, so getting past the row takes a restart. Every
-        start saves the server's next xid in the stored position. If the row's xid is at
-        or above all saved xids, the relay cannot have passed the row yet.
+        An invalid row stops the relay, so getting past the row takes a restart. The
+        relay therefore cannot have passed a row that was written after its last start.
+        To recognize such a row, compare its xid with the xids in the stored position,
+        to which every start adds the server's next xid.
         """
         position = self._position
         if position is None:

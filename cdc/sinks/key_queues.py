@@ -55,22 +55,22 @@ class Queued(NamedTuple, Generic[BatchT]):
 
 @dataclass(slots=True, eq=False)
 class Topic(Generic[BatchT]):
-    """The state that decides when a topic may send, and which key goes next.
+    """The scheduling state of a topic: when it may send, and which key goes next.
 
-    Each event key has its own queue, of which only the first event can be sent.
+    Each event key has its own queue. Only a queue's first event can be sent.
 
     Attributes:
         fresh: a heap of the queues whose first event has not been tried.
-        retries: a heap of the queues whose backoff has ended.
-        keys: the number of the topic's queues, ready or not.
-        failing: one identifier for each independent failure since the last success.
-            Failed retries are not included.
-        has_failed: whether the latest request to finish failed.
-        asked_until: the retry times that the last few ``Busy`` responses asked for.
-            Only responses to first attempts count, and a success clears the times.
-        paused_until: the end of a pause that the sink has demanded.
+        retries: a heap of the queues whose first event is due for a retry.
+        keys: the total number of the topic's queues.
+        failing: identifies the events or keys whose first attempt has failed since the
+            topic's last success. Too many of these indicate an outage.
+        has_failed: whether the most recently finished request failed.
+        asked_until: the retry times that the destination has recently asked for, as
+            with HTTP's Retry-After. Only responses to first attempts count.
+        paused_until: the end of a pause that the destination has demanded.
         requested_at: when the topic's latest request started.
-        is_offered: whether the topic is among the candidates for the next request.
+        is_offered: whether the topic is in line to send a request.
 
     """
 
@@ -104,11 +104,11 @@ class Topic(Generic[BatchT]):
         return max(self.paused_until, self.requested_at + self.pace.interval_s)
 
     def pop(self) -> KeyQueue[BatchT]:
-        """Remove and return the key to send next.
+        """Remove and return the queue whose first event should be sent next.
 
-        After a failure, an untried event goes first: its success would show that the
-        topic is not down. But a key that a rate limiter has just refused keeps its
-        turn, or newer events would overtake it again and again.
+        Retries normally go first. After a failure, an untried event goes first instead,
+        to test whether the whole topic is down. The exception is a retry that has just
+        hit a rate limit: newer events must not keep overtaking it.
         """
         fresh, retries = self.fresh, self.retries
         if fresh and retries and self.has_failed:
@@ -119,24 +119,24 @@ class Topic(Generic[BatchT]):
 
 @dataclass(slots=True, eq=False)
 class KeyQueue(Generic[BatchT]):
-    """The undelivered events of one key. Only the first event is ever in flight.
+    """The undelivered events of one key, and the retry state of the first event.
 
-    Requests are numbered in the order in which they start. If an event keeps failing
-    while other requests to its topic succeed, the event is probably at fault. ``since``
-    and ``follows_success`` detect this case.
+    Only the first event is ever in flight. If that event keeps failing while other
+    requests to its topic succeed, the event itself is probably at fault.
 
     Attributes:
         topic: the topic of the first event.
-        request: the number of the key's latest request.
-        since: a request number. Only the success of a later request counts as evidence
-            against the event. It is set at the event's first attempt, and again at each
-            attempt for which ``follows_success`` is true.
-        follows_success: whether there was such evidence when the latest attempt
-            started.
+        request: the number of the key's latest request. All requests are numbered in
+            the order in which they start.
+        since: the request number after which to look for a successful request to the
+            topic. It advances when a success is found, so each success counts once.
+        follows_success: whether a request after ``since`` had succeeded when the
+            event's latest attempt started.
         failures: how many attempts to send the first event have failed.
         own_failures: how many failures are blamed on the event, not on the destination.
         failed_at: when the event first failed.
-        was_just_refused: whether the latest failure was ``Busy`` with a short backoff.
+        was_just_refused: whether the destination answered the latest attempt with
+            ``Busy``, and the resulting backoff is short.
         backoff_s: the delay before the next attempt. The sender caps the delay and adds
             jitter.
 
@@ -156,22 +156,23 @@ class KeyQueue(Generic[BatchT]):
 
 
 class KeyQueues(Generic[BatchT]):
-    """Queues events by key, and chooses the key whose first event is sent next.
+    """Schedules events for concurrent delivery, keeping each key's events in order.
 
-    The oldest event goes first, so that the relay's checkpoint advances steadily.
+    The oldest event goes first, so that the relay's checkpoint advances steadily. To
+    deliver an event:
 
-    The caller gets a key's queue from :meth:`take`, and sends its first event. The
-    caller then reports the outcome with :meth:`succeed`, :meth:`fail` or
-    :meth:`release`. The key is not chosen again until :meth:`advance` or :meth:`retry`
-    is called.
+    1. Get a key's queue from :meth:`take`, and send the queue's first event.
+    2. Report the outcome with :meth:`succeed`, :meth:`fail` or :meth:`release`.
+    3. Call :meth:`advance` to move on to the key's next event, or :meth:`retry` to send
+       the same event again.
 
     Attributes:
         limit: the limit on concurrent requests, across all topics.
         in_flight: the number of requests in flight, across all topics.
         events: the number of queued events.
-        waiting: the paused or rate-limited topics that :meth:`take` has skipped, each
-            with the time at which it may send again. The caller must remove each entry,
-            and pass the topic to :meth:`offer` at that time.
+        waiting: maps paused or rate-limited topics to the time when they may send
+            again. :meth:`take` adds the entries. The caller must remove each entry, and
+            schedule a call to :meth:`offer` for that time.
 
     """
 
@@ -256,10 +257,10 @@ class KeyQueues(Generic[BatchT]):
     ) -> None:
         """Record a failed attempt to send a key's first event, and set its backoff.
 
-        A topic is considered down after ``OUTAGE_KEYS`` independent failures in a row.
-        The caller gives related failures the same ``witness`` value, so that they count
-        only once. A failure is not counted if ``witness`` is None. A failed retry is
-        not counted either, because it says nothing new about the topic.
+        Failed first attempts also serve to detect an outage. ``witness`` identifies
+        what failed, such as the event or its key. The topic counts as down once
+        ``OUTAGE_KEYS`` different witnesses have failed with no success in between. Pass
+        None if this failure is no sign of an outage.
         """
         topic = queue.topic
         if not queue.failures:
@@ -298,11 +299,10 @@ class KeyQueues(Generic[BatchT]):
     def cancel_retries(
         self, topic: Topic[BatchT], queues: Container[KeyQueue[BatchT]]
     ) -> list[KeyQueue[BatchT]]:
-        """Remove ``queues`` from a topic's pending retries; return those removed.
+        """Cancel the due retries of ``queues``, to give up on their first events.
 
-        Call this when giving up on the first event of each of these queues. The topic
-        may be paused because several ``Busy`` responses asked for a delay. This call
-        ends such a pause too.
+        Returns the queues that had a retry due. If ``topic`` is paused because the
+        destination kept answering ``Busy``, the pause ends too.
         """
         topic.asked_until = (0.0,) * len(topic.asked_until)
         cancelled = [queue for _, queue in topic.retries if queue in queues]
@@ -339,7 +339,11 @@ class KeyQueues(Generic[BatchT]):
         return done
 
     def remove_successor(self, queue: KeyQueue[BatchT]) -> Queued[BatchT]:
-        """Remove and return a key's second event."""
+        """Remove and return the event that waits behind a key's first event.
+
+        When the first event is rejected, the sender uses this to set aside the events
+        that must not overtake it.
+        """
         removed = queue.events[1]
         del queue.events[1]
         self.events -= 1
@@ -356,10 +360,10 @@ class KeyQueues(Generic[BatchT]):
         return topic
 
     def _next_topic(self, now: float) -> Topic[BatchT] | None:
-        """Remove and return the first ready topic that may start a request now.
+        """Dequeue the next topic that may send now; return None if no topic may.
 
-        Returns None if there is none. A topic that is skipped becomes a candidate again
-        when one of its requests finishes, or when its pause ends.
+        Topics that are paused or at their concurrency limit are dropped from the line.
+        They rejoin the line when the pause ends or a request finishes.
         """
         while self._ready:
             topic = heappop(self._ready)[1]
@@ -375,11 +379,11 @@ class KeyQueues(Generic[BatchT]):
         return None
 
     def _next_responsive_topic(self, now: float) -> Topic[BatchT] | None:
-        """Return a ready topic whose own concurrency limit is not reduced, or None.
+        """Dequeue the next topic that timeouts have not slowed down, or return None.
 
-        Timeouts reduce both their topic's limit and the limit that all topics share. A
-        hanging request could then occupy the only permitted connection. So an
-        unaffected topic may exceed the shared limit by one request.
+        Timeouts in one topic also lower the concurrency limit that all topics share. A
+        hanging topic could thus block every other topic. To prevent this, the returned
+        topic may exceed the shared limit by one request.
         """
         passed = []
         while (

@@ -125,9 +125,9 @@ class PooledConnection(Connection):
     ) -> AsyncIterator[None]:
         """Open a transaction block that uses the settings from :meth:`configure`.
 
-        Pass ``savepoint_name`` if a statement in the block is likely to fail. Without a
-        savepoint, Postgres reverts those settings on an error, including the timeout
-        for an idle transaction.
+        When an error aborts a transaction, Postgres reverts the settings immediately.
+        The aborted transaction could then stay idle without a timeout. If an error is
+        likely, pass ``savepoint_name``: a savepoint keeps the settings in effect.
         """
         async with AsyncExitStack() as stack:
             is_outermost = self.pgconn.transaction_status == TransactionStatus.IDLE

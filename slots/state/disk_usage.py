@@ -20,15 +20,18 @@ _USUAL_SEGMENTS: Final = 2
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DiskUsage:
-    """What occupies the server's disk; None where the role may not list files.
+    """Measurements that help to explain why a Postgres server's disk is filling up.
+
+    A size or count is None if the Postgres role may not list the files in question.
 
     Attributes:
         wal_bytes: the size of pg_wal.
         wal_keep_bytes: the setting wal_keep_size.
-        unarchived_segments: how many completed segments await archiving.
-        failed_wal: the file of the archiver's latest attempt, if that failed.
-        spill_bytes: the current size of the slot's spill files (Postgres 15 and later).
-        total_spill_bytes: what the slot has spilled since its statistics were reset.
+        unarchived_segments: how many completed WAL segments await archiving.
+        failed_wal: the WAL file that the archiver last tried, if the attempt failed.
+        spill_bytes: the current size of the files that logical decoding has spilled to
+            disk for the slot being examined (Postgres 15 and later).
+        total_spill_bytes: the bytes spilled since that slot's statistics were reset.
 
     """
 

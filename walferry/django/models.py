@@ -22,7 +22,11 @@ _SERIALIZERS: Final = (
 
 
 class _Manager(models.Manager):
-    """A manager that gives ``dumpdata`` no rows for the outbox or a missing table."""
+    """A manager that keeps outbox rows out of ``dumpdata``.
+
+    The relay would publish the rows again if they were loaded. The manager also makes a
+    missing table look empty, so that ``dumpdata`` does not fail.
+    """
 
     def using(self, alias: str | None) -> Any:
         rows = super().using(alias)
@@ -61,10 +65,11 @@ class OutboxEvent(models.Model):
 
 
 class _InboxRow(models.Model):
-    """The base of the inbox models, which exist for commands such as ``dumpdata``.
+    """The base model for the inbox tables, in which consumers track handled events.
 
-    Django 4.2 has no composite primary keys, so each model names a column that need not
-    be unique. Updating or deleting an instance could therefore affect other rows.
+    These models exist only for commands such as ``dumpdata``. Do not update or delete
+    an instance, because other rows could be affected. Django 4.2 has no composite
+    primary keys, so the column that a model declares as its key may not be unique.
     """
 
     consumer = models.TextField()
@@ -94,7 +99,7 @@ class _InboxRow(models.Model):
 
 
 class InboxEvent(_InboxRow):
-    """The id of an applied event."""
+    """The id of an event that a consumer has handled, kept to detect duplicates."""
 
     event_id = models.TextField(primary_key=True)
     taken_at = models.DateTimeField()
@@ -131,7 +136,7 @@ class InboxFailure(_InboxRow):
 
 
 class InboxOffset(_InboxRow):
-    """The last applied offset of a Kafka partition."""
+    """The last offset that a consumer has handled in a Kafka partition."""
 
     topic = models.TextField(primary_key=True)
     partition = models.IntegerField()
@@ -144,7 +149,7 @@ class InboxOffset(_InboxRow):
 
 
 class InboxVersion(_InboxRow):
-    """The last applied version of an aggregate."""
+    """The last version of an aggregate, such as an order, that a consumer handled."""
 
     aggregate = models.TextField(primary_key=True)
     version = models.BigIntegerField()

@@ -39,21 +39,21 @@ _HAS_UPDATED: Final = sql.SQL(
 
 
 class Transactions:
-    """Uses xids to tell if a compacted topic has a newer value than an outbox row.
+    """Keeps a recovery from overwriting a newer value in a compacted topic.
 
-    First pass the topic's records to :meth:`note`. Then call :meth:`has_later_record`
-    for each row.
+    A recovery publishes missed rows from the outbox table. This class compares xids to
+    tell whether the topic already has a newer record for a row's key. First pass the
+    topic's records to :meth:`note`. Then call :meth:`has_later_record` for each row.
 
     Args:
-        known: a temporary set on disk, which holds what was learned about each key.
+        known: temporary disk storage for facts about each key's newest record.
         position: the relay's stored position.
-        gaps: the xid ranges whose rows may be unpublished, for all tables being read.
-        horizon: the lowest xid whose rows the recovery reads. The relay has handled all
-            earlier transactions. Pass None if the recovery selects rows by ``gaps``
-            instead.
-        skipped: the skipped events that are being retried.
-        pending_from: the ``cdc.position`` at which normal publishing will resume. The
-            recovery does not send the events at or after this position.
+        gaps: the xid ranges that the relay may have missed.
+        horizon: the xid from which the recovery reads rows; None if the recovery reads
+            the rows in ``gaps`` instead.
+        skipped: the events that the relay once skipped and the recovery now retries.
+        pending_from: the ``cdc.position`` at which the relay will resume after the
+            recovery.
 
     """
 
@@ -92,10 +92,10 @@ class Transactions:
         self._newest: dict[tuple[str, bytes | None], str] = {}
 
     def note(self, topic: str, record: Record) -> int:
-        """Remember ``record`` as the newest for its key, and return its xid.
+        """Remember ``record`` as the newest for its key. Pass records in topic order.
 
-        Pass a topic's records in order. Returns 0 if the record has no xid that is
-        valid on this server, for example because it was replayed or predates a restore.
+        Returns the xid from the record's ``cdc.xid`` header. Returns 0 if the xid is
+        missing or cannot be compared with this server's xids, as after a restore.
         """
         known, headers, key = self._known, dict(record.headers), record.key
         if follows := self._resnapshots.get(headers.get("cdc.replay") or b""):
@@ -115,9 +115,10 @@ class Transactions:
     def has_later_record(
         self, event: Event, xid: int, entry: Entry | None = None
     ) -> bool:
-        """Return whether the topic has a record that supersedes an outbox row's event.
+        """Return whether the topic has a newer record with the same key as ``event``.
 
-        A record supersedes the event if it has the same key and is newer.
+        ``xid`` is the transaction that wrote the event's outbox row. ``entry`` is the
+        event's entry in the log of parked and skipped events, if it is listed there.
         """
         known, topic, key = self._known, event.topic, event.key
         if entry is not None and entry.position not in self._skipped:
@@ -165,9 +166,9 @@ class Transactions:
 
 
 def _reaches(record_xid: int, xid: int) -> bool:
-    """Return whether a record's transaction is ``xid`` or a later one.
+    """Return whether ``record_xid >= xid``, allowing for xid wraparound.
 
-    ``record_xid`` is 0 if there is no record, and the result is then False.
+    A ``record_xid`` of 0 means that the topic has no record, and gives False.
     """
     return bool(record_xid) and not xids.precedes(record_xid, xid)
 
@@ -180,14 +181,15 @@ async def followed_by(
     *,
     gaps: Mapping[int, tuple[Gap, ...]],
 ) -> int:
-    """Return an xid below which rows are older than all rows of a resnapshot.
+    """Return the xid below which a row is older than everything a resnapshot sends.
 
-    A resnapshot publishes rows from the outbox table instead of the WAL. A later replay
-    of an older row must not overwrite their values in a compacted topic. To let the
-    replay recognize older rows, the result is stored as ``PastResnapshot.follows``.
+    A resnapshot publishes rows from the outbox table instead of the WAL. If an older
+    row is replayed afterwards, it must not overwrite a newer value in a compacted
+    topic. The replay recognizes older rows by this xid, which is stored as
+    ``PastResnapshot.follows``.
 
-    An UPDATE gives an old row a new ``xmin``, which hides the row's age. If the
-    resnapshot may include such a row, the result is 0, so no row counts as older.
+    Returns 0 if no such xid is known. For example, the resnapshot may include an old
+    row that looks new because an UPDATE changed its ``xmin``.
     """
     selection = full.selection
     is_exact = [table.traits.is_sequenced for table in selection.tables] == [True]

@@ -32,7 +32,8 @@ class Unsupported(SettingsError):
     """walferry would not publish the same records as this connector.
 
     Attributes:
-        lines: the verdicts of all options.
+        lines: the report for the user. Each line says whether and how one Debezium
+            option could be translated.
 
     """
 
@@ -49,15 +50,17 @@ class Unsupported(SettingsError):
 
 
 class Report:
-    """Collects walferry settings while a Debezium connector is being translated.
+    """Collects the results of translating a Debezium connector to walferry settings.
 
-    Each option gets a verdict for the user, such as "translated" or "unsupported". A
-    verdict shows the resulting settings, never the option's own value.
+    The user gets a line for each Debezium option, such as "translated" with the
+    resulting settings, or "unsupported" with a reason. The lines do not quote the
+    options' values, which may be secret.
 
     Attributes:
         options: the connector's options, by the names that Kafka Connect uses.
-        spellings: the names in the file, where they differ.
-        settings: the result so far.
+        spellings: maps an option's Kafka Connect name to its name in the imported file,
+            if the two differ.
+        settings: the walferry settings that have been derived so far.
 
     """
 
@@ -69,9 +72,11 @@ class Report:
         self._errors: dict[str, str] = {}
 
     def get(self, option: str, default: str = "") -> str:
-        """Return the value of an option that affects the published records.
+        """Return a Debezium option's value, or ``default`` if the option is not set.
 
-        An option with an unresolved placeholder is rejected, and the default returned.
+        Use this for options that affect the published records, whose values must be
+        known. If the value has an unresolved ``${...}`` placeholder, ``default`` is
+        returned for now, and the import fails later.
         """
         value = self.options.get(option, default)
         if reason := unresolved(value):
@@ -112,11 +117,14 @@ class Report:
             self._verdicts[option] = f"not needed: {reason}"
 
     def warn(self, option: str, advice: str) -> None:
-        """Record an option that is not carried over, and does not affect records."""
+        """Warn that an option is unsupported, without making the import fail.
+
+        Use this only for options that do not affect the published records.
+        """
         self._verdicts[option] = f"unsupported (records are unaffected): {advice}"
 
     def ignore(self, option: str, reason: str) -> None:
-        """Record an option, if it is set, that has no effect in Debezium either."""
+        """If an option is set, warn that walferry ignores it, just as Debezium does."""
         if option in self.options:
             self._verdicts[option] = f"warning: ignored, as in Debezium: {reason}"
 
@@ -150,7 +158,10 @@ class Report:
             self.finish()
 
     def finish(self) -> Translation:
-        """Return the result; raise Unsupported, naming every rejected option."""
+        """Return the translated settings and the report for the user.
+
+        Raises Unsupported if any options were rejected. The error names them all.
+        """
         errors = self._errors.items()
         verdicts = self._verdicts | {
             option: f"unsupported: {why}" for option, why in errors

@@ -69,8 +69,9 @@ class Fence:
     async def acquire(self, connection: Connection) -> None:
         """Wait until the relay's earlier connections are gone, and take the lock.
 
-        The lock is an exclusive queue. Queues on nodes that are down are not waited
-        for.
+        A connection holds the lock by owning an exclusive queue. If that queue's
+        RabbitMQ node is down, the queue cannot be released. In that case, a queue with
+        a spare name is used instead of waiting.
         """
         is_held = False
         stranded: list[str] = []
@@ -132,11 +133,11 @@ class Fence:
             await asyncio.sleep(_PAUSE_S)
 
     async def _responds(self, name: str) -> bool:
-        """Return whether the node of a locked queue is up; True if the queue is gone.
+        """Return False if the RabbitMQ node that hosts the queue ``name`` is down.
 
-        On a passive declare, the broker contacts the queue's Erlang process before it
-        checks the lock. If that node is down, the broker retries for a minute, so this
-        uses a connection of its own.
+        The test is a passive declare, which contacts the node even if another
+        connection owns the queue. A dead node makes the declare hang for a minute, so
+        the test uses a separate connection. Returns True if the queue no longer exists.
         """
         declare = request(commands.Queue.Declare, queue=name, passive=True)
         connection = await self._broker.connect()

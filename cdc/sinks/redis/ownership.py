@@ -48,14 +48,19 @@ async def require_unused(
     *,
     patience_s: float = _PATIENCE_S,
 ) -> None:
-    """Wait until no relay of another database uses the Redis hash ``state``.
+    """Wait until no relay of another database is using this relay's state in Redis.
 
-    A running relay keeps renewing a heartbeat in the hash. Raises StateInUse if the
-    other relay's heartbeat has not expired after ``patience_s``.
+    This keeps the relay of a copied database from displacing the original relay. A
+    relay counts as using the state until its heartbeat expires.
 
-    ``origin`` identifies our own Postgres database. ``last_owner`` identifies this
-    process's previous Redis session. That session has ended, so its heartbeat is
-    ignored.
+    Args:
+        connection: the connection to Redis.
+        state: the key of the hash that holds the state and the heartbeat.
+        origin: identifies this relay's Postgres server and database.
+        last_owner: identifies this process's previous session, whose leftover heartbeat
+            is ignored.
+        patience_s: how long to wait before raising StateInUse.
+
     """
     deadline = time.monotonic() + patience_s
     while True:
@@ -83,10 +88,11 @@ async def send_heartbeats(
     owner: str,
     read_origin: Callable[[], Awaitable[str]],
 ) -> NoReturn:
-    """Keep recording in the Redis hash ``state`` that this relay is running.
+    """Keep writing to the Redis hash ``state`` that the session ``owner`` is alive.
 
-    Each heartbeat is written only after Postgres has answered ``read_origin``. A leader
-    that hangs on a dead primary thus does not block its successor.
+    Before each heartbeat, ``read_origin`` asks Postgres to identify its server and
+    database. If Postgres hangs, the heartbeats therefore stop, and a relay on the new
+    primary can take over.
     """
     while True:
         with suppress(CdcError, SlotError):  # the session notices an outage by itself

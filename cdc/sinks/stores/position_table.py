@@ -28,12 +28,12 @@ _log = structlog.get_logger("cdc.sinks")
 
 
 class TablePositions(SourceTable, PositionStore):
-    """A position store in the source database; see :class:`SourceTable`.
+    """Stores each relay's position in a table in the same database as the outbox.
 
     Attributes:
-        pace: how often the position is written. While events flow, it is written every
-            three seconds. An idle relay writes it after 16 MiB of new WAL. Each write
-            itself produces a little WAL, which must not trigger another write.
+        pace: how often the position is written: every three seconds while events flow.
+            An idle relay waits for 16 MiB of new WAL. Otherwise the WAL from one write
+            would trigger the next write, forever.
 
     """
 

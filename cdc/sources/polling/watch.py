@@ -39,9 +39,10 @@ if TYPE_CHECKING:
 async def findings(
     state: PollState, backlog: Backlog, active: Sequence[Finding] = ()
 ) -> list[Finding]:
-    """Return the alarms about a polling relay's backlog of unpublished events.
+    """Return alarms for a polling relay's overdue events and leftover slot, if any.
 
-    Also warn if the relay still has a replication slot, which polling does not use.
+    Polling does not use a replication slot, so a leftover slot only retains WAL.
+    ``active`` holds the alarms that are already raised, for hysteresis.
     """
     waiting = counted(backlog.events, "event is", "events are")
     found = backlog_alarm(state.config, waiting, backlog.age_s, active)

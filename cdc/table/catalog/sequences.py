@@ -53,9 +53,10 @@ async def read_sequences(
 async def read_changes(
     connection: Connection, tables: Iterable[int], sequences: Iterable[int]
 ) -> list[int]:
-    """Return the xids that last altered the sequences or the tables' ``seq`` columns.
+    """Return the xids of transactions that may have restarted the ``seq`` numbering.
 
-    Any of them may have restarted the numbering. The oldest comes first.
+    These are the last transactions to alter each sequence and each table's ``seq``
+    column, oldest first. ``tables`` and ``sequences`` are oids.
     """
     rows = await connection.rows(_CHANGED_BY, [list(sequences), list(tables)])
     return [xid for (xid,) in rows]

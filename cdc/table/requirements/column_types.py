@@ -25,7 +25,11 @@ _NO_LARGE_OBJECTS: Final = (
 def check_types(
     table: Table, mapping: EventMapping, rows: Sequence[Mapping[str, bytes | None]]
 ) -> list[CheckResult]:
-    """Check the type of each mapped column, with sampled rows as evidence."""
+    """Check that the columns for an event's id, payload etc. have suitable types.
+
+    ``rows`` is a sample of the table. It reveals problems that a type alone does not
+    show, such as a text column that holds the oids of large objects.
+    """
     results: list[CheckResult] = []
     for role in ("id", "key", "type", "payload", "headers", "timestamp"):
         names = getattr(mapping.columns, role)

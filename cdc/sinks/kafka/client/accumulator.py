@@ -52,14 +52,15 @@ limit of Azure Event Hubs, which closes the connection above 1,046,528 bytes.
 
 @dataclass(slots=True)
 class _Partition:
-    """The unacknowledged batches of a partition, oldest first.
+    """The queued and in-flight batches of a partition, oldest first.
 
-    Several batches may be in flight only while the broker remembers this producer's
-    sequence numbers. Otherwise the batches could be reordered.
+    A broker keeps batches in order only while it remembers this producer's sequence
+    numbers. An acknowledgement proves for a short time that the broker remembers them.
+    Only during that time may several batches be in flight.
 
     Attributes:
-        sent: a (request, deadline) pair for each batch in flight. When a batch is
-            acknowledged, its deadline becomes the new ``known_until``.
+        sent: a pair for each batch in flight: the request that carries the batch, and
+            the value for ``known_until`` once the batch is acknowledged.
         leader: the broker that got the latest batch.
         known_until: the time until which ``leader`` is sure to remember the sequence
             numbers.
@@ -82,17 +83,17 @@ class _Partition:
 
 
 class Accumulator:
-    """The record batches of one producer, from submission to acknowledgement.
+    """Groups a producer's batches into requests, and keeps them until acknowledged.
 
     Args:
-        request_bytes: the size limit of a request, which a single batch may exceed.
-        close: a callback that finishes a batch by assigning its sequence numbers and
-            encoding it.
+        request_bytes: the size limit of a request. A larger batch is sent alone.
+        close: called before a batch is first sent, to assign its sequence numbers and
+            encode it.
 
     Attributes:
-        open: the queued batches that still accept records, by topic and partition. The
-            caller adds each batch to this dictionary. The accumulator removes the batch
-            after calling ``close``.
+        open: the batches to which records can still be appended, by topic and
+            partition. The producer adds new batches here, and the accumulator removes
+            each batch after calling ``close``.
 
     """
 
@@ -110,12 +111,11 @@ class Accumulator:
         return bool(self._waiting)
 
     def batch_limit(self, topic: str, limit_bytes: int) -> int:
-        """Return a batch size limit that leaves room for a request's overhead.
+        """Lower the batch size ``limit_bytes`` slightly, so batches fill a request.
 
-        For example, if ``limit_bytes`` is a quarter of the request size, only three
-        full batches fit beside the overhead. A slightly lower limit lets four batches
-        fit. ``limit_bytes`` is returned unchanged if it would have to shrink by 10% or
-        more.
+        For example, a 1 MiB request fits only three batches of 256 KiB, because it also
+        has headers. Four slightly smaller batches would fit. The size is returned
+        unchanged if it would have to shrink by 10% or more.
         """
         count = max(1, self._request_bytes // limit_bytes)
         share = (self._request_bytes - _HEADROOM_BYTES) // count
@@ -186,21 +186,23 @@ class Accumulator:
         return batch
 
     def acknowledge(self, place: TopicPartition, *, enforces_order: bool) -> None:
-        """Remove a partition's oldest batch in flight, which the broker has stored.
+        """Record that the broker has stored a partition's oldest in-flight batch.
 
-        ``enforces_order`` says that the broker checks sequence numbers, so that several
-        batches may now be in flight at once.
+        ``enforces_order`` says whether the broker rejects batches that are out of
+        sequence. If so, the partition may now have several batches in flight.
         """
         partition = self._partitions[place]
         _, until = partition.sent.pop(0)
         partition.known_until = until if enforces_order else -math.inf
 
     def requeue(self, failed: RecordBatch) -> list[RecordBatch]:
-        """Requeue a failed batch and those sent after it; return them in order.
+        """Queue a failed batch for resending, with its partition's later batches.
 
-        Their partition sends nothing until :meth:`unmute`. They are removed from their
-        requests, so that the responses are ignored: a later batch may be refused only
-        because the earlier one failed.
+        The broker may reject the later batches only because of this failure, so its
+        responses for those batches are ignored. The partition sends nothing until
+        :meth:`unmute` is called.
+
+        Returns the requeued batches, oldest first.
         """
         place = failed.place
         partition = self._waiting[place] = self._partitions[place]

@@ -67,17 +67,18 @@ class _Plan(NamedTuple):
 async def replay_unproven(run: RowPublisher) -> Progress:
     """Publish the rows that polling may have missed, and mark them as published.
 
-    Missed rows are of two kinds. Some lie in *gaps*, which are xid ranges that the
-    relay may never have seen. Others are *copies*, which were inserted with the
-    ``txid`` of an earlier row.
+    Polling can miss two kinds of row:
 
-    Rows in gaps are older than the relay's backlog, but copies may be newer. If there
-    may be such newer copies, the rows in gaps are published first, then the backlog,
-    and the copies last.
+    - rows in a *gap*, a range of xids that the relay may never have read;
+    - *copies*, which were inserted with an earlier transaction's ``txid``, as by
+      ``INSERT ... SELECT *``.
 
-    Compacted topics also need a separate pass for each kind. A row in a gap is omitted
-    if the topic has a record with the same key from after the gap. A single pass would
-    apply this rule to copies too, although a copy may be newer than that record.
+    A copy looks older than it is. It could overtake earlier events, or be left out of a
+    compacted topic as outdated. Where this is a risk, the replay works in steps:
+
+    1. Publish the rows in gaps.
+    2. Publish the relay's backlog, if it may be older than a copy.
+    3. Publish the copies.
     """
     async with lead(run.config, run.sink.positions) as lease:
         position, newest = await lease.next_position()
@@ -110,12 +111,11 @@ async def _publish(
     *,
     with_copies: bool = True,
 ) -> Progress:
-    """Publish the rows that polling may have missed, and store the new position.
+    """Run one pass of the replay: publish missed rows, and store the new position.
 
-    The rows are sought among the transactions that polling has already passed.
-
-    Polling never selects a row that was inserted with an earlier transaction's
-    ``txid``. ``with_copies`` says whether to publish such rows too.
+    Only transactions that polling has already moved past are searched. ``newest`` is
+    the relay's latest poll. With ``with_copies``, the pass includes rows that polling
+    missed because their ``txid`` was copied from an older row.
     """
     state = lease.state
     receipts = position.polling.receipts
@@ -148,12 +148,11 @@ async def _publish(
 async def _with_copies_credited(
     state: PollState, position: Position, newest: Poll
 ) -> Position:
-    """Return the position with an updated count of rows that have a copied ``txid``.
+    """Keep rows with a copied ``txid`` from causing a false alarm about deleted rows.
 
-    A row has a copied ``txid`` if it was inserted with an earlier transaction's id, as
-    by ``INSERT ... SELECT *``. Postgres's statistics count the insert, but no poll
-    reads the row. Unless such rows are counted separately, the relay reports them as
-    deleted before they were polled.
+    The relay detects deleted rows by comparing Postgres's count of inserts with the
+    number of rows polled. A row whose ``txid`` was copied from an older row is never
+    polled, so it would look deleted. Returns ``position`` with such rows accounted for.
     """
     if position.polling.tally is None:
         return position
@@ -168,15 +167,14 @@ async def _with_copies_credited(
 async def _with_gaps_receipted(
     state: PollState, position: Position, newest: Poll
 ) -> Position:
-    """Mark the rows in gaps as read, so that a two-pass replay sends them only once.
+    """Keep a replay's second pass from resending the rows of its first pass.
 
-    Gaps are xid ranges that the relay may have missed. The first pass publishes the
-    rows in gaps, and then removes the gaps from the position.
+    The first pass publishes the rows in gaps, the xid ranges that the relay may have
+    missed. The second pass publishes rows that have no receipt, a stored hash that
+    marks a row as read. This function therefore writes receipts for the rows in gaps.
 
-    The second pass looks for rows that were inserted with an earlier transaction's
-    ``txid``. It skips rows that have a receipt, the stored hash that marks a row as
-    read. So this function writes receipts for the rows in gaps. Writing them early is
-    safe: a row counts as possibly unpublished for as long as its gap exists.
+    It is safe to write the receipts before the first pass. If that pass fails, the gaps
+    remain, so the next replay still finds their rows.
 
     Returns the position, updated by :func:`_with_copies_credited`.
     """
@@ -228,16 +226,17 @@ async def _plan(state: PollState, position: Position, newest: Poll) -> _Plan:
 async def _passed(
     state: PollState, number: int, newest: Poll, *, with_copies: bool = True
 ) -> Unproven:
-    """Return a filter for the transactions that polling will not read again.
+    """Return a filter for the transactions that a replay searches for missed rows.
 
-    Polling numbers its events consecutively, and resumes at event ``number``. The
-    filter selects the transactions before that event. A replay searches these
-    transactions for missed rows.
+    The filter selects the transactions that polling has finished publishing. Polling
+    numbers its events consecutively, and ``number`` says how far it has published.
+    ``newest`` is the latest poll.
 
-    A later transaction may have rows in a partition that was attached after the
-    transaction was polled. The relay will never publish those rows, so the filter
-    selects that transaction too. The relay has yet to publish the transaction's other
-    rows, so the filter also lists the transaction in ``queued``.
+    An unfinished transaction is selected only if polling will miss some of its rows,
+    because their partition was attached after the poll. The filter lists these
+    transactions in its ``queued`` attribute.
+
+    ``with_copies`` includes rows whose ``txid`` was copied from an older row.
     """
     queued, omitted = set(newest.now.running), set[int]()
     async with statement_limit(state.connection, SCAN_LIMIT_S):
@@ -253,13 +252,14 @@ async def _passed(
 async def _left_to_relay(
     state: PollState, poll: Poll, done: int
 ) -> tuple[set[int], set[int]]:
-    """Return the ids of a poll's unfinished and of its partly missed transactions.
+    """Find the transactions of a poll that are not completely published.
 
-    The first ``done`` events of the poll are published. A transaction is unfinished if
-    it has events beyond that point.
+    ``done`` is how many of the poll's events are published. Returns two sets of xids,
+    which may overlap:
 
-    A transaction is partly missed if it has rows in a partition that was attached after
-    the poll. A transaction can be in both sets.
+    1. the transactions with events that the relay has yet to publish;
+    2. the transactions with rows that the poll missed, because their partition was
+       attached later.
     """
     connection, whole = state.connection, state.outbox.of(poll)
     if not whole:

@@ -46,14 +46,16 @@ SELECT count(*) >= %(limit)s
 async def skip_undecodable(
     target: Target, config: SourceConfig, *, is_publication_new: bool
 ) -> list[str]:
-    """Advance an unused slot past the changes that predate the relay's publication.
+    """Make a slot usable that was created before the relay's publication.
 
-    pgoutput cannot decode changes from before the publication was created. Returns
-    lines that say what was done.
+    pgoutput cannot decode changes that predate the publication, so the slot is advanced
+    past those changes. An active slot is left alone. Returns messages for the user.
 
-    Raises RequirementMissing if the slot needs advancing, but advancing could lose
-    data. The slot may hold changes for the consumer of another publication. Or, if the
-    relay's publication is not new, the slot may already hold events for the relay.
+    Raises RequirementMissing if advancing the slot could lose data:
+
+    - The slot may hold changes for the consumer of another publication.
+    - Unless the publication was just created (``is_publication_new``), the slot may
+      already hold events for this relay.
     """
     async with await connect(target) as connection:
         slot = await get_slot(connection, config.slot)

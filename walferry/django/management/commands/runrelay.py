@@ -54,11 +54,14 @@ class Command(BaseCommand):
         sys.exit(code)
 
     def export_settings(self, options: dict[str, Any], *, waits: bool = False) -> bool:
-        """Derive ``CDC_`` environment variables from the Django and Celery settings.
+        """Set ``CDC_`` environment variables from the Django and Celery settings.
 
-        Values that the user has configured are kept. Returns whether the relay has been
-        set up before. With ``waits``, it waits up to ``CDC_STARTUP_TIMEOUT_S`` for
-        servers that are down.
+        Values that the user has configured are kept. ``options`` holds the command-line
+        options.
+
+        Returns whether the relay has been set up before, which requires contacting its
+        servers. If ``waits`` is true, servers that are down get
+        ``CDC_STARTUP_TIMEOUT_S`` to come up.
         """
         from cdc.cli import main  # noqa: F401 - exits if the relay is not installed
         from cdc.embedded.first_start import existing_source, wait_for_servers
