@@ -41,7 +41,10 @@ MEANINGS: Final[Mapping[Verdict, str]] = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Finding:
-    """One faulty event; ``records`` has the partition and offset of its records."""
+    """Describes an event that failed the audit, such as a missing or duplicated one.
+
+    ``records`` gives the partition and offset of each copy of the event in the sink.
+    """
 
     kind: Verdict
     id: str
@@ -59,15 +62,16 @@ class Report:
 
     Attributes:
         scope: a description of the rows that were audited.
-        tolerated: the faults that the relay's delivery guarantee permits, and why.
+        tolerated: the kinds of fault that do not fail the audit, each with the reason.
+            An example is a duplicate under at-least-once delivery.
         blind_spots: the reasons why the audit may have overlooked a lost event.
-        in_doubt: the number of rows that have no record in the sink and an unknown age.
-            Their events may be lost, or just too old to still be in the sink.
-        losses: the event losses that the relay itself has recorded. Their rows may no
-            longer be in the outbox.
-        replay: the commands that publish exactly the missing events.
+        in_doubt: the number of rows of unknown age whose events are not in the sink.
+            The events may have been lost, or may simply have expired from the sink.
+        losses: warnings about events that the relay already knows it may have lost. The
+            audit alone might not find these, because their rows may be deleted.
+        replay: the commands that the user can run to publish the missing events.
         replayed_copies: the number of verified rows that have an extra record in the
-            sink, from a replay or resnapshot.
+            sink, because a replay or recovery published them again.
 
     """
 

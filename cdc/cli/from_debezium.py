@@ -35,6 +35,18 @@ def import_connector(
     """Translate a Debezium connector's configuration file into walferry settings.
 
     Also prints how each of the connector's options is handled.
+
+    Args:
+        file: the connector's configuration file.
+        worker: the Kafka Connect worker's configuration file, if available.
+        given: the user's walferry settings. They override the connector's options when
+            connecting to the database to read column types.
+        converters: the names of the worker's ``key`` and ``value`` converters; None
+            where unknown.
+        plain_headers: accept plain-text headers where Debezium writes them as JSON.
+        may_ask: whether to prompt the user for an unknown converter.
+        err: whether to print to stderr instead of stdout.
+
     """
     from cdc.setup.debezium import ConverterUnknown, Unsupported, translate
     from slots.settings_files import BadSettingsFile, read_text

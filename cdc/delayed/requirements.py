@@ -23,10 +23,13 @@ ENABLE: Final = "set CDC_OUTBOX__DELAYED=true, and restart the relay"
 def unmet_requirements(
     tables: Sequence[DelayedTable], config: SourceConfig
 ) -> Iterator[CheckResult]:
-    """Yield the table, column and privilege problems that affect delayed events.
+    """Yield the setup problems that would keep delayed events from being published.
 
-    If ``CDC_OUTBOX__DELAYED`` is off, the relay only counts these events, so only an
-    unreadable table is reported.
+    A delayed event waits in a separate table until the relay moves it to the outbox.
+    That table must exist, match the outbox's columns, and be accessible to the relay.
+
+    If ``CDC_OUTBOX__DELAYED`` is off, the relay merely counts the waiting events, so
+    only read access is checked.
     """
     for table in tables:
         if config.moves_delayed:
@@ -47,7 +50,8 @@ def unmet_requirements(
 def grants(outbox: TableName, role: str, sequences: Sequence[str] = ()) -> list[str]:
     """Return the GRANTs that let a role move delayed events into an outbox.
 
-    The names in ``sequences`` must already be quoted for SQL.
+    ``sequences`` names the sequences that an INSERT into the outbox uses. The names
+    must already be quoted for SQL.
     """
     privileges = "SELECT", "DELETE", "UPDATE (due_error)"
     return [

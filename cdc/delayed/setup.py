@@ -50,7 +50,10 @@ async def create_delayed_tables(
 ) -> list[str]:
     """Create the missing tables for delayed events, if ``CDC_OUTBOX__DELAYED`` is on.
 
-    Returns a message for each table that was created.
+    Returns a line of output for each table that was created.
+
+    ``approved`` is the plan that the user has confirmed, if any. Raises
+    RequirementMissing if a statement outside that plan would have to run.
     """
     if not config.source.moves_delayed:
         return []

@@ -152,7 +152,7 @@ def configuration(settings: Mapping[str, str], *, has_plugin_allowance: bool) ->
 
 
 def access_rules(lines: Sequence[str]) -> str:
-    """Return the text of pg_hba.conf: these lines, then trust for the rest."""
+    """Return a pg_hba.conf with ``lines`` first, then ``trust`` for local clients."""
     trust = (
         "local all all trust",
         "local replication all trust",

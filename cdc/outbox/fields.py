@@ -49,7 +49,10 @@ class Field(NamedTuple):
     convert: Callable[[bytes | None], Any] | None = None
 
     def read(self, values: Sequence[Value]) -> Any:
-        """Return the value; raise MappingError if it is invalid."""
+        """Extract this field from a row's column values, and convert it.
+
+        Raises MappingError if the column's value is invalid.
+        """
         at, is_hex, convert = self
         value = None if at < 0 else sent(values[at])
         if is_hex and value is not None:
@@ -58,7 +61,11 @@ class Field(NamedTuple):
 
 
 class Fields(NamedTuple):
-    """How to read each part of an event, in the order of ``enum role`` in _event.h."""
+    """Describes how to read an event's id, key, payload and so on from an outbox row.
+
+    The C extension accesses these fields by index, so their order must match
+    ``enum role`` in _event.h.
+    """
 
     id: Field
     key: Field
@@ -77,10 +84,10 @@ class HeaderTemplate(NamedTuple):
     parts: tuple[bytes | Field, ...]
 
     def render(self, values: Sequence[Value]) -> bytes | None:
-        """Fill the header's template with a row's values.
+        """Return the header's value for a row, by filling in the template.
 
-        A NULL value counts as empty text, unless its column is the whole template.
-        The result is then None.
+        If the template is just one column and that column is NULL, the result is None.
+        In any other template, a NULL becomes empty text.
         """
         texts: list[bytes | None] = [
             part if isinstance(part, bytes) else part.read(values)
@@ -90,7 +97,12 @@ class HeaderTemplate(NamedTuple):
 
 
 class Binder:
-    """Finds a mapping's columns in one table; raises ColumnMissing if one is absent."""
+    """Builds the readers that extract an event's parts from the rows of one table.
+
+    ``mapping`` names the columns that hold the event's id, key, payload and so on. This
+    class resolves those names to column indexes. Its methods raise ColumnMissing if the
+    table lacks a required column.
+    """
 
     def __init__(
         self, mapping: ColumnMapping, columns: Sequence[Column], table: TableName

@@ -32,19 +32,21 @@ if TYPE_CHECKING:
 
 
 class PartitionEvidence(NamedTuple):
-    """What one snapshot shows about the transactions that added partitions.
+    """Catalog data that tells attached partitions from newly created ones.
 
-    A partition is either created empty or attached. An attached table may already have
-    rows that the relay never saw. The command ids in Postgres's catalog rows help to
-    tell the two cases apart.
+    The difference matters because an attached table may already have rows that the
+    relay never streamed. The evidence is the ``cmin`` system column of the partition's
+    catalog rows.
 
     Attributes:
-        xmax: the snapshot's xmax. No transaction with this or a higher xid had ended.
-        at_ms: when the snapshot was taken, in Unix milliseconds.
-        restarted_us: when the server last started or lost its statistics.
+        xmax: no transaction with this or a higher xid had ended when the catalog was
+            read.
+        at_ms: when the catalog was read, in Unix milliseconds.
+        restarted_us: when Postgres last started or reset its statistics, in Unix
+            microseconds. Either may indicate a crash, which ``cmin`` does not survive.
         attached_by: the transactions that have attached an existing table.
-        overwritten: the transactions whose command ids may have been overwritten in the
-            catalog. They may have either created or attached their partitions.
+        overwritten: the transactions whose ``cmin`` values may have been overwritten.
+            It is unknown whether they created or attached their partitions.
         empty: the transactions in ``overwritten`` whose partitions are all known to be
             empty.
 
@@ -59,11 +61,16 @@ class PartitionEvidence(NamedTuple):
 
 
 class PartitionTrees(NamedTuple):
-    """The partitioned outbox tables, as one snapshot sees them.
+    """Lists the transactions that added partitions to the outbox tables.
+
+    The relay reads this from the Postgres catalog to notice newly attached partitions,
+    whose existing rows it has never streamed.
 
     Attributes:
-        xmin: every transaction below this one had ended.
-        added_by: for each table's oid, the transactions that added its partitions.
+        xmin: all transactions below this xid had ended when the catalog was read.
+        added_by: maps each partitioned table's oid to the xids that created or attached
+            its partitions.
+        evidence: tells which of those transactions ran ATTACH PARTITION.
 
     """
 
@@ -73,12 +80,17 @@ class PartitionTrees(NamedTuple):
 
 
 class Lineage(NamedTuple):
-    """How a partition came to be part of its table.
+    """Describes how a partition was added to an outbox table.
+
+    The relay uses this to work out which of the partition's rows predate an ATTACH
+    PARTITION, and so were never streamed.
 
     Attributes:
-        added_by: the transactions that added the partition and its ancestors.
-        is_changed: the statistics or the catalog show that the partition's rows were
-            updated or rewritten, which gives them new xids.
+        added_by: the xids of the transactions that created or attached the partition
+            and its parent partitions.
+        is_changed: whether Postgres shows that the partition's rows were updated or
+            rewritten. Either change gives old rows new xids.
+        evidence: tells which of the transactions in ``added_by`` ran ATTACH PARTITION.
 
     """
 
@@ -157,11 +169,11 @@ def gap_of_addition(position: Position, xid: int, lineage: Lineage) -> Gap:
 def _attachment(
     position: Position, xid: int, evidence: PartitionEvidence
 ) -> Attachment | None:
-    """Return upper bounds on the xid and time of an attached partition's old rows.
+    """Decide whether transaction ``xid`` may have attached a table as a partition.
 
-    These are the rows that the table already had when transaction ``xid`` ran ATTACH
-    PARTITION. Returns None if that transaction is taken to have created new partitions
-    instead.
+    If so, the table's existing rows may be unpublished. The result identifies those
+    rows by upper bounds on their xids and timestamps. Returns None if the transaction
+    appears to have only created new partitions.
     """
     coverage = position.coverage
     if recorded := coverage.attachments_by_xid.get(xid):
@@ -184,10 +196,11 @@ def _attachment(
 
 
 def _restarted_before(position: Position, evidence: PartitionEvidence) -> int:
-    """Return an xid that was still unassigned at the server's last restart.
+    """Return the lowest xid known to be assigned after Postgres last restarted.
 
-    Transactions with this xid or a higher one began after that restart. Returns 0 if
-    the relay has seen no restart.
+    Older transactions may predate a Postgres crash, which erases the signs that tell an
+    attached partition from a newly created one. Returns 0 if the relay has never seen
+    Postgres restart.
     """
     check = position.coverage.partition_check
     if check is None:

@@ -39,14 +39,15 @@ _MAX_TOTAL_GAPS: Final = 3000
 
 
 class LeftOut(NamedTuple):
-    """Upper bounds on the xid and the time of a table's possibly unpublished rows.
+    """Identifies the old rows of an outbox table that may never have been published.
 
-    Examples are the rows from before ``cdc init``, and those that a resnapshot with
-    ``--since`` did not read.
+    For example, the relay does not stream rows that were written before ``cdc init``.
+    Pruning must keep such rows.
 
     Attributes:
-        end: an exclusive upper bound on the rows' xids; 0 if there are no such rows.
-        latest: the newest row's timestamp; None if the table has no time column.
+        end: all these rows have an xid below this value. It is 0 if no such rows exist.
+        latest: the timestamp of the newest such row; None if the table has no time
+            column.
 
     """
 
@@ -77,14 +78,13 @@ def gaps_of(
 
 
 def with_infinite_horizon(position: Position) -> Position:
-    """Return a copy of the position that counts every transaction as already read.
+    """Return a copy of the position for finding missed rows, however new they are.
 
-    A position stores the xid below which the relay has read everything. This xid is
-    called the horizon, and rows from the horizon on count as pending.
+    The search for rows that polling has missed normally stops at the horizon, the xid
+    below which the relay has read every transaction. The copy removes that limit.
 
-    With an infinite horizon, no row counts as pending. Even a new row counts as
-    possibly missed if it lacks the required proof that polling has read it. The caller
-    must therefore exclude the rows that polling has yet to read.
+    Rows that are merely waiting for the next poll may then look missed too, so the
+    caller must exclude them.
     """
     return position.with_coverage(horizon=NO_END)
 
@@ -106,10 +106,14 @@ def with_gaps(position: Position, gaps: Mapping[int, Iterable[Gap]]) -> Position
 
 
 def uncovered_tables(position: Position, tables: Iterable[int]) -> list[int]:
-    """Return the oids of the tables whose new rows would not count as published.
+    """Return the oids in ``tables`` that the position does not track as published.
 
-    A table is returned if the position does not list it. A table is also returned if
-    the position marks all its rows from some xid on as possibly unpublished.
+    Even a newly inserted row of such a table would count as possibly missed. There are
+    two causes:
+
+    * The table is not yet listed in the position.
+    * The table has a range of possibly missed xids with no upper bound, for example
+      because part of the stream was just skipped.
     """
     return [
         table
@@ -126,20 +130,19 @@ def covering(
     next_xid: int,
     latest: Mapping[int, Latest] = NO_LATEST_TIMES,
 ) -> Position:
-    """Return a position that says that the relay publishes ``tables`` from now on.
+    """Return a copy of the position with ``tables`` as its list of published tables.
 
-    All other tables are removed from the position, because their new rows will not be
-    published.
+    The existing rows of a newly listed table are marked as possibly unpublished, unless
+    the table is in ``whole``.
 
     Args:
         position: the stored position.
         tables: the oids of all tables that the relay publishes.
-        whole: the tables in which no row can be missed, because the stream or a
-            snapshot publishes every row. An example is a table that was still empty
-            after the slot was created and the table was added to the publication.
+        whole: the oids of the tables whose rows are all certain to be published. An
+            example is a table that was still empty after the slot and the publication
+            were set up.
         next_xid: the server's next unassigned xid when the tables were examined.
-        latest: the timestamp of the newest existing row, for each table that the relay
-            starts to publish.
+        latest: maps the oid of each newly listed table to its newest row's timestamp.
 
     """
     left_out = {
@@ -157,21 +160,20 @@ def with_gaps_published(
     xmin: int,
     next_xid: int,
 ) -> Position:
-    """Return the position to store after the possibly missed rows were published.
+    """Return a copy of the position that counts previously missed rows as published.
 
-    The position lists possibly missed rows as xid ranges, called gaps. The caller has
-    read those rows from a snapshot and published them, so the gaps are removed.
+    The position lists possibly missed rows as xid ranges, called gaps. Call this
+    function after reading those rows from a snapshot and publishing them.
 
     Args:
         position: the stored position, which already lists ``tables``.
-        tables: the tables that were read.
-        written: the tables that open transactions were writing to when the snapshot was
-            taken. The snapshot cannot see the uncommitted rows. The stream also lacks
-            any row that was written before the relay began to publish the table. These
-            tables therefore keep their gaps from ``xmin`` on.
-        xmin: the oldest transaction that was open before the caller determined the
-            gaps. Transactions from ``xmin`` on may attach partitions whose rows the
-            caller has not read.
+        tables: the oids of the tables that were read. Their gaps are removed.
+        written: the tables that had uncommitted writes when the snapshot was taken.
+            Those writes may be in neither the snapshot nor the stream, so these tables
+            keep their gaps from ``xmin`` on.
+        xmin: the oldest xid that was still open just before the caller looked up the
+            gaps. If this or a later transaction attaches a partition, the partition's
+            existing rows do not count as published.
         next_xid: the snapshot's xmax.
 
     """
@@ -207,13 +209,13 @@ def interrupted(position: Position) -> Position:
 def unproven_between(position: Position, first: int, last: int) -> Position:
     """Mark the rows of transactions ``first`` to ``last`` as possibly unpublished.
 
-    Returns the position with an xid range added to every table. The range must extend
-    beyond ``last``, because a row written in a savepoint has a higher xid than its
-    transaction.
+    Returns a copy of the position in which every table has one more range of possibly
+    unpublished xids.
 
-    The position holds some recent server snapshots. The range ends at the xmax of the
-    first snapshot whose xmin is above ``last``. If there is no such snapshot yet, the
-    range has no upper bound.
+    A row written in a savepoint has a higher xid than its transaction, so the range
+    cannot end at ``last``. It ends at the xmax of the first stored Postgres snapshot in
+    which all these transactions had ended. Without such a snapshot, the range has no
+    upper bound.
     """
     ended = next(
         (sample for sample in position.coverage.samples if sample.xmin > last), None
@@ -289,11 +291,13 @@ def _at(time_ms: int) -> Latest:
 def _covered(
     position: Position, left_out: Mapping[int, LeftOut], next_xid: int
 ) -> tuple[Covered, ...]:
-    """Return the xid ranges that may still hold unpublished rows, for each table.
+    """Return each table's ranges of possibly unpublished xids, cut off at a limit.
 
-    ``left_out`` gives an xid for each table. The caller knows that the rows from that
-    xid on are published, or will be streamed. The position's ranges are therefore cut
-    off at that xid.
+    ``left_out`` maps each table's oid to its limit. The caller guarantees that rows
+    from that xid on are published or will be streamed. For example, a limit of 150
+    shortens the range 100-200 to 100-150.
+
+    ``next_xid`` is the server's next unassigned xid.
     """
     found = []
     for table, (end, latest) in left_out.items():

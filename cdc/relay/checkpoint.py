@@ -42,16 +42,19 @@ _IDLE_FACTOR: Final = 5
 
 
 class Checkpointer:
-    """Stores the acknowledged position, then confirms it to the slot.
+    """Saves the relay's progress as the sink acknowledges events.
 
-    Writes run one at a time, at the interval that the store specifies.
+    Each checkpoint is first written to the position store. Only then is its LSN
+    confirmed to the replication slot. Writes run one at a time, at the interval that
+    the store specifies.
 
     Args:
         store: the position store, which must already be open.
-        position: the last stored position. It must carry this leader's fencing token
-            (the term).
-        source: confirms stored positions to the slot.
-        runtime: counts acknowledged events, and holds the confirmed position.
+        position: the last stored checkpoint. Its ``term`` must be this leader's fencing
+            token.
+        source: the event source through which LSNs are confirmed to the slot.
+        runtime: the relay's status and metrics, which this class updates with the
+            acknowledged events and the confirmed LSN.
 
     """
 
@@ -79,14 +82,15 @@ class Checkpointer:
 
     @property
     def is_up_to_date(self) -> bool:
-        """Whether everything that is acknowledged is known to be stored."""
+        """Whether the stored checkpoint has reached the last acknowledged LSN."""
         return self._target <= self._stored.end_lsn
 
     @property
     def position(self) -> Position:
-        """The last stored position, plus any Postgres snapshots added since then.
+        """The relay's last stored checkpoint, with some updates not yet written.
 
-        See :meth:`add_sample`.
+        The updates come from :meth:`add_sample` and :meth:`note_partitions`. They do
+        not change the checkpoint's LSN.
         """
         return self._stored
 
@@ -130,13 +134,14 @@ class Checkpointer:
     def add_sample(
         self, sample: TransactionSample, fingerprint: Mapping[str, str]
     ) -> None:
-        """Include a server snapshot and the publication's state in the next checkpoint.
+        """Include a Postgres snapshot and the publication in the next checkpoint.
 
-        ``sample`` is a Postgres snapshot, which shows which transactions have ended.
-        ``fingerprint`` describes the publication.
+        The relay uses the snapshot, ``sample``, to work out which xids are published.
+        ``fingerprint`` summarizes the publication's definition, so that later changes
+        can be detected.
 
-        This call normally causes no extra checkpoint. The exception is a snapshot which
-        proves that all transactions up to the last event's xid are published.
+        An extra checkpoint is written only if the snapshot allows the most recent event
+        to be marked as published.
         """
         self._stored = sampled(self._stored, sample).with_identity(
             fingerprint=fingerprint
@@ -149,16 +154,16 @@ class Checkpointer:
         self._stored = with_attachments(self._stored, trees)
 
     def schedule_proof(self) -> None:
-        """Request an immediate checkpoint, to record that a new server is verified.
+        """Request an immediate checkpoint after the relay has verified a new server.
 
-        Call this once the stream has shown that the server's WAL continues from the
-        stored position. The result must be stored promptly, because the check may be
-        impossible to repeat if the slot is lost.
+        After a failover, the relay checks that the new server's WAL continues from the
+        stored position. Call this method when that check passes. The result must be
+        stored promptly, because the check may be impossible to repeat if the slot is
+        lost.
 
-        This also schedules a second checkpoint, which stores which of the new server's
-        xids are published. That information comes from the relay's latest Postgres
-        snapshot, so the second checkpoint waits until the snapshot's LSN is
-        acknowledged.
+        A second checkpoint follows, to store which of the new server's xids are
+        published. It is written once the sink has caught up with the LSN of the relay's
+        latest Postgres snapshot.
         """
         samples = self._stored.coverage.samples
         self._sampled_at = samples[-1].lsn if samples else 0
@@ -166,10 +171,10 @@ class Checkpointer:
         self._changed.set()
 
     def close(self) -> None:
-        """Make :meth:`run` return after the current write.
+        """Make :meth:`run` return once any checkpoint being written is stored.
 
-        Cancelling it would close the store's connection, and the final write would have
-        to reconnect.
+        Prefer this to cancelling :meth:`run`. Cancelling would close the connection to
+        the position store, which :meth:`finish` still needs.
         """
         self._is_closed = True
         self._changed.set()
@@ -197,10 +202,10 @@ class Checkpointer:
             await self._write()
 
     def _pace(self) -> WriteInterval:
-        """Return the intervals between checkpoints.
+        """Return how long to wait between checkpoints, both when busy and when idle.
 
-        A checkpoint lists every outbox table. With many tables it is large, and so is
-        written less often.
+        The position store sets these intervals. They are lengthened if there are many
+        outbox tables, because each table makes the checkpoint larger.
         """
         pace = self._store.pace
         least_s = len(self._stored.identity.tables) // _TABLES_PER_STEP * _STEP_S
@@ -229,24 +234,25 @@ class Checkpointer:
         return self._written_at + pause_s - time.monotonic()
 
     def _may_rewrite(self) -> bool:
-        """Return whether the stored position may be rewritten as a heartbeat.
+        """Return whether the unchanged checkpoint may be stored again as a heartbeat.
 
-        That is safe once the stream has confirmed the stored LSN. Until then the
-        server's WAL history is unverified, and a write would mark it as verified.
+        Storing a checkpoint declares that it is valid for the connected server. After a
+        restore or failover, that may be false. Heartbeats therefore wait until the
+        stream has reached the checkpoint's LSN and confirmed it to the slot.
         """
         return self._source.confirmed >= self._stored.end_lsn
 
     def _completes_horizon(self) -> bool:
         """Return whether an extra checkpoint would mark the last event as published.
 
-        A checkpoint includes a horizon: the xid below which every transaction is
-        published. `cdc audit` and pruning rely on the horizon. The horizon lags behind
-        the events, so an idle database needs an extra checkpoint to cover its last
+        Each checkpoint stores an xid below which all transactions are published.
+        Pruning and ``cdc audit`` rely on that xid. The xid lags behind the events, so
+        when the outbox goes idle, one more checkpoint is needed to include the last
         event.
 
-        An open transaction holds the horizon back, so the audit also computes a variant
-        that ignores open transactions. Returns True if the checkpoint would move the
-        horizon or that variant past the last event's xid.
+        An older transaction that is still open holds the xid back. But the audit can
+        disregard open transactions, so the result is also True if only the audit would
+        benefit.
         """
         last, stored = self._last_transaction, self._stored
         if last is None:

@@ -44,11 +44,12 @@ def naming(factory: str, outbox: OutboxNaming) -> Naming:
 
 
 class SinkObject(str):
-    """A string that wraps a sink instance, so that it can be the ``CDC_SINK`` setting.
+    """Lets an application pass a sink instance as the string setting ``CDC_SINK``.
 
-    Calling it returns the sink, as a factory would. Its text is ``module:Class``, so
-    that an application that embeds the relay, and a ``cdc`` command that is given that
-    text, agree on the destination.
+    Calling this object returns the sink instance, as a sink factory would.
+
+    The string's value is the sink's ``module:Class``. A ``cdc`` command that is run
+    with that value in ``CDC_SINK`` therefore names the same sink as the application.
     """
 
     __slots__ = ("_sink", "naming_rule")
@@ -110,10 +111,10 @@ class _Forwarded:
 
 
 def _is_method_hook(sink: object, name: str) -> bool:
-    """Return whether a custom sink's ``name`` implements that method of ``Sink``.
+    """Return whether a custom sink implements the ``Sink`` method called ``name``.
 
-    False if it is missing, or is an unrelated method that happens to have the same
-    name.
+    A sink that does not subclass ``Sink`` may have an unrelated method called ``make``
+    or ``has``. For these two names, the signature must therefore match too.
     """
     default = getattr(Sink, name)
     if not (callable(default) and callable(method := getattr(sink, name, None))):
@@ -129,15 +130,16 @@ def _is_method_hook(sink: object, name: str) -> bool:
 
 
 class OwnSink(Sink):
-    """Adapts a user's sink, which need not be a subclass of :class:`Sink`.
+    """Loads a user's custom sink, and adapts it to the :class:`Sink` interface.
 
-    Raises SettingsError when the factory fails or does not return a sink.
+    The custom sink need not subclass :class:`Sink`. Raises SettingsError if the sink's
+    factory fails or does not return a sink.
 
     Args:
-        name: ``module:factory``.
-        source: the database for positions and parked events, unless the sink stores
-            them itself.
-        schemas: the schemas of the outbox tables.
+        name: the import path of the sink's factory, as ``module:factory``.
+        source: the outbox database. The relay keeps its checkpoints and parked events
+            in tables there, unless the custom sink provides its own stores.
+        schemas: the schemas in which to look for those tables, after ``public``.
 
     """
 
@@ -209,7 +211,12 @@ for _name in _FORWARDED:
 
 
 def _completed(part: Any, protocol: type) -> Any:
-    """Add the protocol's default methods to a user's store or reader."""
+    """Fill in the methods that a custom sink's helper object does not implement.
+
+    ``part`` is the helper, such as a position store, and ``protocol`` is its interface.
+    If methods are missing, the result is a wrapper that falls back to the defaults in
+    ``protocol``. None is returned unchanged.
+    """
     methods = [name for name in vars(protocol) if not name.startswith("_")]
     if part is None or all(hasattr(part, name) for name in methods):
         return part

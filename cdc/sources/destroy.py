@@ -50,7 +50,8 @@ def refuse_obstacles(teardown: Teardown) -> None:
 class Destroy:
     """Finds and removes the resources of one relay, for ``cdc destroy``.
 
-    These are its slot, its publication, its log of polls and its stored state.
+    The resources are the replication slot, the publication, the relay's rows in the
+    ``walferry_poll`` table, its parked events and its checkpoint.
     """
 
     def __init__(self, settings: Settings) -> None:

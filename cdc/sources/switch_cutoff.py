@@ -19,12 +19,13 @@ if TYPE_CHECKING:
 
 
 class CutoffFilter(UntilFilter):
-    """Ends a slot's stream at a cutoff LSN, and tracks where polling must take over.
+    """Ends the replication stream when a relay switches from a slot to polling.
 
-    ``cut`` holds a Postgres snapshot, and the cutoff LSN that was read just after it. A
-    transaction that commits between those two moments is streamed, although the
-    snapshot does not show it. It is added to the snapshot, so that polling does not
-    publish it again.
+    The stream publishes the transactions that committed before a cutoff LSN. The filter
+    keeps track of those transactions, so that polling does not publish them again.
+
+    ``cut`` holds the cutoff LSN, and a Postgres snapshot taken just before that LSN was
+    read.
     """
 
     def __init__(
@@ -46,11 +47,11 @@ class CutoffFilter(UntilFilter):
         return Visibility.parse(self._cut.snapshot).including(self._unseen)
 
     def begin(self, transaction: Begin) -> None:
-        """Note a streamed transaction, so that polling does not publish it again.
+        """Handle a BEGIN message, and make sure that polling will skip the transaction.
 
-        Polling will continue from a snapshot that was taken just before the cutoff LSN
-        was read. A transaction that committed between those two moments is streamed,
-        but is missing from the snapshot. Only such transactions are noted.
+        After the switch to polling, the relay skips every transaction that is visible
+        in :attr:`published`. If this transaction committed before the cutoff LSN, it is
+        added to that snapshot.
         """
         super().begin(transaction)
         if not self.is_reached and not self._cut.shows(transaction.xid):

@@ -135,7 +135,11 @@ class SinkContract:
     async def test_order_and_status_through_takeover_and_slot_loss(
         self, deployment: Deployment, destination: Destination
     ) -> None:
-        """Check order per key, and that leader and standby report their true state."""
+        """Check that each key's events stay in order when a standby relay takes over.
+
+        Also check the status that each relay reports, including after the replication
+        slot is dropped.
+        """
         outbox = _Outbox(deployment, destination)
         keys = [str(number) for number in range(50)]
         await outbox.commit(*keys)

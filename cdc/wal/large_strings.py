@@ -27,7 +27,11 @@ Larger chunks fragment the heap.
 
 
 def abridged(text: bytes) -> bytes:
-    """Replace each JSON string over 1 MiB by ``[start,end]``, its content's offsets."""
+    """Cut strings over 1 MiB out of a JSON text, so that parsing needs less memory.
+
+    Each such string is replaced with an array ``[start,end]``. The string's content can
+    later be read from ``text[start:end]``.
+    """
     if len(text) <= LARGE_BYTES:
         return text
     parts: list[bytes] = []

@@ -60,10 +60,14 @@ class HostList:
     async def newer_than(
         self, connection: Connection, options: Mapping[str, Any], limit_s: float
     ) -> Host | None:
-        """Return the host of a primary on a newer timeline than ``connection``'s.
+        """Return the new primary's host if a failover replaced the connected server.
 
-        None means that no such primary is known, so the caller can keep the connection.
-        Raises ServerUnavailable if one was seen earlier but is not available now.
+        The new primary is recognized by its higher timeline. Returns None if no new
+        primary is known, so that the caller can keep ``connection``. Raises
+        ServerUnavailable if a new primary was seen earlier but is now unavailable.
+
+        ``options`` holds the libpq parameters for connecting to the other hosts.
+        ``limit_s`` limits the wait for each host's answer.
         """
         here = self._host_of(connection)
         own = await _identify(connection, here, limit_s)

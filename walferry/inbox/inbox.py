@@ -38,18 +38,23 @@ Handler = Callable[[Any, Message], T]
 class Inbox:
     """Records which events a consumer has applied, so that it can skip duplicates.
 
-    Every method accepts a psycopg, psycopg2, asyncpg, SQLAlchemy or Django connection,
-    or a SQLAlchemy session; await the call if that is asynchronous. A message is the
-    object that the broker's client delivers, or the event's id as text.
+    The methods accept a psycopg, psycopg2, asyncpg, SQLAlchemy or Django connection, or
+    a SQLAlchemy session. With an asynchronous connection or session, await the call.
+
+    As ``message``, pass the object that the broker's client delivered, or just the
+    event's id as text.
 
     Args:
         consumer: the consumer's name. Instances with the same name share the work and
             apply each event once; each name tracks its events separately.
-        attempts: the number of failures after which a message is parked.
-        park_key: also park later messages with the key of a parked message.
-        id_of: returns a message's id, if its ``id`` header is missing or not unique.
-        key_of: returns a message's ordering key, if its key and its topic or routing
-            key do not identify its aggregate.
+        attempts: the number of failures after which a message is parked, which means
+            stored in a table for a later retry.
+        park_key: whether to preserve order by also parking all later messages that have
+            the same key as a parked message.
+        id_of: a function that returns a message's unique id. Pass one if the ``id``
+            header is missing or not unique.
+        key_of: a function that returns the key to use for ``park_key``. By default, the
+            message's own key is combined with its topic or routing key.
         schema: the schema of the inbox tables.
 
     """
@@ -220,17 +225,21 @@ class Inbox:
         *,
         skip_gap: bool = False,
     ) -> Any:
-        """Record an aggregate's next version and return True; False for an old one.
+        """Check that an event is its aggregate's next version, and store the version.
 
-        The producer must number an aggregate's events from 1 under its row lock. Call
-        this after :meth:`take`, in the same transaction.
+        Returns True if the event should be applied. Returns False if the consumer has
+        already reached or passed this version. Call this method after :meth:`take`, in
+        the same transaction.
+
+        The producer must number each aggregate's events 1, 2, 3 and so on, while it
+        holds a lock on the aggregate's row.
 
         Args:
-            connection: as for :meth:`take`.
+            connection: the connection that was passed to :meth:`take`.
             aggregate: the key that identifies the aggregate.
             version: the event's version.
-            skip_gap: accept the event even if earlier versions are missing. They count
-                as old if they arrive later.
+            skip_gap: accept the event even if earlier versions are missing. If a
+                missing version arrives later, this method returns False for it.
 
         Raises:
             VersionMissing: earlier versions are missing.
@@ -250,11 +259,14 @@ class Inbox:
     def failed(self, connection: Any, message: Any, error: object) -> bool: ...
 
     def failed(self, connection: Any, message: Any, error: object) -> Any:
-        """Record a failure; return True to acknowledge the message, False to retry it.
+        """Count a failed attempt at a message, and return whether to acknowledge it.
 
-        Call it after rolling back the failed transaction. It commits the failure count,
-        unless the caller has opened another transaction. Transient errors are not
-        counted.
+        True means that the message is now stored for a later retry, or was already
+        applied. False means that the caller should try the message again. Transient
+        errors are not counted.
+
+        Roll back the failed transaction first. This method commits the new count,
+        unless the caller has opened another transaction.
         """
         return run_committed(connection, self._failed(message, error))
 
@@ -269,8 +281,11 @@ class Inbox:
     def parked(self, connection: Any, limit: int = 1000) -> Any:
         """Return the messages that were set aside for a later retry, oldest first.
 
-        Pass each to :meth:`take` in its own transaction. If there are more than
-        ``limit``, the result holds the first messages of each key.
+        To retry a message, pass it to :meth:`take` in a transaction of its own.
+
+        At most ``limit`` messages are returned. With ``park_key``, every key's first
+        message is selected before any key's second message, so that one key cannot
+        crowd out the others.
         """
         steps = failures.list_parked(
             self._tables, self._consumer, limit, by_key=self._by_key

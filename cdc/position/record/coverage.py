@@ -13,9 +13,15 @@ from slots.lsn import Lsn
 
 
 class Savepoints(NamedTuple):
-    """The xids of the subtransactions (savepoints) of open transactions.
+    """Lists the subtransactions of the transactions that were open in a snapshot.
 
-    The list is complete only for xids less than ``below``.
+    A row written in a savepoint has the subtransaction's xid. This list lets the relay
+    recognize that such a row was still uncommitted.
+
+    Attributes:
+        below: subtransactions with this or a higher xid may be missing from ``xids``.
+        xids: the xids of the subtransactions.
+
     """
 
     below: int = 0
@@ -23,14 +29,20 @@ class Savepoints(NamedTuple):
 
 
 class TransactionSample(NamedTuple):
-    """The server's snapshot bounds, and its WAL insert position right afterwards.
+    """Pairs a Postgres snapshot with an LSN, to translate WAL progress into xids.
 
-    Every transaction below ``xmin`` ended before ``lsn``. No transaction at or above
-    ``xmax`` had ended at ``at_ms`` (Unix milliseconds).
+    Once the relay has read the WAL up to ``lsn``, it has read past every transaction
+    below ``xmin``.
 
-    ``running`` lists the open transactions between ``xmin`` and ``xmax`` in ascending
-    order, if they are known. ``running`` and ``savepoints`` are omitted when this tuple
-    is written to the position store.
+    Attributes:
+        xmin: all transactions below this xid had ended.
+        xmax: no transaction with this or a higher xid had ended.
+        lsn: the WAL insert position right after the snapshot was taken.
+        at_ms: when the snapshot was taken, in Unix milliseconds.
+        running: the xids of the open transactions in ascending order, if known. They
+            are kept in memory only.
+        savepoints: the subtransactions of the open transactions, also in memory only.
+
     """
 
     xmin: int
@@ -42,9 +54,16 @@ class TransactionSample(NamedTuple):
 
 
 class Running(NamedTuple):
-    """The oldest transactions that were open in one snapshot of the server.
+    """Lists the transactions that were still open in a Postgres snapshot.
 
-    ``lsn`` is the server's WAL position right after the snapshot was taken.
+    With this list, newer transactions can be recognized as published while a long
+    transaction stays open.
+
+    Attributes:
+        lsn: the server's WAL position right after the snapshot was taken.
+        xids: the open transactions. If there were many, only the oldest are listed.
+        savepoints: the subtransactions of the open transactions.
+
     """
 
     lsn: Lsn
@@ -53,13 +72,16 @@ class Running(NamedTuple):
 
 
 class Latest(NamedTuple):
-    """The newest timestamp among a range of rows that may be unpublished.
+    """An upper bound on the timestamps of rows that may be unpublished.
 
-    ``time`` is in UTC, as Postgres prints it. ``column`` names the column from which
-    the timestamp was read.
+    An UPDATE changes a row's xid, so the relay also recognizes such rows by their age.
 
-    An empty ``column`` means that the timestamp may have been read from a clock. Such a
-    timestamp must be converted before it is compared with a column of local times.
+    Attributes:
+        column: the outbox column from which ``time`` was read. It is empty if ``time``
+            may come from a clock instead. A clock time needs a time zone conversion
+            before it is compared with a column of local times.
+        time: the timestamp in UTC, in Postgres's text format.
+
     """
 
     column: str
@@ -94,12 +116,13 @@ class Gap(NamedTuple):
 
 
 class Covered(NamedTuple):
-    """An outbox table that the relay publishes, and which rows it may have missed.
+    """Records which rows of one outbox table the relay may have missed.
 
     Attributes:
         table: the table's oid.
-        since: an xid. If a transaction with this or a higher xid attached a partition,
-            the partition may have brought rows that the relay never streamed.
+        since: the first xid for which ATTACH PARTITION is tracked. If this or a later
+            transaction attaches a partition, the partition's existing rows count as
+            possibly unpublished.
         gaps: the xid ranges whose rows may be unpublished, sorted and disjoint.
 
     """
@@ -125,10 +148,15 @@ class Attachment(NamedTuple):
 
 
 class PartitionCheck(NamedTuple):
-    """The relay's latest check for new partitions.
+    """Remembers which outbox partitions the relay has already examined.
+
+    A partition was either created empty, or attached with rows that were never
+    streamed. After a Postgres crash, the catalog no longer tells these cases apart. The
+    relay therefore stores how far its last check got, and watches for restarts.
 
     Attributes:
-        restarted_us: when the server had last started or lost its statistics.
+        restarted_us: when Postgres last started or reset its statistics, in Unix
+            microseconds. A change in this value is treated as a restart.
         restarted_before: transactions with this xid or a higher one began after that
             restart; 0 if the relay has seen no restart.
         xmin: the check saw every partition that was added by a transaction below this
@@ -145,9 +173,10 @@ class PartitionCheck(NamedTuple):
 
 
 class HistoryStart(NamedTuple):
-    """The point in the stream from which all events were read from this server.
+    """The ``cdc.position`` at which the current server's events begin.
 
-    Earlier events may have been read from another server, before a restore or failover.
+    Earlier events may have come from another Postgres server, before a restore or
+    failover. ``epoch`` and ``number`` are the first two parts of that ``cdc.position``.
     """
 
     epoch: int
@@ -155,11 +184,17 @@ class HistoryStart(NamedTuple):
 
 
 class PastResnapshot(NamedTuple):
-    """A finished recovery of missed events from the outbox table (a resnapshot).
+    """Remembers a resnapshot, so that a later replay does not overwrite its events.
 
-    The recovered events are newer than every row with an xid below ``follows``. If such
-    an old row is replayed later, it could overwrite a recovered event with the same key
-    in a compacted topic. The relay remembers the resnapshot to prevent this.
+    A resnapshot recovers missed events by reading the outbox table. If an older row
+    with the same key is replayed afterwards, a compacted topic would keep the stale
+    event.
+
+    Attributes:
+        run_id: the resnapshot's id.
+        epoch: the first part of ``cdc.position`` at the time of the resnapshot.
+        follows: rows with an xid below this value are older than the recovered events.
+
     """
 
     run_id: str
@@ -180,38 +215,43 @@ class SlotTakeover(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class Coverage:
-    """Which outbox rows are known to be published, so that they may be deleted.
+    """Tracks which outbox rows are known to be published, and so may be deleted.
 
-    The relay's progress is an LSN, but a row shows only the id (xid) of the transaction
-    that wrote it. So progress is kept here in xids. A row counts as published if its
-    table is in ``covered``, and its xid is below ``horizon`` and in none of the table's
-    *gaps*, the xid ranges that the relay may have missed. Parked and skipped events are
-    tracked separately. The other attributes serve to advance the horizon, or record
-    exceptions to this rule.
+    The relay measures its progress as an LSN, but a row shows only the id (xid) of the
+    transaction that wrote it. This class therefore expresses progress in xids.
+
+    In general, a row counts as published if all of these conditions hold:
+
+    * The row's table is listed in ``covered``.
+    * The row's xid is below ``horizon``.
+    * The row's xid is outside the ranges that ``covered`` lists as possibly missed.
+
+    Events that the relay parked for a retry or skipped are tracked elsewhere.
 
     Attributes:
-        horizon: a 64-bit xid. All events that the source delivered from older
-            transactions are acknowledged. None until a first value is known.
-        covered: the tables whose rows are published, with their gaps. Nothing is proven
-            about any other table.
+        horizon: a 64-bit xid, or None if not yet known. The sink has acknowledged every
+            event that the relay read from transactions below this xid.
+        covered: the tables that the relay publishes, each with the xid ranges that the
+            relay may have missed.
         attachments: the transactions that may have attached a partition to a table in
             ``covered``. The rows that such a partition already had were never streamed.
             Transactions before the table's ``Covered.since`` are not listed. The value
             is None if the relay has never recorded attachments.
         partition_check: the relay's latest check for newly attached partitions.
-        samples: recent snapshots of the server, each with the LSN at that time, newest
-            last. Once that LSN is acknowledged, the snapshot's xmin becomes the
-            horizon.
+        samples: recent Postgres snapshots, newest last, each with the server's LSN at
+            the time. Once that LSN is acknowledged, ``horizon`` advances to the
+            snapshot's xmin.
         running: the transactions that were open in the newest snapshot whose LSN is
             acknowledged; None if no transaction was open.
-        additions_at_ms: the timestamp of the last list of new tables that the relay has
-            merged into ``covered``. ``cdc init`` stores such lists separately, because
-            it is not allowed to write the relay's position.
-        switch_epochs: the latest epochs whose xids can be compared with each other. The
-            epoch is the first part of ``cdc.position``. ``cdc switch`` starts a new
-            epoch, but unlike a restore, it leaves the earlier xids valid.
-        history_at_switch: the first event known to come from this server, as of the
-            last ``cdc switch``; see ``Position.history_start``.
+        additions_at_ms: tells which newly added tables are already in ``covered``.
+            ``cdc init`` may not write the checkpoint, so it stores new tables in a
+            separate, timestamped list. This is the timestamp of the last list that the
+            relay merged.
+        switch_epochs: the epochs before and after the latest ``cdc switch``. The epoch
+            is the counter that begins each ``cdc.position``. A switch stays on the same
+            server, so xids from all these epochs can be compared.
+        history_at_switch: the ``cdc.position`` at which the current server's events
+            begin, as saved by the last ``cdc switch``.
         resnapshots: the latest recoveries from the outbox table that left out some
             skipped or possibly unpublished rows. A later replay of those rows must not
             overwrite the newer events that the recovery published.

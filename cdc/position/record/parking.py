@@ -5,13 +5,15 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ParkingState:
-    """A summary of the parked events, used to detect that their store was lost.
+    """Lets the relay notice that its store of undeliverable events has been lost.
 
-    The summary is saved with the relay's position, and describes that moment.
+    The parking store lists the events that were parked for a later retry, or skipped.
+    Each checkpoint includes this summary of what the store held at the time.
 
     Attributes:
-        has_parked: whether any event was parked.
-        held_event: the ``cdc.position`` of one of the parked or skipped events.
+        has_parked: whether the store held any parked event.
+        held_event: the ``cdc.position`` of one event in the store. If the store later
+            has no trace of this event, the store's contents were lost.
         held_xid: a lower bound on the xids of all parked and skipped events.
 
     """

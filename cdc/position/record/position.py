@@ -87,24 +87,25 @@ class LastStop(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Position:
-    """A relay's checkpoint. Related fields are grouped into nested records.
+    """The checkpoint that a relay stores so that it can resume after a restart.
 
     Attributes:
-        name: the relay's name, and the record's key.
-        term: a counter that is incremented whenever a relay becomes the leader. The
-            checkpoint with the highest term is the valid one.
+        name: the relay's name, under which the checkpoint is stored.
+        term: a fencing token, which is incremented whenever a relay process becomes the
+            leader. The checkpoint with the highest term is the valid one.
         epoch: a counter that forms the first part of each event's ``cdc.position``
             header. It is incremented when the WAL history changes, as after a restore.
-        epoch_starts: the LSNs of the timeline switches that ``end_lsn`` has not reached
-            yet. Each switch begins a new epoch. Commits before a switch are still
-            published with the previous epoch.
-        end_lsn: everything up to here is acknowledged. The slot is never confirmed
-            beyond it.
+        epoch_starts: the LSNs beyond ``end_lsn`` at which Postgres switched timelines.
+            Each switch begins a new epoch. A transaction that committed before a switch
+            is published with the earlier epoch.
+        end_lsn: the LSN up to which the sink has acknowledged all events. The
+            replication slot is never confirmed beyond this LSN.
         last_transaction: the last acknowledged transaction that had events, if any.
-        stored_at_ms: when the record was written, in milliseconds since 1970.
-        appends_once: whether the sink dropped duplicate events; None if unknown.
-        sink_digest: identifies the address at which the last leader reached the sink.
-        last_stop: why the relay stopped, as of the last stop that it could record.
+        stored_at_ms: when the checkpoint was written, in Unix milliseconds.
+        appends_once: whether the last leader's sink deduplicated the events that were
+            sent again; None if unknown.
+        sink_digest: a hash of the sink address that the last leader used.
+        last_stop: the most recently stored reason why the relay stopped.
 
     """
 
@@ -164,13 +165,14 @@ class Position:
 
     @property
     def history_start(self) -> HistoryStart:
-        """The position from which events are known to come from the current server.
+        """The ``cdc.position`` at which the current server's events begin.
 
-        Earlier events may predate a restore or failover. The result is usually the
-        start of an epoch, the counter that begins each ``cdc.position``. A polling
-        relay marks a failover differently: it keeps the epoch, and skips ahead in the
-        running number that it gives its events. The result is then the number that it
-        skipped to.
+        Earlier events may predate a restore or failover.
+
+        Such a change of server usually increments the epoch, the first part of
+        ``cdc.position``, so the result is the start of an epoch. A polling relay keeps
+        its epoch after a failover, and makes the second part jump ahead instead. The
+        result is then the target of that jump.
         """
         poll, inherited = self.polling.poll, self.coverage.history_at_switch
         if poll is not None and poll.first >= TIMELINE_STEP:
@@ -231,7 +233,11 @@ def parse(document: bytes) -> Position:
 
 
 def end_of(document: bytes) -> tuple[int, Lsn]:
-    """Return the epoch and end LSN of a record, without the cost of validating it."""
+    """Return the epoch and the LSN that a JSON-encoded checkpoint has reached.
+
+    The epoch is the counter that begins each ``cdc.position``. This function is cheaper
+    than :func:`parse`, because it does not validate the checkpoint.
+    """
     found = json.loads(document)
     end = Lsn.parse(found["end_lsn"])
     later = sum(end < Lsn.parse(start) for start in found["epoch_starts"])

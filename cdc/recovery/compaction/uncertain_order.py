@@ -25,12 +25,14 @@ SortKeys: TypeAlias = list[list[int]]
 
 
 def sort_keys(row: Insert) -> SortKeys:
-    """Return the highest and the lowest sort key that a row can have.
+    """Return the highest and the lowest possible sort key of an outbox row.
 
-    A sort key is ``[highest seq in the row's transaction, the row's own seq]``. The
-    first value can be uncertain, because a later row may have copied the transaction's
-    ``txid``. The highest key counts such suspected copies as part of the transaction.
-    The lowest key ignores them.
+    Recovery estimates commit order by sorting rows on
+    ``[highest seq in the row's transaction, the row's own seq]``.
+
+    A transaction's rows are found by their ``txid`` column. But a later INSERT may have
+    copied that column, so some rows may only seem to belong to the transaction. The
+    highest key is computed with those doubtful rows, and the lowest key without them.
     """
     return [[row.last_seq, row.seq], [row.last_own_seq, row.seq]]
 
@@ -38,8 +40,8 @@ def sort_keys(row: Insert) -> SortKeys:
 def is_order_uncertain(one: SortKeys, other: SortKeys) -> bool:
     """Return whether it is impossible to tell which of two outbox rows is newer.
 
-    A row's sort key is known only as a range if ``txid`` values may have been copied
-    between rows. Each argument is the range of one row, from :func:`sort_keys`.
+    Each argument holds one row's highest and lowest possible sort key, from
+    :func:`sort_keys`. The order is uncertain if either row could sort first.
     """
     (highest, lowest), (other_highest, other_lowest) = one, other
     if highest[0] == other_highest[0]:  # one transaction, which is ordered by seq
@@ -48,16 +50,21 @@ def is_order_uncertain(one: SortKeys, other: SortKeys) -> bool:
 
 
 def is_doubted_by_restart(row: Insert, last: Insert, committed_ms: int) -> bool:
-    """Return whether a restart of the ``seq`` sequence leaves two rows' order unclear.
+    """Return whether a reset of the ``seq`` sequence leaves two rows' order unclear.
 
-    After such a restart, rows are sorted by ``txid``. That order is wrong if the
-    transaction with the lower ``txid`` committed last. One sign of this is that the row
-    with the lower ``txid`` has the higher ``seq``. Another sign is that only that row
-    got its ``seq`` after the restart.
+    After a reset, ``seq`` no longer shows which row is newer, so recovery sorts rows by
+    ``txid``. But transactions need not commit in ``txid`` order. The order is unclear
+    if the row with the lower ``txid`` looks newer in either of these ways:
 
-    Both rows have the same key. ``last`` is the row whose event is the key's latest
-    Kafka record. ``committed_ms`` is the timestamp of that record, or 0 if the record
-    did not come from the change stream.
+    * It has the higher ``seq``.
+    * It got its ``seq`` after the reset, and the other row did not.
+
+    Args:
+        row: an outbox row.
+        last: the row that produced the latest Kafka record with the same key.
+        committed_ms: the timestamp of that record, or 0 if the record did not come from
+            the change stream.
+
     """
     if not (row.drawn and last.drawn) or row.xid == last.xid:
         return False
@@ -70,14 +77,14 @@ def is_doubted_by_restart(row: Insert, last: Insert, committed_ms: int) -> bool:
 
 
 def looks_older(row: Insert, other: Insert, timestamp_ms: int) -> bool:
-    """Return whether a row's ``seq`` and timestamp both place it before ``other``.
+    """Return whether both ``seq`` and time suggest that ``row`` precedes ``other``.
 
-    ``timestamp_ms`` is the timestamp of the Kafka record for ``other``, or 0 if
-    ``other`` was not streamed.
+    The creation time of ``other`` can be misleadingly early, because its transaction
+    may have waited for a lock before committing. So ``row`` also counts as earlier in
+    time if it was created by ``timestamp_ms``.
 
-    The creation time of ``row`` is compared with that timestamp, because the creation
-    time of ``other`` can be misleadingly early. The transaction of ``other`` may have
-    begun first, but then waited for a lock and committed last.
+    ``timestamp_ms`` is the timestamp of the Kafka record for ``other``. It is 0 if that
+    record did not come from the change stream.
     """
     if row.seq >= other.seq or not row.created_ms:
         return False
@@ -88,11 +95,11 @@ def looks_older(row: Insert, other: Insert, timestamp_ms: int) -> bool:
 def may_precede(row: Insert, other: Insert, timestamp_ms: int) -> bool:
     """Return whether ``row`` may have committed before ``other`` despite a higher seq.
 
-    Transactions are ordered by their highest ``seq``. For example, a row with ``seq`` 2
-    may precede a row with ``seq`` 1 whose transaction went on to insert ``seq`` 3.
+    For example, transaction A inserts ``other`` with ``seq`` 1. Transaction B inserts
+    ``row`` with ``seq`` 2 and commits. Then A inserts ``seq`` 3 and commits last.
 
-    ``timestamp_ms`` is the timestamp of the Kafka record for ``other``, or 0 if
-    ``other`` was not streamed.
+    ``timestamp_ms`` is the timestamp of the Kafka record for ``other``. It is 0 if that
+    record did not come from the change stream.
     """
     if (
         row.xid == other.xid
@@ -106,15 +113,22 @@ def may_precede(row: Insert, other: Insert, timestamp_ms: int) -> bool:
 def may_follow(
     row: Insert, other: Insert, *, is_passed: bool, committed_ms: int = 0
 ) -> bool:
-    """Return whether ``row`` may be newer than ``other``, although its seq is lower.
+    """Return whether ``row`` may be newer than ``other`` despite a lower ``seq``.
 
-    ``row`` must have the later creation time. That alone is not enough, because
-    transactions overlap. Either ``row`` was also created after ``other`` committed, or
-    ``row`` seems to have copied its ``txid`` from an older row.
+    This is suspected only if ``row`` has the later creation time. Because transactions
+    overlap, one more sign is required:
 
-    A ``txid`` seems copied if it differs from the row's ``xmin`` and there is a second
-    sign. One such sign is another row with the same ``txid`` and ``seq``. The other is
-    ``is_passed``: the relay has already published the transaction with that ``txid``.
+    * ``row`` was created after ``other`` committed, or
+    * ``row`` seems to be a copy of an older row, including the ``txid`` column.
+
+    Args:
+        row: an outbox row.
+        other: another row with the same key.
+        is_passed: whether the relay has already published the transaction named by the
+            ``txid`` of ``row``. If so, ``row`` may be a later copy.
+        committed_ms: the commit time of ``other`` according to its Kafka record, or 0
+            if unknown.
+
     """
     if row.seq >= other.seq or not 0 < other.created_ms < row.created_ms:
         return False

@@ -146,7 +146,11 @@ def _envelope_schema(report: Report, router: Router, table: Table) -> str:
 
 
 def _schema(column: Column) -> str:
-    """Return a column's Connect schema; empty if its default is not understood."""
+    """Return the Kafka Connect schema that Debezium would give a column, as JSON.
+
+    The schema includes the column's default value. Returns an empty string if the
+    DEFAULT expression cannot be translated.
+    """
     plain = schema_of(ColumnType.of(column.type), is_optional=column.is_nullable)
     if column.type in _TIMES:
         kind, name = _TIMES[column.type]

@@ -168,10 +168,11 @@ class Client:
 
 
 async def _discard(body: aiohttp.StreamReader) -> None:
-    """Read a short body, so that the connection can be reused.
+    """Read and discard a response body, so that the connection can be reused.
 
-    The status has already decided the outcome. After a long, slow or broken body, the
-    pool closes the connection.
+    Gives up silently if the body is too long, too slow or broken. The pool then closes
+    the connection. Delivery is unaffected, because the HTTP status has already shown
+    whether the event was accepted.
     """
     with suppress(EOFError, *_BROKEN):  # includes TimeoutError
         async with asyncio.timeout(_DRAIN_S):

@@ -92,9 +92,10 @@ def _restore(headers: Any, typed: Any) -> None:
 
 
 def _body(payload: bytes | None, form: Any) -> bytes:
-    """Decode a payload into the message body.
+    """Extract the AMQP message body from an outbox row's payload.
 
-    The payload is a JSON string, because jsonb would normalize any other value.
+    The application wraps the body in a JSON string, so that a ``jsonb`` column does not
+    reformat it. ``form`` says how that string is encoded: ``text`` or ``base64``.
     """
     if form not in ("text", "base64"):
         raise ValueError('body must be "text" or "base64"')
@@ -127,7 +128,11 @@ def _exchange(message: dict[str, Any]) -> str:
 
 
 def routing_keys(value: bytes | None) -> bytes:
-    """Encode the value of a CC or BCC header; raise ValueError unless it is a list."""
+    """Convert a JSON list of routing keys to the AMQP array for a CC or BCC header.
+
+    RabbitMQ also routes a message to the keys in these headers. Raises ValueError if
+    ``value`` is not such a list.
+    """
     try:
         keys = json.loads(value or b"null")
     except (ValueError, RecursionError):

@@ -19,15 +19,17 @@ class Keys(NamedTuple):
 
     Attributes:
         streams: a set of the streams that the relay has appended to.
-        tasks: a set of the topics that carry Celery tasks, and so are not streams.
-        sent: a list with the digests of the most recent tasks. The tasks themselves
-            cannot be read back from their queues.
+        tasks: a set of the topics whose events are Celery tasks. These events go to
+            Celery's queues instead of to streams.
+        sent: a list with a digest of each recent Celery task, to detect duplicates. The
+            tasks themselves cannot be read back from their queues.
         deleted: a set of the streams that a command such as ``cdc replay`` found to be
             deleted. A stream stays in the set until the relay reports the deletion.
         barrier: an expiring key that is written before each ``WAIT`` or ``WAITAOF``.
-            This write makes the command wait for all earlier writes too.
-        last: a hash with the random id of the last append request that completed. The
-            relay has one field, and a command that runs beside the relay has another.
+            Waiting for this write means waiting for all earlier writes too.
+        last: a hash that shows which request to append events completed last. Each
+            request has a random id. The relay stores its id in one field, and commands
+            such as ``cdc replay`` use another field.
 
     """
 

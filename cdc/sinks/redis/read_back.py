@@ -38,23 +38,26 @@ def remember_task(sent: str, task: Event) -> Command:
 
 
 def forget_old_tasks(sent: str) -> Command:
-    """Return the ``LTRIM`` that keeps only the newest digests of sent Celery tasks.
+    """Return the ``LTRIM`` command that caps the list of sent Celery tasks.
 
-    ``sent`` is the key of their list.
+    To detect duplicates, the relay keeps a hash of each sent task in the Redis list
+    named ``sent``. The command drops the oldest hashes.
     """
     return ["LTRIM", sent, str(-_MAX_TASKS), "-1"]
 
 
 class ReadBack:
-    """Finds out which events Redis already has, by reading the ends of its streams.
+    """Detects duplicates after a Postgres restart, by reading events back from Redis.
 
-    After a Postgres restart, a new event may have the same ``cdc.position`` as an old
-    event. The position alone then does not prove that an event is a duplicate. Each
-    stream is read once, on demand.
+    Normally, an event's ``cdc.position`` shows whether the event was already sent. But
+    after a restart, a new event may reuse the position of an old event. So each event
+    is compared with the newest entries of its Redis stream. Each stream is read once,
+    on demand.
 
     Args:
-        last: the position of the last event that was appended before the restart.
-        sent: the key of the Redis list with the digests of recently sent Celery tasks.
+        last: the ``cdc.position`` of the last event sent to Redis before the restart.
+        sent: the name of the Redis list that holds a hash of each recently sent Celery
+            task. Tasks are looked up there instead of in a stream.
 
     Attributes:
         is_done: whether the relay has passed ``last``, so that all further events are
@@ -72,7 +75,11 @@ class ReadBack:
         self.is_done = False
 
     async def has(self, event: Event, position: bytes) -> bool:
-        """Return whether Redis already has an event. Call it in order of position."""
+        """Return whether an event is already in Redis, and so need not be sent again.
+
+        ``position`` is the event's ``cdc.position``. Events must be checked in
+        ascending order of position.
+        """
         if position > self._last:
             self.is_done = True
             self._digests.clear()

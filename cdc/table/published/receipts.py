@@ -76,10 +76,11 @@ def receipt(id_column: str | None) -> sql.Composed:
 
 
 def predates(receipts: Receipts) -> sql.Composed:
-    """Return the condition for a row written before the relay began keeping receipts.
+    """Return an SQL condition that matches rows from before receipts were kept.
 
-    A receipt is a hash that a polling relay stores as proof that it has read a row. A
-    backfill adds the receipts of these older rows later.
+    A receipt is a hash that a polling relay stores as proof that it has read a row.
+    ``receipts`` says when the relay began to store them. An older row may have been
+    read and still have no receipt, until the relay adds one later.
     """
     return sql.SQL("({0} < {1} AND {0} <> ALL ({2}::int8[]))").format(
         ROW_XID, receipts.since, list(receipts.running)
@@ -87,11 +88,15 @@ def predates(receipts: Receipts) -> sql.Composed:
 
 
 def is_unpolled(position: Position, id_column: str | None) -> sql.Composable:
-    """Return the SQL condition for a row that polling may have missed.
+    """Return an SQL condition that matches outbox rows that polling may have missed.
 
-    Polling has moved past the row's ``txid``, but nothing proves that it read the row.
-    This happens to a row that is inserted with an old, copied ``txid``. The table must
-    have the columns ``txid`` and ``seq``.
+    Polling finds new rows by the transaction id in their ``txid`` column. If an INSERT
+    copies ``txid`` from an old row, polling never sees the new row. The condition
+    matches a row if its ``txid`` was already polled, but nothing proves that the row
+    itself was read.
+
+    The table must have the columns ``txid`` and ``seq``. ``id_column`` names the column
+    with the event id.
     """
     receipts = position.polling.receipts
     if receipts is None:

@@ -117,9 +117,11 @@ async def execute(connection: Connection, steps: Iterable[Step]) -> list[str]:
 
 @dataclass(frozen=True)
 class Catalog:
-    """What exists in the database, and what the connected role may do there.
+    """The current state of the database, from which ``cdc init`` plans its changes.
 
-    Planning functions accept None in place of a Catalog, to plan for an empty database.
+    It tells which outbox tables and schemas exist, and what the connected role may
+    create or alter. If a planning function gets None instead of a Catalog, the function
+    assumes an empty database.
     """
 
     connection: Connection
@@ -161,7 +163,10 @@ class Catalog:
 
 
 async def read_catalog(connection: Connection, config: SourceConfig) -> Catalog:
-    """Read the catalog; this needs no privilege."""
+    """Look up the outbox tables, the schemas and the connected role's privileges.
+
+    ``cdc init`` plans its changes from the result. Any role may run these queries.
+    """
     tables = await read_tables(connection, config.tables, config.publication)
     (row,) = await connection.rows(_PRIVILEGES, [[table.oid for table in tables]])
     return Catalog(

@@ -32,7 +32,11 @@ _SIMILAR: Final = 0.75
 def table_requirements(
     tables: Iterable[Table], config: SourceConfig, existing: Collection[TableName] = ()
 ) -> Iterator[CheckResult]:
-    """Check tables and mapped columns; suggest an existing name for a missing one."""
+    """Check that each outbox table exists and has the columns that the relay reads.
+
+    ``existing`` lists the tables in the database. It is used to suggest a similar name
+    when an outbox table is missing.
+    """
     for table in tables:
         name = table.table_name
         if table.oid is None:

@@ -65,10 +65,15 @@ _CHECK_LIMIT_S: Final = 5.0
 
 @dataclass(slots=True)
 class _Broker:
-    """Counts and limits the requests in flight to one broker.
+    """Limits how many produce requests are in flight to one broker.
 
-    Each fast response raises ``limit`` by one, up to five, and a slow one resets it to
-    one. ``progress_at`` is the loop time of the last response, plus its throttle time.
+    Attributes:
+        in_flight: the number of requests that await a response.
+        limit: the maximum for ``in_flight``. Each fast response raises the limit by 1,
+            up to 5. A slow response resets the limit to 1.
+        progress_at: the event loop time of the broker's last response. If the broker
+            asked for a pause, this is the time at which the pause ends.
+
     """
 
     in_flight: int = 0
@@ -84,14 +89,15 @@ class Producer(KafkaClient):
 
     Attributes:
         batches: the unacknowledged record batches.
-        before_send: called right before a request is written. If it raises, the
-            request's batches fail unsent.
+        before_send: a hook that is called right before each request is written. If the
+            hook raises, the request is not sent and its batches fail.
         error_messages: maps each partition that is being retried to its error.
-        log_ends: the last known log end offset of each partition where earlier
-            producers were fenced. An acknowledgement with a lower offset suggests that
-            the broker dropped the batch as a duplicate.
-        acknowledged_at: the loop time of the last acknowledgement.
-        quota: how the brokers throttle this producer.
+        log_ends: the last known log end offset, by partition. If a batch is
+            acknowledged at a lower offset, the broker may have mistaken it for a
+            duplicate from an earlier run. Only partitions in which earlier producers
+            were fenced are listed.
+        acknowledged_at: the event loop time of the last acknowledgement.
+        quota: tracks the throttling that the brokers impose on this producer.
         max_throttle_s: the longest pause that the producer accepts from a broker. If a
             broker asks for a longer pause, the producer reconnects to end it early.
 
@@ -138,7 +144,10 @@ class Producer(KafkaClient):
             await asyncio.sleep(_PAUSE_S)
 
     def take_identity(self, producer_id: int, epoch: int) -> None:
-        """Use another producer id. Call it before anything is sent."""
+        """Replace the Kafka producer id and epoch that this producer got at startup.
+
+        Call this method before sending any records.
+        """
         self.producer_id, self.epoch = producer_id, epoch
 
     def continue_as(self, other: Producer) -> None:
@@ -151,7 +160,11 @@ class Producer(KafkaClient):
         self.log_ends = other.log_ends
 
     def forget(self, topic: str) -> None:
-        """Reset the sequence numbers of a topic to which nothing was appended."""
+        """Restart a topic's producer sequence numbers at 0, after a failed send.
+
+        This is safe only if the broker has stored none of this producer's batches for
+        the topic.
+        """
         for place in [place for place in self._next_sequence if place.topic == topic]:
             del self._next_sequence[place]
 
@@ -167,13 +180,14 @@ class Producer(KafkaClient):
         )
 
     async def submit(self, batch: RecordBatch, answered: Answered) -> None:
-        """Queue a batch; ``answered`` is later called with its base offset or error.
+        """Queue a batch for sending, and wait first if its partition's queue is full.
 
-        Waits while the partition's queue is full. Raises SinkUncertain if
-        :meth:`fail_queued` has been called.
+        The callback ``answered`` later receives the batch, together with either its
+        base offset or an error. Raises SinkUncertain if the producer has already given
+        up its queued batches through :meth:`fail_queued`.
 
-        The caller must enforce the delivery timeout, by calling :meth:`halt` once a
-        batch is past its :meth:`deadline`. Halting also ends the wait for queue space.
+        This method has no timeout. The caller must call :meth:`halt` once a batch is
+        past its :meth:`deadline`. Halting also ends the wait for queue space.
         """
         await self.wait_for_room(batch.place)
         if self._is_abandoned:
@@ -206,7 +220,11 @@ class Producer(KafkaClient):
         return since
 
     async def wait_for_room(self, place: TopicPartition | None = None) -> None:
-        """Wait while a partition's queue is full, or by default all queues together."""
+        """Wait until the send queue of partition ``place`` has room for a batch.
+
+        Without ``place``, wait for room under the limit that all partitions share. The
+        wait also ends if the producer stops.
+        """
         while self.batches and self.batches.is_full(place) and not self.is_stopped:
             self._has_room.clear()
             await self._has_room.wait()
@@ -286,9 +304,9 @@ class Producer(KafkaClient):
         answer.result()
 
     def stop_sending(self) -> None:
-        """Send no more requests. Those in flight still get their responses.
+        """Stop sending requests, but still handle responses to the requests in flight.
 
-        Queued batches have no outcome until :meth:`fail_queued`.
+        Unsent batches stay queued. Call :meth:`fail_queued` to report them as failed.
         """
         self.is_stopped = True
         self._has_room.set()
@@ -454,7 +472,12 @@ class Producer(KafkaClient):
     def _handle_partition(
         self, batch: RecordBatch, found: tuple[Any, ...], *, enforces_order: bool
     ) -> None:
-        """Process one partition of a produce response."""
+        """Acknowledge, retry or fail a batch, according to the broker's response.
+
+        ``found`` is the response's entry for the batch's partition. ``enforces_order``
+        says whether the broker checks sequence numbers, which makes it safe to have
+        several batches in flight.
+        """
         _, code, offset, *_ = found
         place = batch.place
         log_end = self.log_ends.get(place)
