@@ -43,7 +43,11 @@ _UNQUOTED: Final = re.compile(_OPTION + r"(?!')(?:[^\s&\\]|\\.)+")
 
 
 def redacted(text: str, secrets: Iterable[str] = ()) -> str:
-    """Mask the secrets listed by :func:`forms_of`, and passwords in URLs and DSNs."""
+    """Return ``text`` with every string in ``secrets`` replaced by ``***``.
+
+    Passwords in URLs and DSNs are always masked. To also mask a secret where it appears
+    escaped or encoded, build ``secrets`` with :func:`forms_of`.
+    """
     for secret in secrets:
         text = re.sub(re.escape(secret), MASK, text, flags=re.IGNORECASE)
     text = _URL_PASSWORD.sub(rf"\1{MASK}@", text)
@@ -52,7 +56,11 @@ def redacted(text: str, secrets: Iterable[str] = ()) -> str:
 
 
 def forms_of(secrets: Iterable[str]) -> list[str]:
-    """List each secret's raw, encoded, escaped and quoted forms, longest first."""
+    """List the spellings in which the secrets could appear in a message.
+
+    For example, ``p@ss`` appears as ``p%40ss`` in a URL. The longest spellings come
+    first, so that masking a short spelling cannot leave part of a longer one visible.
+    """
     forms = {form for secret in secrets if secret for form in _forms(secret)}
     return sorted(forms, key=len, reverse=True)
 

@@ -73,10 +73,11 @@ def message_row(
     redis: Mapping[str, object] | None = None,
     sqs: Mapping[str, object] | None = None,
 ) -> OutboxRow:
-    """Build the outbox row for a task message.
+    """Build the outbox row from which the relay will send a Celery or Dramatiq task.
 
-    ``redis`` or ``sqs`` is given for that broker; see :mod:`walferry.celery_redis` and
-    :mod:`walferry.celery_sqs`.
+    ``task`` is the task's name. If the broker is Redis or SQS, the argument of that
+    name tells the relay where to put the message. :mod:`walferry.celery_redis` and
+    :mod:`walferry.celery_sqs` build those arguments.
 
     Raises UsageError if the relay could not publish the message unchanged.
     """

@@ -96,7 +96,11 @@ class Location:
 
 @dataclass(slots=True, kw_only=True)
 class TracedEvent:
-    """What is known about one event; ``table`` is None if it has no row."""
+    """What ``cdc trace`` has found out about one event.
+
+    ``table`` names the outbox table that holds the event's row. It is None if no row
+    was found.
+    """
 
     id: str
     key: bytes | None
@@ -119,13 +123,16 @@ class TracedEvent:
 
 
 class Trace:
-    """One run of ``cdc trace``, and its results.
+    """Finds out what has happened to the events that ``cdc trace`` was asked about.
 
     Attributes:
-        events: the result, oldest first.
-        scans: the parts of the sink that were read; None if it could not be read.
-        problems: what kept the result from being complete.
-        relay_problems: what ``cdc status`` reports, if an event is pending or lost.
+        events: the findings for each event, oldest first.
+        scans: the ranges of the sink that were searched; None if the sink could not be
+            read.
+        problems: the reasons why the findings may be incomplete, such as an unreachable
+            database.
+        relay_problems: the problems that ``cdc status`` reports. They are collected
+            only if an event is pending or was not found.
 
     """
 
@@ -159,14 +166,18 @@ class Trace:
 
     @property
     def has_undelivered(self) -> bool:
-        """Whether any traced event is pending or missing.
+        """Whether any traced event is still pending or was not found.
 
-        If so, the relay's health is checked too, because it may show why.
+        In that case, ``cdc trace`` checks the relay's status for an explanation.
         """
         return any(event.state in (Outcome.PENDING, NOT_FOUND) for event in self.events)
 
     async def run(self, sink: Sink, probe: SourceProbe) -> None:
-        """Query the relay's stored state, the outbox, the sink and the inboxes."""
+        """Follow the requested events from the outbox to the sink and the consumers.
+
+        The findings are stored in ``events``, and failed lookups in ``problems``.
+        ``probe`` is used to read the relay's stored position.
+        """
         problems, limit_s = self.problems, self.request.limit_s
         async with reporting("the sink", problems, limit_s), remedies_of(sink):
             position = await probe.position(sink.positions)
@@ -187,9 +198,10 @@ class Trace:
         self.problems = list(dict.fromkeys(problems))
 
     def explain_stop(self, stop: LastStop) -> None:
-        """Give the error that stopped the relay as the reason for each pending event.
+        """Note on each pending event that it is waiting because the relay has failed.
 
-        The event that caused the error is marked as rejected.
+        ``stop`` describes why the relay stopped. If one of the events caused the
+        failure, its state changes to rejected. A requested shutdown is ignored.
         """
         if stop.kind == "requested":
             return
@@ -296,7 +308,10 @@ class Trace:
         self.records_read = search.records_read
 
     async def _search_pruned(self, search: Search, reader: RecordReader) -> None:
-        """Prepend the events that are in the sink but no longer in the outbox."""
+        """Search the sink for requested events whose outbox rows have been deleted.
+
+        The events that are found are inserted at the start of ``events``.
+        """
         request = self.request
         topics = sorted({event.topic for event in self.events if event.topic}) or [
             topic
@@ -357,7 +372,13 @@ class Trace:
         return MEANINGS[verdict] + (doubt if is_in_doubt else "")
 
     def _starts(self, time_ms: int | None, xid: int | None = None) -> list[Start]:
-        """Return the points from which to search the sink, the most likely first."""
+        """Return the places in a topic at which to start searching for an event.
+
+        ``time_ms`` is roughly when the event was written, and ``xid`` is its
+        transaction id. The places are tried in order: first near the event, and last at
+        the beginning of the topic. If the user has given a start time, only that time
+        is returned.
+        """
         if self.request.since_ms is not None:
             return [Start(max(0, self.request.since_ms))]
         times = (

@@ -71,6 +71,10 @@ async def with_relays_paused(settings: Settings, work: Callable[[], Awaitable[T]
 
 
 def settings_with(*, park: bool) -> Settings:
-    """Load the settings; ``park`` overrides them with ``CDC_ON_REFUSED=park``."""
+    """Load the settings, forcing ``CDC_ON_REFUSED=park`` if ``park`` is true.
+
+    With that setting, a rejected event is set aside for a later retry instead of
+    stopping the command.
+    """
     settings = load_settings_and_warn()
     return settings.model_copy(update={"on_refused": "park"}) if park else settings

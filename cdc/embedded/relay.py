@@ -57,12 +57,14 @@ _log = structlog.get_logger("cdc.app")
 
 
 class EmbeddedRelay:
-    """Runs a relay during a ``with`` or ``async with`` block.
+    """Runs a relay inside an application, during a ``with`` or ``async with`` block.
 
-    Every worker may run one: they elect a leader, like separate relays. The relay logs
-    to the standard logger ``cdc``, handles no signals and opens no port. Where ``cdc
-    run`` would exit, it logs an error, reports it in :meth:`status`, and starts again
-    after a delay.
+    Each of the application's worker processes may run its own EmbeddedRelay. The relays
+    elect a leader, and only the leader publishes.
+
+    The relay logs to the standard logger ``cdc``, handles no signals and opens no port.
+    An error that would make ``cdc run`` exit is logged and reported in :meth:`status`.
+    The relay then restarts after a delay.
 
     Args:
         settings: values by variable name, such as ``{"CDC_SOURCE": "polling"}``. They
@@ -106,14 +108,16 @@ class EmbeddedRelay:
         await asyncio.to_thread(self.stop)
 
     def start(self) -> None:
-        """Start the relay's thread.
+        """Start the relay in a background thread.
 
-        With ``init=True``, this blocks until the first attempt at ``cdc init`` has
-        ended, and raises if the setup is wrong.
+        If the relay was created with ``init=True``, this call waits for one attempt to
+        create what ``cdc init`` would. It raises if the configuration is wrong.
 
-        If a server is down, the relay normally retries in the background, so that the
-        application can start. But if the broker is down during the very first setup,
-        this call raises, unless ``CDC_SNAPSHOT`` is ``outbox``.
+        If Postgres or the broker is down, this call normally returns, and the relay
+        retries in the background. The exception is a broker outage during the very
+        first setup. This call then raises, because the relay would miss events written
+        before the setup. With ``CDC_SNAPSHOT=outbox`` the relay publishes those events
+        too, so the call returns.
         """
         try:
             self._begin().result()
@@ -226,10 +230,12 @@ class _Run(threading.Thread):
         return None if self._is_past_last_stop() else self._last_failure
 
     def _is_past_last_stop(self) -> bool:
-        """Return whether the relay is past the event that stopped it, if one did.
+        """Return whether the relay is no longer blocked by an undeliverable event.
 
-        Being in the streaming state does not prove that: after each restart, the relay
-        streams until it reaches that event again.
+        The result is also True if the relay's last run did not fail on an event.
+
+        A blocked relay can look healthy for a moment. After each restart, it streams
+        normally until it reaches the same event and fails again.
         """
         runtime, stopped_at = self._runtime, self._stopped_at
         if stopped_at is None or runtime.confirmed_lsn > stopped_at:

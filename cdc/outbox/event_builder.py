@@ -59,14 +59,17 @@ OurHeaders = Iterable[tuple[str, bytes | None]]
 
 
 class RowMapper:
-    """Converts outbox rows to events, for one table layout (its list of columns).
+    """Converts the rows of one outbox table to events.
+
+    A new mapper is needed whenever the table's columns change.
 
     Attributes:
-        columns: the layout's columns.
-        anomalies: counts of tolerated defects in rows: ``reserved_header``,
-            ``invalid_headers`` and ``no_key``.
-        plain: the compiled fast path, which builds identical events for ordinary rows,
-            many per call. None if it is not compiled or cannot handle this layout.
+        columns: the table's columns, in the order in which row values must be passed.
+        anomalies: how often a row had a defect that does not prevent publishing. The
+            keys are ``reserved_header``, ``invalid_headers`` and ``no_key``.
+        plain: a faster mapper from the C extension, for rows that need no special
+            handling. It builds identical events, many per call. The value is None if
+            the extension is not built or does not support this column mapping.
 
     """
 
@@ -158,8 +161,10 @@ class RowMapper:
     ) -> Event:
         """Build the event for an outbox row; raise MappingError if the row is invalid.
 
-        ``ordinal`` is the row's index among its transaction's outbox rows, from 0. A
-        transaction's last event is not known yet, so :func:`mark_last` marks it later.
+        ``ordinal`` is the row's index among its transaction's outbox rows, from 0.
+
+        This method cannot know whether more rows follow in the transaction. The caller
+        must flag the transaction's last event with :func:`mark_last`.
         """
         # TransactionHeaders.of(), inlined to save a call per event.
         _, prefix, xid, committed, timestamp_ms = headers
@@ -174,17 +179,18 @@ class RowMapper:
             ) from exc
 
     def replayed(self, values: Sequence[Value], *, run_id: str, now_ms: int) -> Event:
-        """Build the event for a row that was read from the table.
+        """Build the event for a row that is replayed from the outbox table.
 
-        The event has the same id, type and headers as if it came from the WAL. The
-        row's WAL position is unknown, so ``cdc.replay`` replaces the position and
-        transaction headers.
+        A table row has no known WAL position. The event therefore gets a ``cdc.replay``
+        header instead of the headers that describe its position and transaction. Its
+        id, type and other headers are the same as those of a streamed event.
 
         Args:
-            values: in layout order, in the text format of the WAL stream.
-            run_id: the value of ``cdc.replay``, at most 80 bytes.
-            now_ms: the record's timestamp, in Unix milliseconds. With the original
-                commit time, topic retention could delete it before it is read.
+            values: the row's values in Postgres text format, ordered like ``columns``.
+            run_id: the replay's id, which is sent as ``cdc.replay``; at most 80 bytes.
+            now_ms: the current Unix time, which becomes the event's timestamp. With its
+                original commit time, an old event could expire from the topic before a
+                consumer reads it.
 
         Raises:
             MappingError: the row cannot be mapped.
@@ -202,9 +208,10 @@ class RowMapper:
     def restored(
         self, values: Sequence[Value], ours: OurHeaders, *, now_ms: int
     ) -> Event:
-        """Map a previously rejected row again, with its original ``cdc.*`` headers.
+        """Retry building the event for a row that was rejected earlier.
 
-        Raises MappingError if it still cannot be mapped.
+        ``ours`` holds the ``cdc.*`` headers from the first attempt, which the event
+        keeps. Raises MappingError if the row still cannot be converted.
         """
         return self._event(values, ours, now_ms)
 

@@ -58,9 +58,10 @@ def transaction_prefix(epoch: int, number: int) -> bytes:
 
 
 def transaction_of(epoch: int, number: int) -> str:
-    """Return ``EPOCH-NUMBER``, the start of every ``cdc.position`` in a transaction.
+    """Return a string that sorts just before all event positions of a transaction.
 
-    This string sorts just before the position of the transaction's first event.
+    An event's ``cdc.position`` header has the form ``EPOCH-NUMBER-ORDINAL``. The result
+    is ``EPOCH-NUMBER``, the part that identifies the transaction.
     """
     return transaction_prefix(epoch, number)[:-1].decode()
 

@@ -54,21 +54,22 @@ _EFFECTS: Final = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RecoveryDiagnosis:
-    """What is known about a relay that may need recovery.
+    """The facts from which the steps of a relay's recovery are chosen.
 
     Attributes:
-        cause: why the relay cannot continue; None if nothing is wrong.
-        is_same_history: the server has the WAL that the relay has read.
+        cause: why the relay cannot continue; None if it can continue.
+        is_same_history: the server's WAL history includes everything that the relay has
+            read. A restore from a backup, for example, can make this false.
         polls: the relay reads the outbox by polling.
         has_slot: the relay's slot exists and can be read.
         slot_has_all: the slot has every event that is not published yet.
         deletes_rows: the application seems to delete outbox rows, so the slot may have
             events that the table lacks.
-        is_promoted: a standby was promoted since the relay last streamed.
-        is_repeated: the relay has already recovered from the same problem by itself,
-            and the problem would recur after another recovery.
-        has_unproven: the relay has moved past some outbox rows, but cannot prove that
-            those rows were published.
+        is_promoted: a Postgres standby was promoted since the relay last streamed.
+        is_repeated: the problem has come back after an automatic recovery, so another
+            recovery would not solve it.
+        has_unproven: the relay may have missed some outbox rows that lie before its
+            current position.
 
     """
 
@@ -84,9 +85,11 @@ class RecoveryDiagnosis:
 
 
 def steps_for(found: RecoveryDiagnosis, *, skips: bool = False) -> tuple[Step, ...]:
-    """Return the steps that publish the missing events and let the relay continue.
+    """Choose the recovery steps that let the relay continue.
 
-    With ``skips`` (``--skip-missing``), they let it continue without those events.
+    By default, the steps also publish the events that the relay has missed. If
+    ``skips`` is true, the operator has chosen to give up those events with
+    ``--skip-missing``.
     """
     replay = () if skips else (Step.REPLAY,)
     if found.cause is None:
@@ -105,15 +108,19 @@ def steps_for(found: RecoveryDiagnosis, *, skips: bool = False) -> tuple[Step, .
 
 
 def needs_operator(found: RecoveryDiagnosis) -> bool:
-    """Return whether an operator must decide, despite ``CDC_ON_SLOT_LOSS=resnapshot``.
+    """Return whether the problem is one that the relay must not fix automatically.
 
-    The relay recovers by itself only from a lost slot, and only if a resnapshot is
-    enough. The server must have the same WAL history as before, and the loss must not
-    be a recurring one.
+    Even with ``CDC_ON_SLOT_LOSS=resnapshot``, the relay recovers automatically only if
+    all of these conditions hold:
 
-    A slot that is ahead of the relay may belong to another consumer, so it normally
-    needs an operator. After a promotion, however, such a slot is taken to be a failover
-    manager's replacement for the lost slot.
+    - The slot was lost.
+    - Creating a new slot and publishing the missed rows from the table is a full fix.
+    - The server has the same WAL history as before.
+    - The problem is not a recurring one.
+
+    A slot that is ahead of the relay's position does not count as lost, because another
+    consumer may be using it. The exception is after a promotion, when a failover
+    manager is assumed to have recreated the slot.
     """
     is_lost = found.cause in (
         MismatchCause.DROPPED,

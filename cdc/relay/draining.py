@@ -21,11 +21,19 @@ _CHECK_S: Final = 0.05
 
 
 class Draining(Attempt):
-    """A session that stops once :meth:`_is_done` is true, or the sink stalls."""
+    """Runs the relay until its backlog is published, and then stops it.
+
+    Subclasses define the end of the backlog in :meth:`_is_done`. The run fails with
+    Undelivered if the sink makes no progress for ``STALL_LIMIT_S``.
+    """
 
     @abstractmethod
     def _is_done(self, relay: Relay) -> bool:
-        """Return whether all events to drain are acknowledged and checkpointed."""
+        """Return whether the backlog has been published, so that the relay can stop.
+
+        The sink must have acknowledged the events, and the relay must have saved its
+        progress.
+        """
 
     @property
     def position(self) -> Position | None:

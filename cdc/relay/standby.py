@@ -60,10 +60,16 @@ class OtherDestination(NameTaken):
 
 @dataclass(frozen=True, slots=True)
 class Handover:
-    """A pending takeover from a leader that may publish to another destination.
+    """The time limit for a standby relay whose sink or topics differ from the leader's.
 
-    This relay may stand by for ``limit_s``. After that it fails with ``reason`` and
-    ``remedy``.
+    A takeover by such a standby could divert the events to another broker or topic.
+    That is intended in a rolling update, but is otherwise likely to be a mistake.
+
+    Attributes:
+        limit_s: how long the standby may wait for the leader to stop.
+        reason: the error message with which the standby fails after that time.
+        remedy: the hint that accompanies the error.
+
     """
 
     limit_s: float
@@ -72,7 +78,7 @@ class Handover:
 
     @property
     def advice(self) -> str:
-        """The remedy to show while the relay may still stand by."""
+        """The hint to show to the operator before the time limit has passed."""
         return (
             "none needed in a rolling update, or if both relays reach one sink;"
             f" otherwise {self.remedy}"
@@ -85,12 +91,14 @@ async def handover_from(
     config: RelayConfig,
     positions: PositionStore,
 ) -> Handover | None:
-    """Decide how long this relay may stand by for a leader with another destination.
+    """Return a time limit for this standby if its sink or topics are not the leader's.
 
-    The result holds the time limit, and the error message for when the limit has
-    passed. Returns None if the destinations are the same, or if either is unknown.
+    If this relay took over with different settings, it could divert the events to
+    another broker or topic. The result says how long this relay may wait for the leader
+    to stop, and which error to report after that time.
 
-    This function opens and closes the position store.
+    Returns None unless the two relays are known to differ in where they publish. This
+    function opens and closes ``positions``.
     """
     ours, theirs = config.destination, leader and leader.destination
     if not (ours and theirs) or ours == theirs:
@@ -127,10 +135,13 @@ async def _find_position(
 
 
 async def _require_usable(sink: Sink) -> None:
-    """Raise SinkUnavailable if a standby's sink fails its health checks.
+    """Raise SinkUnavailable if this standby relay could not use its sink as leader.
 
-    The sink is not opened for publishing, because that could disturb the leader. A sink
-    that stores the position needs no check, because the standby has just read from it.
+    Only the sink's health checks are run, because opening the sink for publishing could
+    disturb the current leader.
+
+    The checks are skipped if the relay stores its position in the sink. The standby has
+    just read that position, which shows that the sink is reachable.
     """
     positions = sink.positions
     if not isinstance(positions, TablePositions):
@@ -142,10 +153,14 @@ async def _require_usable(sink: Sink) -> None:
 
 
 class Standby:
-    """Waits until this relay holds the leader lock.
+    """Keeps a relay waiting until it holds the leader lock and may publish.
 
-    It remembers the current leader's destination across reconnects. If ``gives_way`` is
-    true, a CLI command that asks for the lock has priority over this relay.
+    A relay whose sink or topics differ from the leader's may have a time limit for
+    waiting. This object outlives the database connection, so that reconnecting does not
+    reset the limit.
+
+    Some ``cdc`` commands also need the leader lock. If ``gives_way`` is true, the relay
+    lets those commands go first.
     """
 
     def __init__(self, config: RelayConfig, *, gives_way: bool = False) -> None:
@@ -165,15 +180,21 @@ class Standby:
         sink: Sink,
         on_state: Callable[[State, str], None],
     ) -> None:
-        """Acquire the relay's lock, then create its position store if that is missing.
+        """Wait until this relay is the leader, and create its position store if needed.
 
-        ``require`` raises if this relay could not take over.
+        Args:
+            take: tries to acquire the leader lock within a given number of seconds.
+            connection: used to look up which process holds the lock.
+            require: a check that raises if this relay could not work as the leader. It
+                runs before the relay reports that it is a ready standby.
+            sink: this relay's sink.
+            on_state: called with the relay's state and the reason for that state.
 
         Raises:
-            OtherDestination: the leader publishes elsewhere, and was not stopped in
-                time.
-            SlotBusy: a leader that published elsewhere has released the lock, but may
-                only be restarting.
+            OtherDestination: the leader has another sink or other topics, and is still
+                running after the time allowed for a rolling update.
+            SlotBusy: a leader with another sink or other topics has released the lock,
+                but may only be restarting.
             SinkUnavailable: this relay could not use its sink.
 
         """
@@ -215,9 +236,9 @@ class Standby:
     ) -> bool:
         """Try briefly to acquire the leader lock; return whether that succeeded.
 
-        If ``gives_way`` is true, CLI commands have priority. The attempt is put off
-        while a command asks for the lock. Raises Paused if a command asks just as this
-        relay acquires the lock.
+        Some ``cdc`` commands need the same lock. If ``self.gives_way`` is true, this
+        method first waits until no command wants the lock. It raises Paused if it
+        acquires the lock and then finds that a command has asked for it meanwhile.
         """
         if not self.gives_way:
             return await take(_LEADER_POLL_S)
@@ -230,10 +251,11 @@ class Standby:
         return is_taken
 
     def _note(self, handover: Handover | None) -> None:
-        """Enforce the time limit on standing by for a leader with another destination.
+        """Start, check or cancel the time limit for waiting as a standby.
 
-        Raises OtherDestination once the limit in ``handover`` has passed. Passing None
-        cancels the limit; it means that no difference in destination is known.
+        The limit applies while this relay's sink or topics differ from the leader's.
+        ``handover`` holds the limit, and passing None cancels it. Raises
+        OtherDestination once the time is up.
         """
         now, is_new = time.monotonic(), self._handover is None
         self._handover = handover
@@ -254,9 +276,11 @@ class Standby:
             )
 
     def _leave_time_to_return(self) -> None:
-        """Give a leader that published elsewhere time to restart before taking over.
+        """Delay the takeover if the previous leader had another sink or other topics.
 
-        Until that time has passed, this raises SlotBusy, which frees the lock again.
+        That leader may only be restarting, and a takeover could divert its events to
+        another broker or topic. So this method raises SlotBusy for up to 30 s. The
+        error makes this relay release the leader lock and try again.
         """
         if self._handover is None or self._handover.limit_s == math.inf:
             return

@@ -198,9 +198,10 @@ class MemorySink(Sink):
 
 
 class _MemoryReader(RecordReader):
-    """Reads a MemorySink's events.
+    """Reads back the events that were delivered to a MemorySink.
 
-    It is a separate object because closing the sink cancels the sink's deliveries.
+    The sink cannot act as its own reader. Callers close a reader after use, and closing
+    the sink would cancel its pending deliveries.
     """
 
     def __init__(self, sink: MemorySink) -> None:
@@ -254,7 +255,7 @@ class MemoryPositions(PositionStore):
         return
 
     async def read(self, name: str) -> StoredPosition | None:
-        """Return the latest position of a relay's latest run."""
+        """Return the position stored for the relay ``name``, or None if it has none."""
         return self.kept.get(name)
 
     async def list_positions(self) -> list[StoredPosition]:
@@ -312,7 +313,7 @@ class MemoryParking:
             yield ParkedRecords(records, start + len(records))
 
     async def append(self, records: Sequence[tuple[str, bytes | None]]) -> None:
-        """Append the records after calling ``before_send``."""
+        """Store the records, first calling the ``before_send`` hook if one is set."""
         if self.failing is not None:
             raise self.failing
         if self.before_send is not None:

@@ -55,7 +55,7 @@ _first: Final = itemgetter(0)
 
 @dataclass(frozen=True, slots=True)
 class Uncommitted:
-    """Messages of an open transaction, to be kept until it ends."""
+    """pgoutput messages that the caller must buffer until transaction ``xid`` ends."""
 
     xid: int
     messages: list[bytes]
@@ -63,10 +63,13 @@ class Uncommitted:
 
 @dataclass(frozen=True, slots=True)
 class Committed:
-    """The commit of a transaction that was streamed while it was still open.
+    """Tells the caller that a transaction whose messages it buffered has committed.
 
-    The caller now passes on ``begin``, then the messages that it has buffered for
-    ``xid``, then ``end``.
+    Attributes:
+        xid: the transaction's id.
+        begin: the pgoutput Begin message, to be decoded before the buffered messages.
+        end: the messages to be decoded after the buffered messages, ending with Commit.
+
     """
 
     xid: int
@@ -76,7 +79,7 @@ class Committed:
 
 @dataclass(frozen=True, slots=True)
 class Aborted:
-    """A transaction was rolled back, so its kept messages can be discarded."""
+    """Tells the caller to discard the buffered messages of an aborted transaction."""
 
     xid: int
 
@@ -86,7 +89,10 @@ Part: TypeAlias = "list[Frame] | Uncommitted | Committed | Aborted"
 
 
 class Demultiplexer:
-    """Separates transactions streamed before their commit from all other frames.
+    """Separates uncommitted changes from the rest of a replication stream.
+
+    Postgres can send a large transaction in pieces before it commits, interleaved with
+    other transactions. The relay must hold those pieces back until the commit.
 
     Each replication connection needs its own instance.
     """
@@ -139,10 +145,13 @@ class Demultiplexer:
         yield from self._content(frames[start:])
 
     def _content(self, frames: list[Frame]) -> Iterator[Part]:
-        """Yield a run of frames, as Uncommitted if their transaction is still open.
+        """Yield ``frames``, wrapping an open transaction's messages in Uncommitted.
 
-        ``frames`` must contain no Stream Start, Stop, Commit or Abort message.
-        Keepalives are always yielded as ordinary frames.
+        All other frames are yielded as a plain list. That includes keepalives, which
+        belong to no transaction.
+
+        The caller must already have split the stream at the pgoutput messages Stream
+        Start, Stop, Commit and Abort, and must not pass those messages.
         """
         if self._block_xid is not None:
             messages = [frame for frame in frames if isinstance(frame, bytes)]
@@ -205,9 +214,13 @@ def subtransactions(xid: int, messages: list[bytes]) -> set[int]:
 
 
 def as_ordinary(messages: list[bytes], rolled_back: Collection[int]) -> list[Frame]:
-    """Convert a streamed transaction's messages to pgoutput protocol version 1.
+    """Convert messages that Postgres sent before the commit to the ordinary format.
 
-    Changes made by the subtransactions in ``rolled_back`` are dropped.
+    pgoutput adds an xid to the messages of a transaction that is still open. Removing
+    the xid gives the format of protocol version 1.
+
+    ``rolled_back`` holds the xids of aborted subtransactions, whose changes are
+    dropped.
     """
     if rolled_back:
         undone = {xid.to_bytes(4) for xid in rolled_back}

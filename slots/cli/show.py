@@ -124,7 +124,12 @@ def _why(
 async def _investigate(
     target: Target, name: str | None, limits: Limits, sample_s: float
 ) -> tuple[Reading, Diagnosis | None, DiskUsage]:
-    """Diagnose the named slot, or else the most urgent one, and the server's disk."""
+    """Collect the data that ``slots why`` shows.
+
+    Returns the current state of all slots, the diagnosis of one slot, and the server's
+    disk usage. The diagnosis is for the slot ``name``, or for the slot with the most
+    urgent problem if no name is given. It is None if the server has no slots.
+    """
     connection = await _connect(target, LIMIT_S)
     async with connection, connection.within(LIMIT_S + sample_s):
         reading, history = await _sample(connection, sample_s)
@@ -152,15 +157,16 @@ async def sample_slots(
     sample_s: float = 0,
     limit_s: float = LIMIT_S,
 ) -> tuple[Reading, History]:
-    """Read the slots twice, ``sample_s`` seconds apart, to measure rates.
+    """Read the state of all slots twice, to measure how fast their LSNs advance.
 
-    Returns the last reading, and the history of the readings.
+    Returns the latest state, and a History from which the rates are computed.
 
-    With ``sample_s=0`` the slots are read only once. Rates are then available only if
-    the server shows when its WAL segments were written.
+    ``sample_s`` is the pause between the two reads. If it is 0, the slots are read only
+    once. Rates are then available only if the server reports the modification times of
+    its WAL files.
 
-    Connecting may take ``limit_s`` seconds. The queries may take another ``limit_s``,
-    not counting the pause between the readings.
+    ``limit_s`` is the timeout for connecting, and again for all queries together. The
+    pause does not count toward the timeout.
     """
     connection = await _connect(target, limit_s)
     async with connection, connection.within(limit_s + sample_s):

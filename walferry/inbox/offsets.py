@@ -59,9 +59,14 @@ _FORGET: Final = "DELETE FROM {offsets} WHERE consumer = $1 AND topic = $2"
 
 
 class _Last(NamedTuple):
-    """The last event applied from a Kafka partition.
+    """A Kafka partition's row in the inbox table.
 
-    ``epoch`` increases each time the partition is assigned, to fence off former owners.
+    Attributes:
+        epoch: a fencing token that increases whenever a consumer is assigned the
+            partition. A consumer with an older token can no longer store offsets.
+        offset: the offset of the last applied record; -1 before the first record.
+        event_id: the event id of that record.
+
     """
 
     epoch: int
@@ -70,10 +75,12 @@ class _Last(NamedTuple):
 
 
 class _Offered:
-    """Tracks a partition's offsets that were passed to take() but may be uncommitted.
+    """Tracks the offsets that a consumer has tried to apply in one Kafka partition.
 
-    Kafka offsets are not always consecutive. If the database holds offset 5 and offset
-    8 arrives, only this list can tell whether a record in between was rolled back.
+    This keeps the consumer from skipping a record whose transaction was rolled back.
+    Suppose that offset 8 arrives while the database holds offset 5. Offsets 6 and 7 may
+    have been rolled back, or Kafka may never have delivered them. The tracked offsets
+    tell the two cases apart.
     """
 
     def __init__(self) -> None:
@@ -81,11 +88,13 @@ class _Offered:
         self._transaction = ""
 
     def add(self, offset: int) -> int:
-        """Remember an offset; return the next lower remembered offset, or -1 if none.
+        """Track a record's offset, and return the offset of the preceding record.
 
-        For example, after ``add(5)``, ``add(8)`` returns 5. The caller may store offset
-        8 only if the offset in the database has reached 5. Otherwise the record at
-        offset 5 was rolled back, and storing 8 would skip that record.
+        Returns -1 if no lower offset is tracked.
+
+        The result lets the caller avoid skipping a record whose transaction was rolled
+        back. For example, after ``add(5)``, ``add(8)`` returns 5. The caller then
+        accepts record 8 only if the database shows that record 5 was applied.
         """
         index = bisect_left(self._offsets, offset)
         if self._offsets[index : index + 1] != [offset]:
@@ -93,11 +102,12 @@ class _Offered:
         return self._offsets[index - 1] if index else -1
 
     def stored(self, offset: int, transaction: str) -> None:
-        """Note that ``transaction`` has written ``offset`` to the database.
+        """Stop tracking the offsets that are now known to be committed.
 
-        A write succeeds only if the preceding offset is already in the database. So a
-        transaction's first write proves that earlier transactions have committed the
-        lower offsets. Those offsets are removed from the list.
+        Call this after ``transaction`` has written ``offset`` to the inbox table. Such
+        a write succeeds only if the table already holds the previous record's offset.
+        So if this is the transaction's first write, earlier transactions must have
+        committed all lower offsets.
         """
         if transaction != self._transaction:
             del self._offsets[: bisect_left(self._offsets, offset)]
@@ -105,10 +115,13 @@ class _Offered:
 
 
 class OffsetInbox:
-    """Records the last offset that a consumer has applied in each Kafka partition.
+    """Lets a Kafka consumer apply each record once, by storing offsets in Postgres.
 
-    It accepts the same connections as :class:`Inbox`. A duplicate from the relay has a
-    new offset and is applied again, so the relay must deliver ``exactly_once``.
+    The inbox stores the last applied offset of each partition. It accepts the same
+    database connections as :class:`Inbox`.
+
+    The relay must use ``exactly_once`` delivery. An event that is published twice has
+    two different offsets, so this inbox would not recognize the duplicate.
 
     Args:
         consumer: the consumer's name, preferably that of its consumer group.
@@ -237,8 +250,11 @@ class OffsetInbox:
     def _place(self, message: Message) -> tuple[tuple[str, int], int]:
         """Return a Kafka record's ``((topic, partition), offset)``.
 
-        Raises UsageError if its offset cannot reveal a duplicate, or if :meth:`assign`
-        was not called for its partition.
+        Raises UsageError in these cases:
+
+        - The message does not come from Kafka.
+        - The message is a replayed event, and ``take_replayed`` is false.
+        - :meth:`assign` was not called for the message's partition.
         """
         if message.partition is None or message.offset is None:
             raise UsageError(
@@ -266,11 +282,21 @@ class OffsetInbox:
 def _require_redelivery(
     message: Message, rows: Any, epoch: int, own_id: str, previous: int
 ) -> None:
-    """Raise an error unless ``message`` repeats the last record that was applied.
+    """Check that a record whose offset could not be stored is a harmless redelivery.
 
-    This is called when the message's offset could not be stored. ``rows`` holds the
-    partition's state from the database. Raises PartitionLost if another consumer owns
-    the partition, and UsageError if the message is out of order.
+    Only a repeat of the last applied record is harmless.
+
+    Args:
+        message: the Kafka record.
+        rows: the query result with the partition's row from the inbox table, if any.
+        epoch: the fencing token that this consumer got when it took the partition.
+        own_id: the record's event id.
+        previous: the offset of the preceding record, or -1 if it is unknown.
+
+    Raises:
+        PartitionLost: another consumer now owns the partition.
+        UsageError: the record is out of order.
+
     """
     last = _Last(*rows[0]) if rows else None
     if last is None or last.epoch != epoch:

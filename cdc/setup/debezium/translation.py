@@ -200,9 +200,14 @@ def translate(
 
 
 def _outbox_connector(found: list[dict[str, str]]) -> Report:
-    """Pick the Postgres outbox connector among those in a file; return a Report for it.
+    """Choose which of the Debezium connectors in a configuration file to translate.
 
-    Raises SettingsError if there are several, or if no connector is for Postgres.
+    ``found`` holds each connector's options. A Postgres connector with the outbox event
+    router is preferred; otherwise the first Postgres connector is chosen. The returned
+    Report holds its options, and will collect the translated settings.
+
+    Raises SettingsError if there is no Postgres connector, or if several Postgres
+    connectors use the router.
     """
     reports = [
         server_report(options) if SERVER_CLASS in options else Report(options)

@@ -40,12 +40,12 @@ _MAY_CHANGE_ON_RESEND: Final = frozenset({"cdc.committed", "cdc.last"})
 
 
 class Message(NamedTuple):
-    """One entry of a batch request.
+    """An event encoded as one message of an SQS or SNS batch request.
 
     Attributes:
         body: the text of the message.
-        parameters: its other members, by their names in the API.
-        size_bytes: the size of the body and attributes, as AWS counts it.
+        parameters: the message's other API fields, such as ``MessageAttributes``.
+        size_bytes: the size of the body and message attributes, as AWS counts it.
 
     """
 

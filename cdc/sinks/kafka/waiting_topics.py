@@ -53,10 +53,15 @@ _log = structlog.get_logger("cdc.sinks.kafka")
 
 
 class WaitingTopics:
-    """Queues the events of unusable topics, and sends them once the topic is usable.
+    """Queues events while their Kafka topic cannot be written to, and sends them later.
 
-    A topic may be missing, forbidden or timing out, or the relay's earlier producers
-    may not be fenced there yet.
+    Events are queued in these cases:
+
+    - The topic does not exist.
+    - The relay is not authorized to use the topic.
+    - Writes to the topic time out.
+    - With exactly-once delivery, the producers of the relay's earlier runs are not yet
+      fenced on the topic.
     """
 
     def __init__(self, sender: Sender) -> None:
@@ -102,7 +107,10 @@ class WaitingTopics:
         )
 
     def _reasons(self) -> Mapping[str, str]:
-        """Return why each topic waits. A topic that is merely missing has no entry."""
+        """Map topic names to the reason why events cannot be sent to each topic.
+
+        A topic is left out if its only problem is that it does not exist yet.
+        """
         sender, learned = self._sender, self._learned
         settings = sender.state.settings
         denied = {

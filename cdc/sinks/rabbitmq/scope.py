@@ -26,16 +26,19 @@ _MAX_CACHED: Final = 4096
 
 
 class OrderScopes:
-    """Reduces a routing key to the part that all events of an aggregate share.
+    """Works out from routing keys which events must stay in order with each other.
 
-    For ``order.placed`` and ``order.paid``, the shared part is ``order``.
+    Events about the same entity must stay in order, even if their routing keys differ.
+    This class reduces a routing key to the part that such events share. For example,
+    ``order.placed`` and ``order.paid`` both become ``order``.
 
-    The topic template decides what is shared. Its placeholders for the aggregate type
-    and the table count as shared. Placeholders in the exchange name also count as
-    shared, except for the event type.
+    The shared part comes from these placeholders of the template:
+
+    - the aggregate type, the aggregate id and the table;
+    - any placeholder in the exchange name, except the event type.
 
     Args:
-        template: the template from which topics are built.
+        template: the configured topic template, such as ``{aggregatetype}.{type}``.
 
     """
 
@@ -57,9 +60,10 @@ class OrderScopes:
         self._cached = lru_cache(_MAX_CACHED)(self._scope)
 
     def of(self, topic: str, headers: Sequence[tuple[str, bytes | None]]) -> str:
-        """Return the part of a routing key that all events of its aggregate share.
+        """Return the part of the routing key ``topic`` that names the kind of entity.
 
-        For example, that is ``order`` for ``order.placed``.
+        For example, ``order.placed`` and ``order.paid`` both give ``order``. The
+        event's ``headers`` supply its type, which helps to split the routing key.
         """
         # The type is always the second header, where there is one.
         has_type = len(headers) > 1 and headers[1][0] == "type"
@@ -85,15 +89,20 @@ class OrderScopes:
 
 
 def _shared_prefix(text: str, between: list[str], is_shared: list[bool]) -> str:
-    """Return the start of a topic, up to the first field that varies by event.
+    """Return the start of a routing key that is the same for all events of an entity.
 
-    For ``order.placed``, built from an aggregate type and an event type, the result is
-    ``order``.
+    For example, the template ``{aggregatetype}.{type}`` produces ``order.placed``. The
+    event type varies between the events of one order, so the result is ``order``.
 
-    ``between`` lists the separators between the fields of the topic template.
-    ``is_shared`` says for each field whether all events of an aggregate have the same
-    value in it. If a field's value contains the next separator, the result is too
-    short, but it is never too long.
+    If a placeholder's value contains the separator, the result may be too short. That
+    can delay unrelated events, but never reorders events.
+
+    Args:
+        text: the routing key.
+        between: the separators between the placeholders; ``["."]`` in the example.
+        is_shared: for each placeholder, whether its value is the same for all events of
+            an entity; ``[True, False]`` in the example.
+
     """
     end = start = 0
     for literal in between[: is_shared.index(False)]:

@@ -43,14 +43,16 @@ _log = structlog.get_logger("cdc.sinks.redis")
 
 
 class Barrier:
-    """Waits until earlier writes to Redis are fsynced and replicated, where possible.
+    """Waits until Redis has fsynced and replicated the relay's writes so far.
 
-    It has its own connection, which ``WAIT`` and ``WAITAOF`` block for up to 1 s at a
-    time.
+    The barrier waits only for the guarantees that the server offers. It needs its own
+    connection, because ``WAIT`` and ``WAITAOF`` block for up to 1 s at a time.
 
     Attributes:
-        durability: what is waited for, as of the last call of :meth:`assess`.
-        trouble: what a slow wait is waiting for.
+        durability: whether to wait for an fsync, and for how many replicas.
+            :meth:`assess` updates this value.
+        trouble: a message that tells the operator why the current wait is slow. It is
+            empty if no wait is slow.
 
     """
 
@@ -68,12 +70,14 @@ class Barrier:
         self.trouble = ""
 
     async def probe(self, stored: Watermark | None = None) -> Server:
-        """Detect how the server can confirm durability, and return its ``INFO``.
+        """Find out whether Redis can confirm fsyncs and replication.
 
-        Raises an error if the server is unusable.
+        Returns the server's parsed ``INFO`` reply. Raises an error if the relay cannot
+        use the server.
 
-        ``stored`` holds the number of replicas that an earlier session saw. With that
-        number, writes also wait for a replica that disconnected between the sessions.
+        ``stored`` is the state that the relay saved before it reconnected or restarted,
+        including the number of replicas. If a replica has disconnected since then, a
+        failover may be under way, so the relay waits for that replica too.
         """
         server, ask = await self._connection.server(), self._connection.ask_if_allowed
         server.require_usable()
@@ -98,10 +102,12 @@ class Barrier:
         return self._online < self._replicas
 
     def with_replicas(self, watermark: Watermark) -> Watermark:
-        """Return ``watermark`` with the server's ``run_id`` and replica count added.
+        """Return a copy of ``watermark`` that says how many replicas Redis has.
 
-        The watermark is stored to track acknowledged writes. The next session uses the
-        two values to detect that a replica of the same server has disconnected.
+        The watermark is the Redis state that the relay saves with its position. After a
+        restart, the saved count lets the relay notice that a replica is missing. The
+        server's ``run_id`` is included, because the count is valid only for the same
+        Redis process.
         """
         return replace(watermark, run_id=self._run_id, replicas=self._replicas)
 
@@ -120,13 +126,15 @@ class Barrier:
         return self.durability
 
     async def wait(self, touch: Callable[[Connection], Awaitable[None]]) -> None:
-        """Return once all earlier writes are durable. Concurrent calls share a wait.
+        """Wait until all of the relay's writes to Redis so far are durable.
+
+        One wait can serve several concurrent callers.
 
         Args:
-            touch: a callback that writes to Redis on the connection that will run
-                ``WAIT``. The write is needed because ``WAIT`` covers nothing after its
-                own connection's last write. The callback raises an error if Redis has
-                lost the appended events.
+            touch: a callback that makes a write on the connection it is given. Events
+                are written on another connection, and ``WAIT`` waits only up to its own
+                connection's last write. This extra write makes ``WAIT`` cover the
+                events too. The callback must raise if Redis has lost the events.
 
         """
         needed = self._started + 1

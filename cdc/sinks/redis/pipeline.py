@@ -44,14 +44,15 @@ class _Append(NamedTuple):
 
 
 class Pipeline:
-    """Keeps several appends to Redis in flight, and completes them in order.
+    """Writes chunks of events to Redis without waiting for each reply.
 
-    Calls of :meth:`submit` must not overlap.
+    The writes complete in the order in which they were submitted. Calls of
+    :meth:`submit` must not overlap.
 
     Args:
-        spawn: starts a task that ends with the session.
-        before_send: called before each request; an error fails the append.
-        on_appended: called with each chunk that is completely appended, in order.
+        spawn: starts a background task that is cancelled when the sink closes.
+        before_send: called before each request. If it raises, the write fails.
+        on_appended: called with each chunk once all of its events are written.
 
     """
 
@@ -122,10 +123,11 @@ class Pipeline:
     async def _send(
         self, chunk: Chunk, token: str, previous: _Append | None
     ) -> Reply | None:
-        """Send a chunk of events to the append script, and return the script's reply.
+        """Run the Lua script that writes a chunk of events, and return its reply.
 
-        Returns None if nothing was written, because Redis is out of memory or the
-        ``previous`` append did not complete.
+        ``token`` is a unique id for this write. To keep events in order, the script
+        does nothing unless the ``previous`` write has completed. Returns None if
+        nothing was written for that reason, or because Redis is out of memory.
         """
         self._before_send()
         try:

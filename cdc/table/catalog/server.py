@@ -60,7 +60,10 @@ SELECT (SELECT active_pid FROM pg_catalog.pg_replication_slots
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServerInfo:
-    """The server's version, settings and limits; None for an unavailable setting."""
+    """The Postgres server's version, settings and limits.
+
+    A field is None if the server does not report the corresponding setting.
+    """
 
     version: int
     version_text: str

@@ -121,8 +121,8 @@ def propose(
             means that the role gets no column.
         choose: called with a role and its candidate columns if the match is uncertain.
             It returns the column to use, or "" for no column.
-        with_optional: whether to also use the entries of ``_RULES`` that are marked
-            ``is_optional``.
+        with_optional: whether to also recognize less common names for the headers, type
+            and topic columns, such as ``event_class`` for the type.
 
     """
     roles = dict(decided)

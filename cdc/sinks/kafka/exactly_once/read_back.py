@@ -42,24 +42,26 @@ _NO_LEADER: Final = -1
 
 
 class ReadBack:
-    """Finds the events that earlier runs of this relay have written to Kafka.
+    """Finds the events that are already in Kafka, so that they are not sent twice.
 
-    Each partition is read up to the transaction marker that fenced those runs.
+    When the relay starts, it fences its earlier producers by writing a transaction
+    marker to each partition. Those producers cannot write after the marker, so each
+    partition is read only up to the marker.
 
     Args:
-        producer_ids: this relay's earlier producer ids.
-        published: collects the events that are found.
+        producer_ids: the Kafka producer ids that this relay used before.
+        published: the collection to which the found events are added.
 
     Attributes:
-        denied: topics that we may not read.
-        compressed: topics that the broker compresses with a codec that is not
+        denied: topics that the relay is not authorized to read.
+        compressed: topics that cannot be read, because their compression codec is not
             installed.
         deleted: partitions that lost records to retention or compaction before they
             could be read.
-        truncated: topics with a partition that ends before the offset at which the read
-            was to start.
+        truncated: topics in which the requested offset was past the end of a partition.
         ends: the offset after the marker, for each partition that was read.
-        unread_ends: high watermarks of the partitions that cannot be read.
+        unread_ends: the high watermark of each partition that could not be read because
+            its topic is in ``denied`` or ``compressed``.
 
     """
 
@@ -82,13 +84,13 @@ class ReadBack:
         self.unread_ends: dict[TopicPartition, int] = {}
 
     async def run(self, unread: dict[TopicPartition, int], *, limit_s: float) -> None:
-        """Read each partition up to the transaction marker that this run wrote there.
+        """Search the partitions for events that the relay published before it started.
 
-        Stops after ``limit_s``, even if some markers have not been found.
+        ``unread`` maps each partition to the next offset to read, and is updated in
+        place. A partition is removed once it is finished. The search stops after
+        ``limit_s``, even if partitions remain.
 
-        ``unread`` has the next offset of each partition. It is updated in place, and
-        finished partitions are removed. Raises Superseded on finding a marker from a
-        later run of the relay.
+        Raises Superseded if a newer process of this relay has taken over.
         """
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(limit_s):
@@ -96,9 +98,11 @@ class ReadBack:
                     await self._read_leaders(unread)
 
     async def _read_leaders(self, unread: dict[TopicPartition, int]) -> None:
-        """Fetch the unread partitions from all of their leader brokers concurrently.
+        """Make one attempt to read all partitions in ``unread``.
 
-        Returns when each broker has been read to the end or has failed.
+        Each partition is fetched from its leader, and the brokers are queried
+        concurrently. If a fetch fails or a partition has no leader, the cluster
+        metadata is refreshed for the next attempt.
         """
         leader_of = self._client.connections.cluster.leader_for_partition
         leaders: defaultdict[int, list[TopicPartition]] = defaultdict(list)
@@ -123,7 +127,12 @@ class ReadBack:
         places: list[TopicPartition],
         unread: dict[TopicPartition, int],
     ) -> bool:
-        """Read the partitions of one leader; return False after any error."""
+        """Fetch the partitions in ``places`` from the broker with the id ``leader``.
+
+        ``unread`` maps each unfinished partition to its next offset, and is updated in
+        place. Returns True once all of ``places`` are finished, or False if a fetch has
+        failed and must be retried.
+        """
         while places := [place for place in places if place in unread]:
             topics: defaultdict[str, list[tuple[int, int, int]]] = defaultdict(list)
             for place in places:
@@ -153,7 +162,12 @@ class ReadBack:
         data: bytes | None,
         unread: dict[TopicPartition, int],
     ) -> bool:
-        """Process one partition of a fetch response; return False after an error."""
+        """Process the error code and records that a fetch returned for one partition.
+
+        ``unread`` maps each unfinished partition to its next offset, and is updated in
+        place. Returns False if the error is not handled here, so that the fetch must be
+        retried with fresh metadata.
+        """
         error = for_code(code)
         if error is OffsetOutOfRangeError:
             beginning = await self._client.offset(
@@ -183,11 +197,15 @@ class ReadBack:
     def _scan(
         self, place: TopicPartition, data: bytes, unread: dict[TopicPartition, int]
     ) -> None:
-        """Collect the records that this relay's earlier runs wrote, from fetched data.
+        """Collect this relay's already published events from fetched record batches.
 
-        The partition is finished at the transaction marker with this run's producer id
-        and epoch. Kafka rejects writes from earlier runs after that marker, so there is
-        nothing more to find. Raises Superseded at a marker with a higher epoch.
+        The partition's next offset in ``unread`` is advanced past the batches.
+
+        At startup, the relay wrote a transaction marker that fences its earlier
+        producers. No earlier event can follow that marker, so reaching it removes the
+        partition from ``unread``.
+
+        Raises Superseded if a marker shows that a newer relay process has taken over.
         """
         fence = self._fence
         for batch in batches_in(data):

@@ -124,7 +124,10 @@ def default_name(config: RelayConfig) -> TableName:
 
 
 async def find(connection: Connection, config: RelayConfig) -> TableName | None:
-    """Return the poll table in the schemas of the outbox tables, if there is one."""
+    """Return the qualified name of the ``walferry_poll`` table; None if missing.
+
+    Only the schemas of the configured outbox tables are searched.
+    """
     schemas = [table.schema for table in config.source.tables]
     row = await connection.row(_FIND, {"table": POLL_TABLE, "schemas": schemas})
     return None if row is None else TableName(row[0], POLL_TABLE)
@@ -190,11 +193,11 @@ class PollTable:
         return polls[0] if polls else None
 
     async def after(self, number: int) -> AsyncGenerator[Poll, None]:
-        """Yield the stored polls in order, from the one with event ``number`` on.
+        """Yield the stored polls that hold event ``number`` or later events, in order.
 
-        Each row of the poll table describes one poll, whose events are numbered
-        consecutively. Polls that end before that event are left out. Rows are fetched
-        500 at a time.
+        A poll is one batch of events, and event numbers increase from poll to poll. For
+        example, with polls for events 1-10, 11-20 and 21-30, ``after(15)`` yields the
+        last two polls.
         """
         current = await self.at(number)
         first = 0 if current is None else current.first
@@ -209,10 +212,11 @@ class PollTable:
             first = polls[-1].first + 1
 
     async def waiting(self, confirmed: int) -> tuple[int, float]:
-        """Count the polled events from event number ``confirmed`` on.
+        """Measure the backlog of events that were polled but not yet acknowledged.
 
-        Also returns the Unix time of their oldest poll, or 0 if there are no such
-        events.
+        Polled events have increasing numbers, and ``confirmed`` is the number of the
+        first unacknowledged event. Returns how many events are in the backlog, and the
+        Unix time at which the oldest was polled. Both are 0 without a backlog.
         """
         query = self._query(
             "SELECT sum(least(events, first + events - {at}))::int8,"
@@ -232,12 +236,18 @@ class PollTable:
         even_empty: bool = False,
         count: _Count | None = None,
     ) -> Poll | None:
-        """Record the rows committed since poll ``last`` as a new poll, and return it.
+        """Look for newly committed outbox rows, and store them as the next poll.
 
-        Returns None if there are no such rows, unless ``even_empty`` is set. ``count``
-        counts the rows if they are too many for one query.
+        A poll describes one batch of rows to publish, and ``last`` is the previous
+        poll. Returns the new poll. If there are no new rows and ``even_empty`` is
+        false, nothing is stored and the result is None.
 
-        Raises TableAltered, or StreamLost if ``last`` is no longer the newest poll.
+        ``count`` optionally replaces the function that counts a very large batch.
+
+        Raises:
+            TableAltered: the definition of an outbox table has changed.
+            StreamLost: ``last`` is no longer the newest stored poll.
+
         """
         count = count or partial(count_in_steps, self.connection)
         while True:
@@ -266,13 +276,14 @@ class PollTable:
         *,
         even_empty: bool,
     ) -> Sequence[Any]:
-        """Try once to record the rows committed since poll ``last`` as a new poll.
+        """Try once to add a poll table entry for the newly committed outbox rows.
 
-        Normally the SQL statement ``_APPEND`` both counts the new rows and records the
-        poll. If the statement finds too many rows or times out, the function ``count``
-        counts the rows instead. ``_APPEND`` is then run again with the total.
+        ``last`` is the previous entry. Each entry includes the number of its outbox
+        rows, and normally one statement both counts the rows and inserts the entry. If
+        that statement finds too many rows or times out, the ``count`` callback counts
+        them first, and the insert is repeated.
 
-        Returns the result row of ``_APPEND``.
+        Returns the result row of the statement, ``_APPEND``.
         """
 
         async def record(**counted: Any) -> Sequence[Any]:
@@ -317,10 +328,11 @@ class PollTable:
     async def _count_large_poll(
         self, last: Poll, outbox: Outbox, count: _Count
     ) -> dict[str, Any]:
-        """Count the rows committed since poll ``last``, in several short queries.
+        """Count a batch of new outbox rows that is too large to count in one query.
 
-        Returns the count, snapshot and times as parameters for ``_APPEND``, the
-        statement that records the new poll.
+        The batch consists of the rows committed since the previous batch, ``last``. The
+        ``count`` callback counts them in several short queries. Returns the parameters
+        for ``_APPEND``, the statement that adds the batch to the poll table.
         """
         query = sql.SQL(_NOW).format(partitions_digest(outbox.tables))
         ((text, at, started, self._partitions),) = await self.connection.rows(query)
@@ -347,17 +359,20 @@ class PollTable:
         return stored
 
     async def confirm(self, number: int) -> None:
-        """Mark the events before event ``number`` as acknowledged.
+        """Store that the sink has acknowledged all events numbered below ``number``.
 
-        Events are numbered consecutively across polls. The poll that holds the last
-        acknowledged event is kept, and all earlier polls are deleted.
+        The relay reads events in batches, called polls, and gives each event an
+        increasing number. The poll that contains the last acknowledged event stays in
+        the poll table. All earlier polls are deleted.
         """
         await self.connection.script(self._query(_CONFIRM, at=int(number)))
 
     async def shrink(self, poll: Poll) -> None:
-        """Lower the stored number of events in a poll to ``poll.events``.
+        """Store a poll's new event count after some of its outbox rows were deleted.
 
-        This also marks all events of the poll as unacknowledged.
+        A poll is one batch of outbox rows, and ``poll.events`` is the new count. The
+        deletion renumbers the remaining events, so all of them are marked as
+        unacknowledged.
         """
         query = self._query(
             "UPDATE {table} SET events = {events}, confirmed = 0, txid = DEFAULT"

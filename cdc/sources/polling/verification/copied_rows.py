@@ -45,12 +45,14 @@ SELECT min(id)::int8, max(id)::int8 + 1
 
 
 async def count_copies(state: PollState, position: Position, polled: Visibility) -> int:
-    """Count the outbox rows that polling has missed because of a copied ``txid``.
+    """Count the outbox rows that polling has missed because their ``txid`` was copied.
 
-    A row has a copied ``txid`` if it was inserted with an earlier transaction's id, as
-    by ``INSERT ... SELECT *``. It is recognized by lacking the hash that the relay
-    stores for each row it reads. So the relay must have read all polls up to the
-    snapshot ``polled``.
+    Polling finds new rows by the transaction id in their ``txid`` column. It misses a
+    row that was inserted with an old id, as by ``INSERT ... SELECT *``. The relay
+    stores a hash of each row that it reads, so a missed row has no hash.
+
+    ``polled`` is a Postgres snapshot up to which the relay must have finished reading.
+    Otherwise rows that are merely waiting to be read would be counted too.
     """
     copies = union_all(
         [_copies(table, position, polled) for table in state.outbox.tables]
@@ -63,13 +65,14 @@ async def count_copies(state: PollState, position: Position, polled: Visibility)
 async def with_copies_in_gaps(
     state: PollState, position: Position, polled: Visibility
 ) -> Position:
-    """Return the position with copied rows marked as possibly unpublished.
+    """Return ``position`` with a note of the rows missed due to a copied ``txid``.
 
-    A copied row was inserted with an earlier transaction's ``txid``, so polling misses
-    it. The relay stores a hash of each row that it reads, and recognizes a copied row
-    by the missing hash. But ``cdc switch slot`` deletes all hashes. So the ``txid``
-    values of the copied rows are added to the position's gaps, the xid ranges that the
-    relay may have missed.
+    Polling misses a row that was inserted with an older transaction's id in its
+    ``txid`` column. Such a row can be found only while the relay keeps hashes of the
+    rows that it has read, and ``cdc switch slot`` deletes those hashes.
+
+    So that the missed rows can still be replayed after the switch, their transaction
+    ids are added to the position's list of possibly unpublished transactions.
     """
     gaps = {}
     async with statement_limit(state.connection, SCAN_LIMIT_S):

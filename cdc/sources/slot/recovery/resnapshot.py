@@ -88,17 +88,19 @@ class ResnapshotRequest:
     """The options for replacing a slot and publishing the rows that it has missed.
 
     Attributes:
-        bounds: selects the rows, by the key ``all`` or ``since``. The value of
-            ``since`` is a time, an event id or an LSN. If ``bounds`` is empty,
-            publishing starts at the oldest transaction that may be unpublished.
-        may_drop: the old slot may be dropped.
-        dry_run: only count the rows.
+        bounds: the command-line option that selects the rows: ``--all`` or ``--since``.
+            The key is the option's name without dashes. With neither option, publishing
+            starts at the oldest transaction that may be unpublished.
+        may_drop: whether the old slot may be dropped.
+        dry_run: whether to count the rows without publishing them.
         slot_timeout_s: how long slot creation may wait for open transactions.
-        is_automatic: the relay started this run without an operator. Such a run does
-            not drop a slot that may hold events whose rows were deleted from the table.
-        answers: for an automatic run, the reason why the slot was lost.
-        has_run: this process has already been the leader or a standby, so it skips the
-            wait for signs of another running relay.
+        is_automatic: whether the relay started this recovery without an operator. Such
+            a recovery never drops a slot that may hold the only copy of an event.
+        answers: the cause of the slot loss that triggered an automatic recovery. The
+            cause is stored, so that the relay can notice a recurring problem.
+        has_run: whether this process has already run as the leader or as a standby. If
+            so, the recovery does not first wait to see whether another relay is
+            running.
 
     """
 
@@ -149,11 +151,13 @@ class Report:
 class Resnapshot:
     """Replaces a lost slot, and publishes the missed rows from the outbox table.
 
-    It takes the relay's lock, opens and closes the sink, and stores the new position.
+    The recovery acts as the relay's leader while it runs. It holds the leader lock,
+    opens and closes the sink, and stores the position from which the relay continues.
 
-    Each stored position has a term, a counter that increases with every new leader. The
-    attribute ``term`` is None until this run stores a position, and then holds the term
-    of that position.
+    Attributes:
+        term: the fencing token that the recovery writes with the position. Each new
+            leader uses a higher token. The value is None before the first write.
+
     """
 
     def __init__(
@@ -241,15 +245,18 @@ class Resnapshot:
     async def _check_first(
         self, plan: Plan, lease: Lease, *, is_deleting: bool
     ) -> Slot | None:
-        """Check that the slot can be replaced; return the old slot, or None if gone.
+        """Check that the slot can be replaced, before the recovery changes anything.
 
-        Call this before recording that the run has begun, because a resumed run may
-        drop a slot without confirmation. Options such as ``--since`` are validated too,
-        so that a typo is found before the slot is dropped.
+        Returns the old slot, or None if it no longer exists. Options such as
+        ``--since`` are validated too, so that a typo is found before the slot is
+        dropped.
+
+        Call this before the recovery is marked as started. Once that mark is stored, a
+        retry may drop a slot without the operator's consent.
 
         ``is_deleting`` means that the application seems to delete outbox rows. The slot
-        may then hold the only copy of some events, so an automatic run refuses to drop
-        a slot that is still readable.
+        may then hold the only copy of some events, so an automatic recovery refuses to
+        drop a slot that is still readable.
         """
         request = self._request
         may_drop = request.may_drop and not (request.is_automatic and is_deleting)
@@ -343,11 +350,12 @@ class Resnapshot:
         return replace(report, begins_at=begins_at, outage=outage, is_alarm=is_alarm)
 
     def _slot_timeout_s(self, position: Position) -> float:
-        """Return how long slot creation may wait for open transactions.
+        """Return how long slot creation may wait for open transactions to end.
 
-        An automatic resnapshot logs its blockers and retries, each time waiting as long
-        as all earlier attempts took together. With a fixed timeout it would never
-        succeed on a server whose transactions are always longer.
+        A manual recovery uses the requested timeout. An automatic recovery retries with
+        a growing timeout, so that it can succeed even on a server that always has long
+        transactions. The timeout grows to the time since the first attempt, up to one
+        hour.
         """
         limit_s = self._request.slot_timeout_s
         begun = position.recovery.unfinished
@@ -359,10 +367,10 @@ class Resnapshot:
     def _marked_unfinished(
         self, plan: Plan, run_id: str
     ) -> tuple[Position, Unfinished]:
-        """Return a position that marks this run as unfinished, and the marker itself.
+        """Add a "recovery in progress" marker to the relay's position.
 
-        The caller stores the position. After a crash, the next run uses the marker to
-        resume the work.
+        Returns the new position and the marker. The caller stores the position, so that
+        the recovery can be resumed after a crash.
         """
         known, request = plan.position, self._request
         begun = known.recovery.unfinished or Unfinished(
@@ -386,13 +394,16 @@ class Resnapshot:
     async def _wait_until_unused(
         self, plan: Plan, lease: Lease, *, may_drop: bool
     ) -> Slot | None:
-        """Wait until the old slot is inactive, and return it; None if it is gone.
+        """Wait until no process uses the old slot, so that the slot can be dropped.
 
-        An earlier run may have been killed while it was creating the slot. That slot
-        stays active until Postgres notices the disconnect. Postgres does not notice it
-        as long as the slot's creation is waiting for open transactions.
+        Returns the slot, or None if it no longer exists.
 
-        Raises OperatorNeeded if dropping the slot was not confirmed.
+        The slot may still be held by the backend of an earlier recovery that was killed
+        while creating it. That backend waits for open transactions to end, and only
+        then notices that its client is gone.
+
+        ``may_drop`` is the operator's consent to drop the slot. Raises OperatorNeeded
+        if that consent is needed but missing, and SlotBusy if the wait times out.
         """
         name, request = self._config.source.slot, self._request
         is_begun = plan.position.recovery.unfinished is not None
@@ -444,11 +455,13 @@ async def _with_this_run(
     snapshot: Snapshot,
     full: FullSurvey,
 ) -> tuple[PastResnapshot, ...]:
-    """Return the list of finished recovery runs to store, adding this run if needed.
+    """Return the relay's history of resnapshots, updated for the current resnapshot.
 
-    A run can leave older rows unpublished or skipped. Replaying those rows later could
-    overwrite the run's newer values in a compacted topic, so a replay consults this
-    list. If no such rows remain, the list is not needed and is empty.
+    The history protects compacted topics. A resnapshot may publish a key's newer rows
+    and leave its older rows unpublished. A later ``cdc replay`` of the older rows would
+    overwrite the key's newer value, so the replay consults the history first.
+
+    If no rows remain to be replayed, the history is not needed and the result is empty.
     """
     position, left_out = plan.position, full.left_out
     covered = republished(position, left_out, next_xid=snapshot.xmax).coverage.covered
@@ -464,11 +477,14 @@ async def _with_this_run(
 
 
 def _can_prove_by_seq(lease: Lease, plan: Plan, position: Position) -> bool:
-    """Return whether ``seq`` can prove that no row was deleted while there was no slot.
+    """Return whether the outbox's ``seq`` column can be used to rule out lost events.
 
-    Two conditions must hold. The server must be on the same timeline, because a
-    failover may set the sequence back. And the period without a slot must have begun at
-    the LSN from which this run recovers rows.
+    An event is lost if its row was inserted and deleted while there was no slot.
+    ``seq`` is filled from a sequence, so a deleted row leaves a missing value. Looking
+    for missing values is reliable only under two conditions:
+
+    - The server's timeline is unchanged, because a failover may set the sequence back.
+    - This recovery starts at the LSN at which the slot was lost.
     """
     known, outage = lease.position(), position.losses.outage
     return (

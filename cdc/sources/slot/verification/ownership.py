@@ -45,8 +45,8 @@ class SlotTaken(NameTaken):
     """A relay of another name is streaming from the slot, or could resume from it.
 
     Attributes:
-        owner: that relay's name; empty if we cannot see its position.
-        is_running: it holds its leader lock.
+        owner: the other relay's name; empty if the name could not be determined.
+        is_running: whether the other relay is running now.
 
     """
 
@@ -94,7 +94,10 @@ async def require_own_slot(
     *,
     is_leader: bool = False,
 ) -> None:
-    """Raise NameTaken if this relay's name or slot is another relay's."""
+    """Raise NameTaken if another relay already uses the configured name or slot.
+
+    ``stored`` is the position that was found under the configured name, if any.
+    """
     try:
         known = None if stored is None else parse_stored(stored)
     except UnreadablePosition:
@@ -123,15 +126,16 @@ async def require_own_slot(
 async def require_unclaimed_slot(
     connection: Connection, config: RelayConfig, positions: PositionStore
 ) -> None:
-    """Raise NameTaken if the configured slot may belong to another relay.
+    """Raise NameTaken if a new relay's slot may already belong to another relay.
 
-    This check is for a relay without a stored position. Some sinks can never store a
-    position. A relay with such a sink finds an already used slot at every start, and
-    cannot claim the slot with ``cdc adopt``.
+    A relay counts as new if it has no stored position for the slot.
 
-    The check is therefore more lenient with those sinks. Events of other tables in the
-    slot are not taken as evidence of another relay. A slot that is named after this
-    relay's outbox table is assumed to belong to this relay.
+    With a sink that cannot store positions, a relay looks new at every start. So that
+    such a relay does not reject its own slot, two rules are relaxed for it:
+
+    - The slot may hold events of tables that this relay does not publish.
+    - A slot that is named after this relay's outbox table is accepted, unless another
+      relay is known to use it.
     """
     await _require_no_other_relay(connection, config, positions)
     can_adopt = not isinstance(positions, NoPositions)
@@ -193,10 +197,14 @@ async def other_owners(
 async def epoch_of_slot(
     connection: Connection, config: RelayConfig, positions: PositionStore
 ) -> int:
-    """Return the highest epoch of the relays that could resume from our slot, or 0.
+    """Return the epoch that a new relay inherits when it adopts the configured slot.
 
-    The epoch is the counter that precedes the LSN in an event's position. It increases
-    when a relay moves to another server or source.
+    The epoch is the first number in each event's ``cdc.position`` header. Consumers
+    compare these headers, so the epoch must not decrease when one relay replaces
+    another.
+
+    The result is the highest epoch of any relay that could resume from the slot, or 0
+    if there is no such relay.
     """
     slot = await read_slot_place(connection, config.source.slot)
     found = await _resumable(connection, positions, slot) if slot else []
@@ -209,9 +217,11 @@ async def refuse_successors_slot(
     positions: PositionStore,
     known: Position,
 ) -> None:
-    """Raise NameTaken if another relay has taken over our slot.
+    """Raise NameTaken if another relay has taken over the configured slot.
 
-    The slot has then moved past our stored LSN, but not past the other relay's.
+    ``known`` is this relay's stored position. The slot counts as taken over if this
+    relay can no longer resume from it, but another relay can. Dropping or advancing
+    such a slot would lose the other relay's events.
     """
     slot = await read_slot_place(connection, config.source.slot)
     if slot is None or slot.can_resume(known):
@@ -234,7 +244,14 @@ async def _require_no_other_relay(
 ) -> None:
     """Raise SlotTaken if the configured slot belongs to another relay.
 
-    The evidence is the other relay's leader lock or its stored position.
+    The slot belongs to another relay in two cases:
+
+    - That relay is streaming from the slot now.
+    - That relay has a stored position for resuming from the slot, and this relay has no
+      such position.
+
+    ``prepared`` is the position that ``cdc init`` or ``cdc adopt`` stored for this
+    relay, if any.
     """
     # Read the slot first: a running relay stores a position and then confirms it.
     slot = await read_slot_place(connection, config.source.slot)
@@ -261,9 +278,10 @@ async def _require_no_other_relay(
 async def _owners(
     connection: Connection, positions: PositionStore, slot: SlotPlace
 ) -> set[str]:
-    """Return the names of the relays whose stored position could resume from a slot.
+    """Return the names of the relays that could resume streaming from ``slot``.
 
-    Positions are looked up in this relay's position store and in the source database.
+    Relays are found by their stored positions, which name a slot and an LSN. Both
+    ``positions`` and the source database are searched.
     """
     return {position.name for position in await _resumable(connection, positions, slot)}
 

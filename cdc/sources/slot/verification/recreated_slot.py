@@ -47,10 +47,14 @@ async def recreated_because(
     *,
     is_leader: bool,
 ) -> str:
-    """Return evidence that the slot was created after a restore; empty if none.
+    """Check whether the slot was recreated on a server restored from a backup.
 
-    On a server restored from a backup, a new slot can have a plausible LSN and still
-    lack events. With ``is_leader``, logs a warning if the check cannot be made.
+    Such a slot can have a plausible LSN, but lacks the events that were committed
+    before its creation. Returns a description of the evidence, or an empty string if no
+    evidence was found.
+
+    ``known`` is the relay's stored position. If the check is impossible, a warning is
+    logged, but only if ``is_leader`` is true.
     """
     slot_at, slot = server.slot_at, config.source.slot
     if slot_at is None or not _is_unverifiable(slot_at, known, server):
@@ -81,11 +85,14 @@ async def recreated_because(
 async def _check_since_start(
     connection: Connection, config: RelayConfig, known: Position, server: ServerState
 ) -> RowCheck:
-    """Look for evidence that the server was restored before its last start.
+    """Look for evidence that the server was last started from a restored backup.
 
-    If the server replayed WAL at startup, a replay that ended before the slot's LSN is
-    such evidence. If the server started cleanly, the outbox rows are checked for reused
-    xids instead. The rows are not checked if a consumer has already read the slot.
+    The evidence depends on how the server started:
+
+    - If the server replayed WAL, the evidence is that the replay ended before the
+      slot's LSN.
+    - If the server started cleanly, the evidence is that new outbox rows reuse old
+      transaction ids. This check is skipped if a consumer has already read the slot.
     """
     slot, slot_at = config.source.slot, server.slot_at or ZERO
     ((recovered_to, was_read),) = await connection.rows(_SINCE_START, [slot])
@@ -97,14 +104,16 @@ async def _check_since_start(
 
 
 def _is_unverifiable(slot_at: Lsn, known: Position, server: ServerState) -> bool:
-    """Return whether a restore from a backup could have gone undetected.
+    """Return whether extra checks are needed to rule out a restore from a backup.
 
-    The result is True if the server has restarted on the same timeline, and the slot's
-    LSN lies between the last published event and the stored position.
+    An ordinary restart and a restore look the same if both of these conditions hold:
 
-    Other checks cover the other cases. A slot with an earlier LSN resends the last
-    published event, which shows whether the server still has the same WAL. After a
-    promotion, the relay checks the LSN of the timeline switch.
+    - The server has restarted without changing its timeline.
+    - The slot's LSN, ``slot_at``, is after the last published event but before the
+      relay's stored position, ``known``.
+
+    With an earlier LSN, the slot resends the last published event, which lets the relay
+    verify the WAL. With a new timeline, the relay checks where that timeline forked.
     """
     identity, last = known.identity, known.last_transaction
     return (
