@@ -155,7 +155,8 @@ def _with_payloads(
 def _statement(table: str, columns: Mapping[str, str]) -> str:
     """Return a multi-row INSERT whose parameters are text arrays, one per column.
 
-    ``columns`` maps each column to the SQL for its value in a single-row INSERT.
+    ``columns`` maps each column name to an SQL expression, such as ``$1::uuid``. There,
+    ``$1`` stands for one row's element of the first array.
     """
     numbers = range(1, len(columns) + 1)
     values = ", ".join(columns.values())

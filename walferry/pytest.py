@@ -25,13 +25,13 @@ _TEST_START: Final = pytest.StashKey[Moment]()
 
 
 class Outbox:
-    """The outbox as one test's connection sees it.
+    """Lets a test inspect the events that it has emitted or scheduled.
 
-    ``events`` calls :func:`walferry.testing.emitted` with the test's connection.
+    ``events()`` lists the emitted events; see :func:`walferry.testing.emitted`.
 
     ``assert_emitted``, ``scheduled``, ``assert_scheduled``, ``assert_cancelled`` and
-    ``make_due`` call the functions of the same names in :mod:`walferry.testing`, also
-    with the test's connection.
+    ``make_due`` work like their namesakes in :mod:`walferry.testing`. They use the
+    test's connection, so they take no connection argument.
     """
 
     def __init__(self, connection: Any, since: Moment | None = None) -> None:
@@ -98,5 +98,8 @@ def outbox_connection(request: pytest.FixtureRequest) -> Any:
 
 @pytest.fixture
 def outbox(outbox_connection: Any, request: pytest.FixtureRequest) -> Outbox:
-    """Return the events of this test and its fixtures, committed or not."""
+    """Return a helper for checking the events that this test and its fixtures emit.
+
+    The helper also sees events that the test has not committed.
+    """
     return Outbox(outbox_connection, request.node.stash.get(_TEST_START, None))

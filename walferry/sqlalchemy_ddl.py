@@ -16,9 +16,10 @@ DELAYED_MARK: Final = "walferry.delayed"
 
 
 def completing_statements(table: Table, schema: str | None) -> list[str]:
-    """Return SQL that adds the columns and indexes that the outbox's model omits.
+    """Return the SQL to run after an outbox table is created from a SQLAlchemy model.
 
-    It is meant for a new table, and is escaped for SQLAlchemy's ``text()``.
+    The statements add the columns and indexes that the relay needs but the model does
+    not declare. They are escaped for SQLAlchemy's ``text()``.
     """
     has_own_index = any(
         index.expressions[0] is table.c.get(AGE_COLUMN)

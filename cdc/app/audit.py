@@ -44,11 +44,13 @@ async def audit_outbox(
     request: AuditRequest,
     on_progress: Callable[[str, int, int], None] = lambda *_: None,
 ) -> Report:
-    """Compare the outbox rows with the sink's records, and return the report.
+    """Check that the outbox rows have reached the sink, for ``cdc audit``.
 
-    The state file of an incremental audit is not updated if a row violates the delivery
-    guarantee, or if the audit cannot tell whether an absent event is lost or merely
-    old. The next audit then checks the same rows again.
+    An incremental audit saves its progress in a state file. The file is left unchanged
+    in two cases, so that the next audit checks the same rows again:
+
+    - The audit found a violation of the delivery guarantee.
+    - An event is absent from the sink, and may have been lost or merely have expired.
     """
     config, sink = relay_of(settings), sink_of(settings)
     reader = sink.record_reader

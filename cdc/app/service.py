@@ -95,9 +95,13 @@ async def run_relay(settings: Settings) -> ExitCode:
 class Service:
     """Runs the relay's retry loop, with its HTTP endpoint and background tasks.
 
-    An error that needs an operator normally ends the service. The service keeps running
-    and waits for the operator if the HTTP endpoint is configured, or if the argument
-    ``parks`` is true. That argument is unrelated to parked events.
+    Some errors can only be fixed by an operator. By default, such an error ends the
+    service. If the HTTP endpoint is configured, the service stays up and waits instead.
+
+    Args:
+        parks: wait for the operator even without an HTTP endpoint. This has nothing to
+            do with parking undeliverable events.
+
     """
 
     def __init__(
@@ -309,17 +313,21 @@ class Service:
         return True
 
     def _source_must_exist(self) -> bool:
-        """Return whether a missing slot or other source object should raise an alarm.
+        """Return whether to raise an alarm if the slot or the polling state is missing.
 
-        It should not during startup, or while a first snapshot has yet to create that
-        object.
+        No alarm is due during startup. A relay that begins by publishing the existing
+        rows is allowed longer: until it streams, or stops for an operator.
         """
         if self._config.first_snapshot:
             return self._runtime.has_streamed or self.supervisor.state in OPERATOR
         return self.supervisor.has_begun
 
     def _is_recovering(self) -> bool:
-        """Return whether a lost slot can be left to the automatic recovery for now."""
+        """Return whether the relay is expected to replace a lost slot by itself.
+
+        The result is False once the relay waits for an operator, or has been halted for
+        more than ``_RECOVERY_S`` seconds.
+        """
         state, halt = self.supervisor.state, self._runtime.halt
         if state in OPERATOR or (
             halt and time.monotonic() - halt.since_s > _RECOVERY_S
@@ -328,7 +336,10 @@ class Service:
         return state is State.RESNAPSHOT or self._settings.on_slot_loss == "resnapshot"
 
     async def _watch(self, stack: AsyncExitStack) -> SourceWatch:
-        """Create the source's monitor, with alarms to the log, metrics and webhook."""
+        """Create the monitor that watches the replication slot or the polling backlog.
+
+        The monitor reports to the log, the metrics and any configured webhook.
+        """
         alarms = self._settings.alarms
         sinks: list[AlarmSink] = [AlarmLog()]
         if alarms.notify is not None:
@@ -428,8 +439,9 @@ class Service:
     def _heartbeat(self) -> dict[str, object]:
         """Return the status that this process reports to ``cdc status``.
 
-        If the relay streams normally but pruning has stalled, the stall is given as the
-        reason, because the command cannot detect it by itself.
+        That command cannot detect that the deletion of old outbox rows has stalled. If
+        the relay is otherwise streaming normally, the ``reason`` and ``remedy`` fields
+        therefore describe the stall.
         """
         status, stall = self.status(), self._pruning and self._pruning.alarm()
         if stall and status["reason"] == State.STREAMING:
@@ -455,9 +467,10 @@ class Service:
         return self._sink.appends_once
 
     def screen(self) -> list[str]:
-        """Return the report shown if the source does not match the stored position.
+        """Return lines that explain a SourceMismatch error to the operator.
 
-        The result is empty if the relay has not stopped for such a mismatch.
+        The error means that the database no longer matches the relay's stored position.
+        The list is empty unless the relay has stopped with this error.
         """
         failure = self.supervisor.failure
         if not isinstance(failure, SourceMismatch):

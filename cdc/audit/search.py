@@ -30,16 +30,20 @@ retried or replayed event is out of order.
 
 
 class Start(NamedTuple):
-    """The point in a partition from which to search for an event.
+    """Where in a partition to begin searching for an event.
 
-    It is given as a commit time or, less exactly, as a transaction id.
+    Attributes:
+        since_ms: begin at this commit time, in Unix milliseconds.
+        xid: if set, begin near this transaction's records instead. This is less exact,
+            because transactions need not commit in the order of their ids.
+
     """
 
     since_ms: int = 0
     xid: int | None = None
 
     def follows(self, record: Record) -> bool:
-        """Return whether this starting point lies after a record."""
+        """Return whether ``record`` is older than the point where the search begins."""
         headers = dict(record.headers)
         if self.xid is not None:
             digits = (headers.get("cdc.xid") or b"")[:20]
@@ -51,7 +55,10 @@ class Start(NamedTuple):
 
 @dataclass(slots=True, kw_only=True)
 class Scan:
-    """One read of a partition; ``is_complete`` if it reached the end."""
+    """How much of one partition was searched, for the report of ``cdc trace``.
+
+    ``is_complete`` is True if the search reached the end of the partition.
+    """
 
     topic: str
     partition: int
@@ -62,13 +69,18 @@ class Scan:
 
 
 class Search:
-    """Reads partitions, and passes each record to ``on_record`` with its topic.
+    """Searches the sink's topics for an event, for ``cdc trace``.
 
-    A search reads at most ``limit`` records from the partitions that the event's key
-    maps to, and at most ``limit`` more from all other partitions together.
+    Args:
+        limit: the most records to examine in the partitions that the event's key maps
+            to. If the event is not there, the other partitions share a second budget of
+            the same size.
+        on_record: called as ``on_record(topic, record)`` for each record examined.
+        trusts_timestamps: whether the records' timestamps may be used to seek.
 
     Attributes:
-        records_read: the number of records fetched, including those for bisection.
+        records_read: the number of records fetched, including those fetched only to
+            find the offset at which to begin.
 
     """
 
@@ -156,7 +168,10 @@ class Search:
     async def _bisect(
         self, topic: str, partition: int, start: Start, offsets: range
     ) -> int:
-        """Return an offset shortly before the time or transaction in ``start``."""
+        """Find the offset at which to begin reading, by a binary search of ``offsets``.
+
+        The result is shortly before the commit time or transaction given by ``start``.
+        """
         low = at = offsets.start  # usually right, so it is tried first
         high = offsets.stop
         while start != Start() and high - low > _LOOKAHEAD:

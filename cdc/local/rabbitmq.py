@@ -142,7 +142,8 @@ class _Installation:
     """A RabbitMQ installation on this machine.
 
     Attributes:
-        programs: RabbitMQ's own scripts; Debian's wrappers require a specific user.
+        programs: the folder with RabbitMQ's scripts, such as ``rabbitmqctl``. Debian's
+            wrappers for these scripts are avoided, as they require a specific user.
         path: the folder with Erlang's binaries, or None if they are on the PATH.
 
     """

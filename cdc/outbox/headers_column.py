@@ -32,9 +32,10 @@ _scan = json.JSONDecoder(parse_int=str, parse_float=str).raw_decode
 
 
 def header_pairs(column: bytes) -> list[tuple[str, bytes | None]]:
-    """Read a JSON object's members in order, repeated names included.
+    """Parse the JSON object in a row's headers column into (name, value) pairs.
 
-    Raises ValueError when the text is not a JSON object. JSON ``null`` is no headers.
+    The pairs keep their order, and a repeated name is kept. JSON ``null`` gives an
+    empty list. Any other text that is not a JSON object raises ValueError.
     """
     try:
         members = orjson.loads(column)

@@ -37,14 +37,16 @@ older than a snapshot that was taken before its insert.
 
 
 class Boundary(NamedTuple):
-    """A lower bound on the commit times of the outbox rows that are being recovered.
+    """A moment before which none of the outbox rows being recovered was committed.
+
+    To avoid duplicates, a recovery searches the sink for those rows' events. The search
+    can skip records from before this moment.
 
     Attributes:
-        at_ms: the bound, as Unix time by the server's clock.
-        xmin: every transaction with a lower id had ended before the rows were
-            committed.
-        epoch: the relay's epoch, a counter that changes when xids may be reused.
-            ``xmin`` applies only to events of this epoch.
+        at_ms: the moment, as Unix time by the Postgres server's clock.
+        xmin: every transaction with a lower id ended before the rows were committed.
+        epoch: a counter that the relay increases whenever transaction ids may be
+            reused. Only records with the same epoch can be compared with ``xmin``.
 
     """
 
@@ -53,7 +55,7 @@ class Boundary(NamedTuple):
     epoch: int
 
     def follows(self, record: Record) -> bool:
-        """Return whether a record's transaction committed before the boundary."""
+        """Return whether ``record`` provably predates all the rows being recovered."""
         xid = dict(record.headers).get("cdc.xid") or b""
         return (
             record.position.startswith(f"{self.epoch:04X}-")
@@ -63,13 +65,13 @@ class Boundary(NamedTuple):
 
 
 class ReadBack(NamedTuple):
-    """Limits how much of a topic is searched for events that are already published.
+    """Options for searching a topic for published events, to avoid resending them.
 
     Attributes:
         since_ms: records older than this Unix time are not read.
-        boundary: the earliest moment at which a row being recovered can have been
-            committed. Older records may be skipped, unless the topic is compacted.
-        on_read: called after each chunk is read, with its number of records.
+        boundary: a moment before which none of the wanted events was committed. It lets
+            the search start later than ``since_ms``, unless the topic is compacted.
+        on_read: a progress callback, which receives the size of each chunk of records.
 
     """
 
@@ -88,13 +90,14 @@ def earliest_timestamp(mapping: EventMapping, at_ms: int) -> int:
 
 
 def boundary_of(position: Position, survey: Survey) -> Boundary | None:
-    """Return a lower bound on the commit times of the rows that are being recovered.
+    """Work out how far back a recovery must search the sink for its rows' events.
 
-    The relay periodically records a database snapshot in ``position``. The bound comes
-    from the last snapshot taken before the rows' first transaction ended.
+    ``survey`` summarizes the outbox rows to recover. ``position`` holds Postgres
+    snapshots that the relay took periodically. The result is based on the newest
+    snapshot that is known to predate the commits of all the rows.
 
-    Returns None if there is no such snapshot, or if a row's timestamp is much older
-    than the snapshot.
+    Returns None if there is no such snapshot. Also returns None if a row's timestamp is
+    much older than the snapshot, since the row may be a copy from another table.
     """
     samples = [
         sample
@@ -111,10 +114,10 @@ def boundary_of(position: Position, survey: Survey) -> Boundary | None:
 async def read_back(
     reader: RecordReader, topic: str, since_ms: int, boundary: Boundary | None
 ) -> AsyncGenerator[list[Record], None]:
-    """Yield a topic's records from ``since_ms`` on, in chunks.
+    """Yield a topic's records in chunks, so that a recovery sees what is published.
 
-    ``boundary`` is a moment before which none of the rows being recovered was
-    committed. Records that provably predate it may be left out.
+    Reading starts at the Unix time ``since_ms``. With a ``boundary``, reading may start
+    later, and skip records that are provably older than all the rows being recovered.
     """
     starts = boundary and await _starts(reader, topic, since_ms, boundary)
     if starts:
@@ -130,11 +133,11 @@ async def read_back(
 async def missing_events(
     reader: RecordReader, events: list[Event], mapping: EventMapping
 ) -> list[Event]:
-    """Return which of a recovery's unacknowledged events must be sent again.
+    """Return the events to resend, out of ``events`` that were never acknowledged.
 
-    An event is sent again if it is not found in the sink. All later events of its key
-    are then sent again too. Compaction may be why the first was not found, and
-    resending it alone would make an old value the key's newest.
+    An event is resent if it is not found in the sink. All later events with the same
+    key are resent too, even if they are found. The reason is that compaction may have
+    removed the missing event. Resending it alone would then overwrite a newer value.
     """
     marks = [_mark(event.topic, event) for event in events]
     wanted, found = set(marks), Counter["Hashable"]()

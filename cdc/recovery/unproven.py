@@ -47,11 +47,14 @@ async def publish_unproven(
     """Publish the outbox rows that the relay may have missed.
 
     An example is a row written before the relay was set up. Returns the position to
-    store, and the row counts.
+    store, and the counts of the rows processed.
 
-    Rows that the source has yet to deliver are omitted. A relay with a slot provides
-    ``backlog``, which lists the rows that wait in the slot. A polling relay provides
-    ``polled``, which returns a filter for the transactions that it has already read.
+    Rows that normal streaming will still deliver are left out. One of two callbacks is
+    used to recognize those rows:
+
+    - With a replication slot, ``backlog`` lists the rows that wait in the slot.
+    - With polling, ``polled`` returns a filter that matches only the transactions that
+      polling has already passed.
     """
     # This comes first: a transaction that has yet to end may attach a partition.
     ((xmin,),) = await connection.rows(_OLDEST_OPEN)

@@ -17,15 +17,16 @@ HANDOVER_S: Final = 300.0
 
 
 class Destination(NamedTuple):
-    """Two hashes that identify where a relay publishes.
+    """Two hashes by which a standby checks that it publishes where the leader does.
 
-    Relays of different releases compare these hashes, so the format of the hashed text
-    must not change.
+    The two relays may run different releases, so the format of the hashed text must not
+    change.
 
     Attributes:
-        address: hash of the sink's address. One sink may have several addresses.
-        route: hash of the sink's type, the target within the sink, and the topic
-            template.
+        address: hash of the address used to reach the sink. Different addresses may
+            lead to the same sink, such as two nodes of one cluster.
+        route: hash of the sink's type and of the settings that route events within the
+            sink, such as the topic template.
 
     """
 
@@ -34,7 +35,7 @@ class Destination(NamedTuple):
 
     @classmethod
     def of(cls, address: str, route: str) -> Self:
-        """Hash a sink's address, and the text that names its kind and its topics."""
+        """Create a Destination by hashing ``address`` and ``route`` separately."""
         return cls(digest_of(address), digest_of(route))
 
 
@@ -59,13 +60,19 @@ def standby_limit_s(
 ) -> float | None:
     """Return how many seconds a standby may wait for a leader that publishes elsewhere.
 
-    After that time the standby fails, because it is probably a second service with the
-    same relay name, and not part of a rolling update. Returns None if both relays have
-    the same destination, and infinity if there is no limit.
+    Two relays may briefly have different destinations during a rolling update. A
+    lasting difference suggests that two services use the same relay name by mistake, so
+    the standby fails when the time is up.
 
-    ``position`` says where the standby found the leader's checkpoint, which hints
-    whether two addresses lead to one sink. ``handover_s`` is the configured limit
-    (``CDC_HANDOVER_S``): 0 for no limit, and None if it is not set.
+    Returns None if both relays publish to the same place, and infinity for no limit.
+
+    Args:
+        ours: the standby's destination.
+        leaders: the leader's destination.
+        position: where the standby found the leader's stored position. Finding it in
+            the standby's own sink shows that both relays reach the same sink.
+        handover_s: the limit set by ``CDC_HANDOVER_S``; 0 for no limit, None if unset.
+
     """
     has_route = ours.route == leaders.route
     if ours == leaders or (has_route and position is LeadersPosition.IN_SINK):

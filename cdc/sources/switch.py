@@ -221,7 +221,11 @@ async def _hand_over_to_slot(
 
 
 def _successor_position(old: Position, new: Position) -> Position:
-    """Return the new source's first position, keeping source-independent state."""
+    """Return the position to store when switching between a slot and polling.
+
+    ``new`` says where to start reading after the switch. History that remains valid,
+    such as known data losses, is carried over from ``old``.
+    """
     return replace(
         inherit_losses(new, old, is_same_history=True),
         term=old.term + 1,

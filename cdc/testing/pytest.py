@@ -86,7 +86,11 @@ class MemoryRelay:
         _run(self._remove_polls())
 
     def published(self, *, limit_s: float = 10.0) -> list[Event]:
-        """Wait for every row that has committed so far, and return all events."""
+        """Wait until the relay has caught up, and return every event it has published.
+
+        Raises AssertionError if the rows committed so far are not published within
+        ``limit_s`` seconds.
+        """
         __tracebackhide__ = True
         return self.wait_for(_run(self._committed()), limit_s=limit_s)
 

@@ -57,7 +57,11 @@ def embedded_objects(text: str) -> Iterator[Any]:
 def _body(
     text: str, start: re.Match[str], variables: dict[str, str]
 ) -> tuple[str, int]:
-    """Return the text of the object that begins at a match, and where it ends."""
+    """Extract the JSON object that the regex match ``start`` has found in a script.
+
+    The object may be in shell quotes, in a here-document, or bare. Returns the JSON
+    text, and the offset in the script at which the object ends.
+    """
     at = start.start("brace")
     if start["quote"]:
         return _word(text, start.start(), variables)
@@ -88,7 +92,9 @@ def _word(text: str, at: int, variables: dict[str, str]) -> tuple[str, int]:
 def _expand(text: str, variables: dict[str, str], quote: str = "") -> str:
     """Expand variables and escapes as a shell does in double quotes or here-documents.
 
-    An unknown variable or a command substitution becomes a placeholder.
+    Commands such as ``$(date)`` are not run. They are replaced by a placeholder, as are
+    variables that are not in ``variables``. ``quote`` is the enclosing quote character,
+    if any, which a backslash can also escape.
     """
 
     def replace(match: re.Match[str]) -> str:

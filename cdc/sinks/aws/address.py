@@ -72,7 +72,10 @@ def parse_address(service: str, text: str) -> Address:
 
 
 class Route(NamedTuple):
-    """Maps outbox topics to addresses, by a template that may contain ``{topic}``."""
+    """Chooses the SQS queue or SNS topic to which an outbox topic's events are sent.
+
+    For example, the template ``app-{topic}`` sends ``orders`` events to ``app-orders``.
+    """
 
     service: str
     template: str

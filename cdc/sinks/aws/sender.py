@@ -90,7 +90,12 @@ class AwsSender(Sender):
         source: Target,
         schemas: Sequence[str] = (),
     ) -> Self:
-        """Return the sink, with its position and parked events in Postgres."""
+        """Create the sink from its settings.
+
+        The sink stores the relay's position and any parked events in tables of the
+        Postgres database ``source``. It looks for these tables in ``public`` and in
+        ``schemas``.
+        """
         del constant_topics
         sink = cls(settings, relay)
         sink.positions = TablePositions(source, fallbacks=schemas)
@@ -99,7 +104,10 @@ class AwsSender(Sender):
 
     @abstractmethod
     async def _batch(self, address: Address, messages: list[Message]) -> dict[str, Any]:
-        """Return the parameters of a batch request; an entry's id is its index."""
+        """Return the botocore arguments for sending ``messages`` in one batch request.
+
+        Each message's ``Id`` in the request must be its index in ``messages``.
+        """
 
     @abstractmethod
     async def _attributes(self, client: Client, address: Address) -> Mapping[str, str]:
@@ -132,10 +140,10 @@ class AwsSender(Sender):
     def order_scope(
         self, topic: str, headers: Sequence[tuple[str, bytes | None]]
     ) -> str:
-        """Return the name of the AWS queue or topic within which a key stays ordered.
+        """Return the name of the AWS queue or topic that an outbox topic is sent to.
 
-        Several outbox topics may map to it, and their events with the same key then
-        share a message group.
+        The relay keeps events in order if they share this name and their key. That
+        holds even across outbox topics, because such events share an AWS message group.
         """
         del headers
         try:

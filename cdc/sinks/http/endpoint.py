@@ -21,14 +21,15 @@ _PORTS: Final = {"http": 80, "https": 443}
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Endpoint:
-    """A parsed URL.
+    """The parsed URL to which the HTTP sink sends events.
 
     Attributes:
         origin: scheme, host and port. Error messages show only this part, because the
-            rest of a webhook's URL is often its credential.
+            rest of a webhook's URL often contains a secret.
         host: the host name, IDNA-encoded.
-        path: percent-encoded, with its placeholders.
-        query: percent-encoded, with its question mark; empty for none.
+        path: the percent-encoded path. Placeholders such as ``{topic}`` are filled in
+            later, for each event.
+        query: the percent-encoded query string, including the ``?``. It may be empty.
 
     """
 

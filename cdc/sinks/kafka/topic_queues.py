@@ -29,12 +29,12 @@ _LONGEST_PAUSE_S: Final = 5.0
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WaitingEvents:
-    """The events of one batch that wait for one topic to become usable.
+    """Events of one batch that are held back until their Kafka topic is usable.
 
     Attributes:
-        released: a future that completes once the events have been handed to the
-            producer. The broker's acknowledgements are tracked separately, by futures
-            that are added to ``delivery`` before ``released`` completes.
+        delivery: tracks the broker's acknowledgements for the whole batch.
+        released: completes once the events have been handed to the producer, and
+            ``delivery`` has begun to track them. They may still be unacknowledged.
 
     """
 

@@ -54,7 +54,10 @@ class TopicWatch:
         self._absent: set[str] = set()
 
     def publishing_to(self, topic: Topic) -> None:
-        """Record a topic's id, before events are sent to it."""
+        """Remember the id of a topic that the relay is about to publish to.
+
+        If the id has changed, report that the topic was deleted and recreated.
+        """
         if self._ids.get(topic.name) != topic.topic_id:
             self._compare(topic.name, topic.topic_id)
 

@@ -133,5 +133,5 @@ class RabbitmqSettings(Group):
 
     @property
     def own_exchange(self) -> str:
-        """The exchange of all events; empty where each row names its own."""
+        """The configured exchange name, or an empty string if it varies by row."""
         return self.exchange if Template.parse(self.exchange).is_constant else ""

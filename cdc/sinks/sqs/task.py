@@ -43,15 +43,18 @@ class Task(NamedTuple):
 
     @property
     def group_id(self) -> str:
-        """The task's SQS message group id; empty if the task has no group.
+        """The SQS message group id with which to send the task.
 
-        On a FIFO queue, all tasks that name no group share the group ``default``, as in
-        kombu.
+        If the task specifies no group, the id is ``default`` on a FIFO queue, as in
+        kombu. On a standard queue, such a task has an empty id.
         """
         return self.transport.group_id or ("default" if self.address.is_fifo else "")
 
     def message(self, event: Event, relay: str) -> Message:
-        """Build the message; raise ValueError if the row is invalid."""
+        """Build the SQS message that delivers this task to a Celery worker.
+
+        Raises ValueError if ``event`` does not hold a valid task.
+        """
         transport = self.transport
         group = {"MessageGroupId": self.group_id} if self.group_id else {}
         body = self.header.envelope(event, **group if transport.group_id else {})

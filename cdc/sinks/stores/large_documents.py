@@ -35,10 +35,11 @@ async def write(
     table: sql.Identifier,
     connection: Connection,
 ) -> None:
-    """Replace the table's rows for the keys of ``documents``, with a chunked COPY.
+    """Write large documents to the table of parked events, in chunks to save memory.
 
-    Runs in the caller's transaction, under the advisory lock ``lock``. The rows are
-    inserted in the order given.
+    Each entry of ``documents`` replaces the table's rows with the same key. Entries are
+    inserted in order. The write runs in the caller's transaction, and first takes the
+    advisory lock whose key is ``lock``.
     """
     async with connection.cursor() as cursor:
         await cursor.execute(_LOCK, [lock])
@@ -51,7 +52,11 @@ async def write(
 
 
 async def read(number: int, table: sql.Identifier, connection: Connection) -> bytes:
-    """Read the document in row ``number`` in chunks; empty if the row is gone."""
+    """Read a large document from the table of parked events, in chunks to save memory.
+
+    The row is selected by its ``number`` column. Returns empty bytes if the row no
+    longer exists.
+    """
     query = _READ.format(table=table, number=number, size=_CHUNK_BYTES)
     out = io.BytesIO()
     async with connection.transaction(), connection.cursor(binary=True) as cursor:

@@ -93,10 +93,12 @@ _READ_ONLY: Final = "25006"
 
 
 class Place(NamedTuple):
-    """Where a store's table is, or would be created.
+    """The result of looking for the table that stores positions or parked events.
 
     Attributes:
-        grant: the statements that the role needs to use an existing table, if any.
+        schema: the schema that holds the table, or in which it would be created.
+        grant: SQL that gives the relay's role its missing privileges. It is empty if no
+            privilege is missing, or if the table does not exist.
 
     """
 
@@ -106,24 +108,25 @@ class Place(NamedTuple):
 
 
 class SourceTable:
-    """A table in the source database that holds positions or parked events.
+    """Base class for the Postgres tables that store positions or parked events.
 
-    A subclass supplies the table's definition and queries.
+    These tables are in the same database as the outbox. A subclass supplies its table's
+    queries, and sets the attributes below. Methods raise ``slots.postgres`` errors, or
+    RequirementMissing if the table is missing.
 
     Args:
-        target: the database, which is connected to on first use.
-        schema: the table's preferred schema.
-        fallbacks: further schemas to search, followed by the one named after the role.
-            A missing table is created in the first schema that allows it.
+        target: the database. The connection is opened on first use.
+        schema: the first schema in which to look for the table.
+        fallbacks: further schemas to search. If any are given, the schema named after
+            the relay's role is searched last. A missing table is created in the first
+            schema in which the role may create tables.
 
     Attributes:
         name: the table's name.
-        check_name: its label in ``cdc check``.
-        contents: what it stores, for use in messages.
-        create: its CREATE statement; ``{}`` stands for the qualified name.
-        privileges: the privileges that the relay needs on it.
-
-    Raises ``slots.postgres`` errors, and RequirementMissing if the table is missing.
+        check_name: the table's label in the output of ``cdc check``.
+        contents: the words that complete the message "table ... stores".
+        create: the CREATE statement, with ``{}`` for the table's qualified name.
+        privileges: the privileges that the relay needs on the table.
 
     """
 
@@ -193,7 +196,10 @@ class SourceTable:
         return [f"table {self._place} created"]
 
     async def place(self) -> Place:
-        """Find the table's schema, which :meth:`setup_sql` then uses."""
+        """Look up the table's schema, whether the table exists, and any missing grants.
+
+        Call this before :meth:`setup_sql`, so that the SQL names the right schema.
+        """
         try:
             found = await self._find()
             self._exists = bool(found)
@@ -213,13 +219,14 @@ class SourceTable:
         ]
 
     async def _try(self) -> None:
-        """Verify that the table's statements would work, without changing any row."""
+        """Test the SQL that the relay runs on this table, without changing any row."""
         raise NotImplementedError
 
     async def _locate(self, condition: str = "true", *given: object) -> None:
-        """Choose the schema that holds the table.
+        """Choose the schema in which later queries look for the table.
 
-        If several schemas have one, prefer a table with rows that match ``condition``.
+        Several schemas may have a table of this name. In that case, prefer a table with
+        a row that matches the SQL ``condition``. ``given`` holds the SQL's parameters.
         """
         if len(self._schemas) == 1 or (self._is_located and not given):
             return
@@ -290,11 +297,16 @@ class SourceTable:
         return await self._query(query, *given)
 
     async def _change(self, changes: str, *given: object) -> None:
-        """Run data-modifying CTEs, unless the server was restarted or replaced.
+        """Write to the table in one statement, unless Postgres has restarted meanwhile.
 
-        ``changes`` is embedded in a statement that checks the server, and provides the
-        result as ``server.is_same``. Each CTE must make its write conditional on that
-        column. This method raises if the column is false.
+        Raises ServerUnavailable if the server was restarted or replaced since the table
+        was read, because the write could be based on outdated data.
+
+        Args:
+            changes: the SQL of data-modifying CTEs. Each CTE must write only if
+                ``server.is_same`` is true. This method supplies that column.
+            given: the SQL's parameters.
+
         """
         if self._started_us is None:
             await self._query("SELECT")
@@ -304,9 +316,10 @@ class SourceTable:
     async def _transact(
         self, write: Callable[[sql.Identifier, Connection], Awaitable[None]]
     ) -> None:
-        """Run ``write`` in a transaction; raise if the server has restarted or changed.
+        """Call ``write(table, connection)`` in a transaction.
 
-        Use this instead of :meth:`_change` for a write that takes several statements.
+        Use this for a write that takes several statements. If Postgres was restarted or
+        replaced since the table was read, this raises ServerUnavailable instead.
         """
 
         async def guarded(connection: Connection) -> bool:

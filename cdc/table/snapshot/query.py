@@ -63,16 +63,16 @@ SELECT fetched.*, sorted.walferry_xid
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OutboxTable:
-    """A table to be read.
+    """The details of an outbox table that are needed to query its rows as events.
 
     Attributes:
-        name: the configured name.
-        relation: the columns that the mapping needs.
+        name: the table's name, as configured.
+        relation: describes the columns from which events are built.
         is_partitioned: whether the table is partitioned. Partitions are read with their
             parent; inheritance children are not.
-        row_filter: the publication's row filter as SQL; None if there is none.
-        id_column: the column with the event id; None if unmapped.
-        key_column: the column with the key; None if unmapped.
+        row_filter: the publication's row filter as SQL, if any.
+        id_column: the column that supplies the event id, if any.
+        key_column: the column that supplies the event's key, if any.
         time_column: the column with a row's creation time; None if it is missing or
             does not have a time type.
         zones: the time zones that the values of ``time_column`` may be in.
@@ -148,12 +148,12 @@ def outbox_table(
 
 @dataclass(frozen=True, slots=True)
 class EventPlace:
-    """The place of an event's row in the sort order.
+    """Where an event's row sorts, so that a query can start or stop at that event.
 
     Attributes:
-        table: the table in which it was found.
-        rank: the values of the sort keys, as text. The last two are its physical
-            location in that table.
+        table: the outbox table that holds the row.
+        rank: the row's values for the ORDER BY keys, as text. The last two values give
+            the row's physical location in the table.
 
     """
 
@@ -163,21 +163,22 @@ class EventPlace:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Selection:
-    """The tables and filters from which a query for outbox rows is built.
+    """Describes which outbox rows to query, for example for a replay.
 
-    It is valid only in the database snapshot in which it was made.
+    A selection is valid only in the Postgres snapshot in which it was made.
 
     Attributes:
         tables: the tables to read.
-        bounds: the filter on their rows.
-        time_column: the configured name of the time column, which a table may lack.
+        bounds: the requested filter on the rows, such as a time range.
+        time_column: the configured name of the column with a row's creation time. A
+            table may lack this column.
         tracks_commits: whether ``track_commit_timestamp`` is on.
-        since: if the lower bound is an event id, where that event's row is in the sort
-            order; otherwise None.
-        until: like ``since``, but for the upper bound.
-        extents: extra SQL conditions by table oid, which let the server avoid a full
-            scan. They do not change which rows are selected.
-        restored_seq: rows up to this ``seq`` are known to come from another cluster.
+        since: if the requested range starts at an event id, that event's sort position.
+        until: if the requested range ends at an event id, that event's sort position.
+        extents: for each table oid, a redundant SQL condition that lets Postgres find
+            the rows without a full scan.
+        restored_seq: rows up to this ``seq`` were restored from another Postgres
+            cluster, so their transaction ids mean nothing on this server.
 
     """
 
@@ -219,10 +220,13 @@ def is_in_bounds(table: OutboxTable, selection: Selection) -> sql.Composed:
 def rows_query(
     table: OutboxTable, selection: Selection, *, all_sequenced: bool = False
 ) -> sql.Composed:
-    """Return the query for the selected rows, in order.
+    """Return the query that reads a table's selected rows in publishing order.
 
-    It returns the relation's columns, then the row's transaction id. Columns are not
-    cast, so that their text is the same as in the replication stream.
+    A result row has the columns of ``table.relation``, then the id of the inserting
+    transaction. Columns are not cast, so their text matches the replication stream.
+
+    Pass ``all_sequenced`` if every row has values in its ``txid`` and ``seq`` columns.
+    This allows a cheaper sort.
     """
     traits = table.traits
     order = publishing_order(
@@ -245,9 +249,10 @@ def rows_query(
 def _inserted_by(table: OutboxTable, rows: Unproven | None) -> sql.Composable:
     """Return SQL for the id of the transaction that inserted a row.
 
-    A row that existed before the ``txid`` column was added does not store this id. An
-    UPDATE can make such a row look new and unpublished. In that case the SQL yields
-    ``BEFORE_POLLING``, which sorts below all real ids.
+    For a row that predates the ``txid`` column, ``xmin`` is used. An UPDATE changes
+    ``xmin``, which can make an old row look like a new row that polling has missed.
+    When selecting missed ``rows``, the SQL gives such an old row the id
+    ``BEFORE_POLLING``, which is lower than any real id.
     """
     if rows is None or rows.position is None or not table.traits.is_sequenced:
         return table.traits.inserted_by
@@ -264,11 +269,15 @@ def _inserted_by(table: OutboxTable, rows: Unproven | None) -> sql.Composable:
 def ages_query(
     table: OutboxTable, selection: Selection, *, horizon: int, limit_ms: int
 ) -> sql.Composed:
-    """Return a query for two counts of the rows with an xid below ``horizon``.
+    """Return a query that checks whether rows with old transaction ids are really old.
 
-    The first count is of the rows that were written after ``limit_ms``. The second is
-    of the rows whose time of writing is unknown. A time column without a time zone is
-    ignored, because its values may be off by up to a day.
+    Among the rows whose transaction id is below ``horizon``, the query counts:
+
+    1. The rows written after the Unix time ``limit_ms``.
+    2. The rows written at an unknown time.
+
+    A row's time comes from its commit timestamp, or else from the table's time column.
+    A column without a time zone is ignored, because it may be off by up to a day.
     """
     times: list[sql.Composable] = [sql.SQL("NULL::timestamptz")]
     if selection.tracks_commits:
@@ -372,9 +381,15 @@ def in_a_gap(
 ) -> sql.Composed:
     """Return the SQL condition for rows that the relay may have missed.
 
-    ``gaps`` has the xid ranges of such rows, by partition oid. If ``position`` is
-    given, the condition also matches rows that polling moved past without reading,
-    unless their transaction is still ``queued`` for publishing.
+    Args:
+        table: the outbox table to query.
+        gaps: for each partition's oid, the ranges of transaction ids whose rows are not
+            known to be published. Rows in these ranges match.
+        position: a polling relay's stored position. If given, a row also matches if
+            polling has passed the row's transaction without reading the row.
+        queued: the ids of transactions that polling has found and will still publish.
+            The rule for ``position`` does not apply to their rows.
+
     """
     with_txid, zones = table.traits.is_sequenced, table.zones.possible
     partitions = defaultdict[tuple["Gap", ...], list[int]](list)

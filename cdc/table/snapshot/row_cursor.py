@@ -82,7 +82,10 @@ async def pieces(
 
 
 async def _piece(pgconn: pq.abc.PGconn, room: int) -> tuple[list[Values], bool]:
-    """Return the next rows of the running query, and whether it may have more."""
+    """Fetch the next rows of the running query, stopping after about ``room`` bytes.
+
+    Returns the rows, and whether more rows may follow.
+    """
     rows: list[Values] = []
     is_busy, get_result, loader = pgconn.is_busy, pgconn.get_result, Transformer()
     single_tuple = int(pq.ExecStatus.SINGLE_TUPLE)

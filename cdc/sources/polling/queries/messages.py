@@ -52,10 +52,11 @@ def insert_prefix(oid: int) -> bytes:
 
 
 def rows_changed(poll: Poll, found: int) -> PollMismatch:
-    """Return the error for a poll whose number of rows has changed to ``found``.
+    """Return the error for a poll that now has more or fewer rows than were counted.
 
-    A poll is the batch of outbox rows that committed between two snapshots. Its events
-    are numbered consecutively, so an added or deleted row would shift their numbers.
+    A poll is the batch of outbox rows that committed between two snapshots. ``found``
+    is its current row count. The relay tracks its progress by counting rows, so after
+    such a change it cannot tell which rows it has published.
     """
     counts = (
         f"a poll counted {counted(poll.events, 'event')}, but the outbox now has"
@@ -76,15 +77,18 @@ def rows_changed(poll: Poll, found: int) -> PollMismatch:
 
 
 class Span(NamedTuple):
-    """A range of consecutive events that one query reads from the outbox.
+    """The consecutive events of a poll that one query reads.
 
-    The events belong to one poll, which is the set of rows committed between two
-    snapshots. A large transaction may be split into several spans.
+    A poll is the batch of outbox rows that committed between two snapshots. A large
+    poll is read with several queries. Each query reads either whole transactions, or a
+    part of one large transaction.
 
     Attributes:
-        start: the number of events in the poll before this span.
-        before: for a split transaction, the number of its events before this span.
-        after: for a split transaction, the number of its events after this span.
+        start: how many of the poll's events come before this span.
+        events: how many events this span has.
+        before: if the span is part of a transaction, how many of that transaction's
+            events come before the span.
+        after: how many of that transaction's events come after the span.
 
     """
 
@@ -95,7 +99,7 @@ class Span(NamedTuple):
 
     @property
     def end(self) -> int:
-        """The number of the poll's events up to and including this span."""
+        """The index just past this span's last event, within the polled batch."""
         return self.start + self.events
 
 
@@ -121,11 +125,13 @@ class Rows(NamedTuple):
 
 
 class Framer:
-    """Wraps each transaction's polled rows in pgoutput Begin and Commit messages.
+    """Makes a batch of polled rows look like the stream from a replication slot.
+
+    It wraps each transaction's rows in pgoutput Begin and Commit messages.
 
     Attributes:
-        done: the number of events, counted from the start of the polled batch, that
-            must not be returned again. They were already returned or acknowledged.
+        done: how many rows at the start of the batch to drop if they are read again.
+            These rows were already passed on, or acknowledged by the sink.
 
     """
 
@@ -136,9 +142,9 @@ class Framer:
         self._span = Span(0, poll.events)
 
     def restart(self, span: Span) -> None:
-        """Prepare for the rows of a new query, which selects the events in ``span``.
+        """Prepare :meth:`frames` for the rows of a new query, which reads ``span``.
 
-        The query begins with the first transaction that was not read completely.
+        The query may skip the leading transactions that were already read in full.
         """
         self._index, self._span = None, span
 

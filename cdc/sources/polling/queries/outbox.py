@@ -70,14 +70,14 @@ SELECT txid::text::int8
 
 
 class PolledTable(NamedTuple):
-    """An outbox table, as the polling queries see it.
+    """The details of an outbox table that are needed to build polling queries.
 
     Attributes:
         columns: the name and type oid of each column.
         id_column: the name of the column with the event id, if the table has one.
-        omitted: SQL conditions that match the partitions to leave out of
-            :attr:`polled`.
-        selected: the SELECT list to use in queries that look for the table's rows.
+        omitted: the partitions that queries must skip, each as an SQL condition that
+            matches the partition's rows.
+        selected: the SQL list of the columns that :func:`rows_where` selects.
 
     """
 
@@ -101,7 +101,10 @@ class PolledTable(NamedTuple):
 
     @property
     def polled(self) -> sql.Composed:
-        """The table as FROM item ``r``, without the partitions in ``omitted``."""
+        """The SQL that polling queries put after FROM, such as ``outbox AS r``.
+
+        If ``omitted`` lists partitions to skip, this is a subquery without their rows.
+        """
         if not self.omitted:
             return sql.SQL("{} AS r").format(self.source)
         # Any names and values in these conditions are already quoted.
@@ -116,8 +119,9 @@ class Outbox:
     """The outbox tables that one relay polls.
 
     Attributes:
-        layout: a digest that changes with their columns and sequences.
-        sequences: the oids of the sequences from which they draw ``seq``.
+        layout: a hash of the tables' column and sequence definitions, used to detect
+            that a table was altered.
+        sequences: the oids of the sequences that fill the tables' ``seq`` columns.
 
     """
 
@@ -179,7 +183,7 @@ def identifier(table: TableName) -> sql.Identifier:
 
 
 def oids_by_name(tables: Iterable[PolledTable]) -> dict[str, int]:
-    """Return each table's oid by name, as the poll table stores them."""
+    """Map table names to oids, for recording which tables a poll has covered."""
     return {str(table.name): table.oid for table in tables}
 
 
@@ -221,9 +225,10 @@ def union_all(queries: Sequence[sql.Composable]) -> sql.Composable:
 
 
 def rows_where(conditions: Iterable[tuple[PolledTable, str]]) -> sql.Composable:
-    """Return a query for each table's rows that meet its SQL condition.
+    """Return one query for the matching rows of several outbox tables.
 
-    It selects the table's ``selected`` columns, and its oid as ``relid``.
+    ``conditions`` pairs each table with its WHERE condition. A result row has the
+    columns listed in ``table.selected``, followed by the table's oid as ``relid``.
     """
     return union_all(
         [
@@ -239,7 +244,10 @@ def rows_where(conditions: Iterable[tuple[PolledTable, str]]) -> sql.Composable:
 def rows_between(
     tables: Iterable[PolledTable], prev: Visibility, now: sql.Composable
 ) -> sql.Composable:
-    """Return the query of :func:`rows_where` for the rows between two snapshots."""
+    """Return a query for the rows committed between snapshots ``prev`` and ``now``.
+
+    The query has the columns described in :func:`rows_where`.
+    """
     condition = committed_between(prev, now).as_string()
     return rows_where((table, condition) for table in tables)
 
@@ -295,10 +303,11 @@ async def count_in_steps(
 async def transactions_after(
     connection: Connection, rows: sql.Composable, done: int
 ) -> list[int]:
-    """Return the ids of the transactions with rows left after the first ``done`` rows.
+    """Return the ids of the transactions that still have rows to publish.
 
-    ``rows`` is a query for outbox rows. They are counted in publishing order: by
-    transaction, with transactions ordered by their highest ``seq``.
+    ``rows`` is a query for a batch of outbox rows. The first ``done`` rows in
+    publishing order count as published. That order keeps each transaction's rows
+    together, and sorts transactions by their highest ``seq``.
     """
     query = sql.SQL(_AFTER).format(rows=rows, done=int(done))
     return [txid for (txid,) in await connection.rows(query)]

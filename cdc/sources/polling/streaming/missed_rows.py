@@ -24,13 +24,15 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True)
 class MissedRows:
-    """Keeps track of the rows that polling misses during one session.
+    """Detects outbox rows that polling has missed.
 
-    Polling can miss a row in two ways. First, the row may be deleted before a poll sees
-    it. The server's statistics reveal such deletions.
+    Polling can miss a row in two ways:
 
-    Second, the row may be inserted with an earlier transaction's ``txid``. The relay
-    stores a hash of each row that it reads, so a missing hash reveals such a row.
+    - The row is deleted before a poll sees it. Postgres's statistics then show more
+      inserts than the relay has polled.
+    - The row is inserted with an old value in its ``txid`` column, for example as a
+      copy of another row. Polls select only new transactions. The relay stores a hash
+      of each row that it reads, so the lack of a hash reveals such a row.
     """
 
     statistics: StatisticsReader
@@ -42,7 +44,10 @@ class MissedRows:
 
     @classmethod
     async def resume(cls, state: PollState, position: Position, newest: Poll) -> Self:
-        """Create the tracker of missed rows from the state saved in ``position``."""
+        """Resume watching for missed rows, from the state saved in ``position``.
+
+        ``newest`` is the relay's latest poll of the outbox.
+        """
         statistics = StatisticsReader(state)
         reading = await statistics.read()
         deleted = await DeletionWatch.resume(state, position, newest, reading)
@@ -51,11 +56,13 @@ class MissedRows:
         return cls(statistics, deleted, receipts, state, position, reading.updated)
 
     async def compare(self, reading: WriteCounters, newest: Poll) -> bool:
-        """Return True if Postgres's counters show rows deleted before they were polled.
+        """Return whether rows were deleted from the outbox before polling saw them.
 
-        Call this only after the rows of all polls have been read. The relay stores a
-        hash of each row that it reads. A row that still waits to be read has no hash
-        yet, and would be mistaken for a row that polling has missed.
+        This compares Postgres's insert statistics in ``reading`` with the number of
+        rows that polling has found, up to and including the poll ``newest``.
+
+        Call this only after fetching all the rows that polling has found. A row that
+        still waits to be fetched would be mistaken for a missed row.
         """
         # Scan for rows with a copied txid only until the first loss is recorded. An
         # application that keeps deleting rows would otherwise cause a scan each time.
@@ -64,28 +71,29 @@ class MissedRows:
         return self.deleted.compare(reading, newest)
 
     async def maintain(self, reading: WriteCounters) -> bool:
-        """Update the receipts, and return whether the position should be stored.
+        """Update the stored hashes that prove which outbox rows the relay has read.
 
-        A receipt is a stored hash which proves that the relay has read a row. Each call
-        deletes some obsolete receipts and writes some missing receipts.
+        Each call deletes some obsolete hashes and adds some missing hashes. Returns
+        True if the caller should now store the relay's position, which is in two cases:
 
-        The result is True when the last missing receipt has been written. It is also
-        True after outbox rows were updated, because retention cannot delete an updated
-        row until the stored position has passed the updating transaction.
+        - The last missing hash has just been added.
+        - The statistics in ``reading`` show a new UPDATE of the outbox. An updated row
+          cannot be pruned until the stored position is past the UPDATE.
         """
         before, self._updated = self._updated, reading.updated
         await self.receipts.sweep(reading)
         return await self.receipts.backfill() or self._updated > before
 
     def annotate(self, position: Position) -> Position:
-        """Return ``position`` with this tracker's state added, for the next start."""
+        """Return ``position`` plus the state that :meth:`resume` needs on a restart."""
         return self.receipts.annotate(self.deleted.annotate(position))
 
     async def _account_for_copies(self, newest: Poll) -> None:
-        """Keep rows inserted with an earlier transaction's ``txid`` from seeming lost.
+        """Count copied outbox rows, so that they are not reported as deleted.
 
-        Postgres counts their inserts but no poll selects them, so they look like rows
-        that were deleted unread. Does nothing if the scan for them times out.
+        A copied row has an old value in its ``txid`` column, so no poll selects it.
+        Postgres's statistics still count the insert, so the row would appear to have
+        been deleted before it was polled. If the count times out, nothing is changed.
         """
         try:
             copies = await count_copies(self._state, self._start, newest.now)

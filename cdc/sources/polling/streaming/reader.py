@@ -124,17 +124,19 @@ class PollReader:
     async def rows(
         self, page: Page, done: int, *, is_slow: bool = False
     ) -> AsyncGenerator[Rows, None]:
-        """Yield the rows of a page, the part of a poll that one query reads, in chunks.
+        """Read the outbox rows in ``page`` with one query, and yield them in chunks.
 
-        Before reading, a hash of each row is stored in Postgres as proof that polling
-        has seen the row.
+        A hash of each row is first stored in Postgres, as proof that polling has seen
+        the row. The server holds a snapshot and table locks until the generator is
+        exhausted or closed.
 
-        ``done`` is the number of rows at the start of the poll that the caller already
-        has. The query skips only whole transactions, and never the page's last
-        transaction. The caller must therefore drop any rows that it receives again.
+        Args:
+            page: the part of a polled batch of rows to read.
+            done: how many rows at the start of the batch the caller already has. Some
+                of these rows may be yielded again, and the caller must drop them. The
+                query skips only whole transactions, and never the last one in ``page``.
+            is_slow: whether to lift the statement timeout.
 
-        The server holds a snapshot and table locks until the generator is exhausted or
-        closed. ``is_slow`` lifts the statement timeout.
         """
         connection, tables, span = await self._connected(), page.tables, page.span
         if is_slow:
