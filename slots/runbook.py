@@ -102,6 +102,9 @@ def _with_path(link: re.Match[str]) -> str:
 
 
 def _anchor(name: str) -> str:
-    """Return the anchor in a link, or the one that GitHub gives a heading."""
+    """Convert a heading or a link to a GitHub-style anchor.
+
+    Both ``Slot lost`` and ``runbook.md#slot-lost`` give ``slot-lost``.
+    """
     words = re.sub(r"[^\w\- ]", "", name.rpartition("#")[2].lower())
     return words.strip().replace(" ", "-")

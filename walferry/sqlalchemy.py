@@ -70,11 +70,12 @@ def outbox_table(
 ) -> Table:
     """Add the outbox table to ``metadata``, as ``cdc init`` would create it.
 
-    Write to it with ``walferry.emit``.
+    Write events to the table with ``walferry.emit``. With ``delayed``, ``create_all()``
+    and Alembic also create the table for delayed events.
 
-    ``txid`` and ``seq`` are created with the table but not mapped, so that queries and
-    ORM inserts work whether or not an older table has been upgraded. With
-    ``delayed``, ``create_all()`` and Alembic also create the table for delayed events.
+    In Postgres, the table also gets the columns ``txid`` and ``seq``, by which the
+    relay orders rows. The returned ``Table`` omits these columns, so that queries and
+    ORM inserts also work on an older outbox that lacks them.
     """
     if "alembic" in sys.modules:
         import walferry.alembic  # noqa: F401 - registers its autogenerate hook

@@ -32,9 +32,14 @@ async def corrections_of(
 ) -> tuple[dict[str, bytes], dict[str, str]]:
     """Find the parked events whose outbox rows were edited after parking.
 
-    ``documents`` are the events' JSON entries in the parking store. Returns two
-    dictionaries by event position: a new entry for each edited row, and the reason for
-    each row that cannot be used.
+    An operator can fix a rejected event by updating its row. ``documents`` holds the
+    parked events as JSON. ``epoch`` is the relay's counter that increases after a
+    restore; a numeric event id from an earlier epoch may now belong to another row.
+
+    Returns two dictionaries, both keyed by the event's ``cdc.position``:
+
+    - The new JSON of each event whose row was edited.
+    - An explanation for each event whose row is missing, ambiguous or erased.
     """
     parked = [orjson.loads(document) for document in documents]
     rows: dict[str, list[tuple[RowMapper, Values]]] = {}
@@ -111,7 +116,11 @@ def _differs(
 async def _rows(
     config: RelayConfig, ids: set[str]
 ) -> AsyncIterator[tuple[RowMapper, Values]]:
-    """Yield the rows with these ids; the last value is ``xmin``."""
+    """Yield a (mapper, column values) pair for each outbox row with one of these ids.
+
+    The mapper can turn the row into an event. The row's ``xmin`` is appended to the
+    column values.
+    """
     async with (
         await connect(config.target) as connection,
         open_snapshot(connection, None) as snapshot,

@@ -48,7 +48,10 @@ class Progress:
         self.latency_s = 0.0
 
     def step(self) -> dict[str, float] | None:
-        """Return events, rate and lag since the last step; None without new events."""
+        """Return the event count and rate since the previous call, and the current lag.
+
+        Returns None if no event was published in that time.
+        """
         before, now = self._last, self._count()
         self._last = now
         if now.batches > before.batches:

@@ -34,12 +34,16 @@ _PART = re.compile(r'\s*(?:"((?:[^"]|"")+)"|([^\s".,]+))\s*')
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EventMapping(ColumnMapping):
-    """A column mapping that can be bound to the layout of a table."""
+    """Says which outbox columns supply an event's topic, key, payload and headers.
+
+    Call :meth:`bind` to apply the mapping to a particular table.
+    """
 
     def bind(self, relation: Relation, table: TableName) -> RowMapper:
-        """Find the mapped columns in the layout of a table or one of its partitions.
+        """Return a mapper that turns the rows of the outbox ``table`` into events.
 
-        Raises ColumnMissing if one is absent.
+        ``relation`` lists the columns of the table, or of the partition being read.
+        Raises ColumnMissing if it lacks a column that this mapping needs.
         """
         return RowMapper(self, relation, table)
 

@@ -57,17 +57,15 @@ rename is detected.
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Publication:
-    """The catalog state that determines which outbox rows are streamed.
-
-    A "part" is one catalog entry that affects the stream. Examples are the publication
-    itself, its entry for a table, and a table's row filter, storage or name.
+    """The state of a Postgres publication, read to detect changes that could lose rows.
 
     Attributes:
-        parts: maps the name of each part to a version, which changes when the part
-            does.
-        tables: maps each configured table to the parts through which it can belong to
-            the publication, such as its own entry or FOR ALL TABLES.
-        outside: the configured tables that the publication does not include.
+        parts: maps the name of each relevant catalog entry to a version string, which
+            changes whenever the entry is altered. The entries include the publication
+            itself, and each table's membership, row filter, storage and name.
+        tables: maps each outbox table to the names of the entries that can put the
+            table in the publication, such as the entry for FOR ALL TABLES.
+        outside: the outbox tables that are missing from the publication.
 
     """
 
@@ -79,15 +77,17 @@ class Publication:
 def changed_parts(
     before: Mapping[str, str], now: Publication, *, horizon: int | None = None
 ) -> list[str]:
-    """Return the catalog entries whose changes may have kept rows out of the stream.
+    """Name the catalog entries whose changes may have made Postgres omit outbox rows.
+
+    For example, Postgres never streams rows that commit while their table is removed
+    from the publication. A table is not reported if it stayed in the publication by
+    another route, such as through its schema.
 
     Args:
-        before: the version of each entry at the last check, by name.
+        before: maps each catalog entry's name to its version at the relay's last check.
         now: the publication's current state.
-        horizon: an xid below which all transactions had committed by the last check. An
-            entry written by such a transaction counts as unchanged. If an unchanged
-            entry includes a table in the publication, the removal of another entry for
-            that table is not reported.
+        horizon: an xid. All transactions below it had finished by the last check, so
+            the entries that they wrote count as unchanged.
 
     """
     before = with_current_owner(before, now.parts)
@@ -118,15 +118,15 @@ def changed_parts(
 def with_current_owner(
     before: Mapping[str, str], now: Mapping[str, str]
 ) -> dict[str, str]:
-    """Return a copy of ``before`` that hides a change of the publication's owner.
+    """Update a publication's saved state so that a new owner causes no false alarm.
 
-    ``before`` and ``now`` map each catalog entry that affects the stream to its
-    recorded and its current version, respectively.
+    The relay detects changes to a publication by comparing the versions of its catalog
+    entries. ``before`` holds the saved versions, and ``now`` the current versions.
 
-    ``ALTER PUBLICATION ... OWNER TO`` gives the publication a new version, but cannot
-    affect the stream. So if the owner has changed while the oid and options are the
-    same, the copy gets the publication's current version. Releases before 0.4.0
-    recorded no owner, so a version that they recorded is left as it is.
+    ``ALTER PUBLICATION ... OWNER TO`` changes the publication's version, but cannot
+    lose rows. If only the owner has changed, the returned copy of ``before`` therefore
+    has the publication's current version. This does not work for state from releases
+    before 0.4.0, which did not save the owner.
     """
     updated = dict(before)
     for part in filter(lambda name: name.startswith(OWNER), now):
@@ -157,10 +157,10 @@ def renamed_tables(before: Mapping[str, str], now: Publication) -> list[str]:
 
 
 def changed_since(now: Publication, xid: int) -> list[str]:
-    """Return the catalog entries that transaction ``xid`` or a later one changed.
+    """Name the publication's catalog entries that changed in or after ``xid``.
 
-    Such a change may have kept rows out of the stream. Use this when the entries'
-    earlier versions were not recorded.
+    Such a change may have made Postgres omit outbox rows from the stream. Unlike
+    :func:`changed_parts`, this needs no saved copy of the publication to compare with.
     """
     before = {
         part: "" if _xmin_of(version) else version
@@ -170,7 +170,10 @@ def changed_since(now: Publication, xid: int) -> list[str]:
 
 
 def _xmin_of(version: str) -> str:
-    """Return the ``xmin`` in a catalog entry's version; empty if it has none."""
+    """Return the xid that wrote a catalog entry: the text after ``:`` in ``version``.
+
+    The result is empty if ``version`` contains no colon.
+    """
     return version.partition(":")[2]
 
 
@@ -181,18 +184,24 @@ def _is_older(version: str, horizon: int | None) -> bool:
 
 
 def remembered(before: Mapping[str, str], now: Publication) -> Mapping[str, str]:
-    """Return the versions of the catalog entries to compare with at the next check.
+    """Return the publication state to save, so that the next check can detect changes.
 
-    Normally these are just the current versions. But while a configured table is
-    missing from the publication, the result also keeps the entries of ``before`` that
-    no longer exist. When the table is added back, its new entry differs from the kept
-    entry, which reveals the interruption.
+    The result maps each catalog entry's name to its current version. ``before`` is the
+    mapping that the previous check saved.
+
+    While an outbox table is missing from the publication, the result also keeps deleted
+    entries. If the table is added back, its entry has a new version, so the relay
+    notices that it may have missed rows.
     """
     return {**before, **now.parts} if now.outside else now.parts
 
 
 def has_same_filters(before: Mapping[str, str], now: Publication) -> bool:
-    """Return whether every previously known table has the same row filter."""
+    """Return whether the publication's row filters are unchanged since the last check.
+
+    ``before`` is the catalog state that the check saved. Tables added since are
+    ignored.
+    """
     return all(
         before.get(ROW_FILTER + table) == now.parts.get(ROW_FILTER + table)
         for table in now.tables
@@ -201,7 +210,10 @@ def has_same_filters(before: Mapping[str, str], now: Publication) -> bool:
 
 
 def complete_until(position: Position) -> Lsn:
-    """Return the LSN up to which the stream is known to have been complete."""
+    """Return the last LSN at which the publication is known to have omitted no rows.
+
+    Messages about a changed publication name this LSN as the start of a possible loss.
+    """
     return (
         position.coverage.samples[-1].lsn
         if position.coverage.samples

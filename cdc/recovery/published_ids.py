@@ -31,21 +31,21 @@ _LONG_ID: Final = 26
 
 
 class PublishedIds:
-    """Tells whether the sink already has a row's event.
+    """Tells a recovery which outbox rows are already in the sink, to avoid duplicates.
 
     Ask about each row only once, in publishing order.
 
     Args:
         reader: an open reader of the sink.
-        known: a temporary set on disk, which holds what was read from the sink.
-        newer: decides whether a compacted topic has a newer value than a row.
-        reading: how much of each topic to read; by default, all of it.
-        epochs: the epochs whose xids are valid on this server. The epoch is the counter
-            at the start of ``cdc.position``, and increases after a restore or
-            ``cdc switch``. Above epoch 0, even an event id as long as a ULID is not
-            assumed to be unique.
-        run_id: the id of this recovery run. It identifies the records that an earlier
-            attempt at the same run has published.
+        known: a temporary set on disk, in which to keep what is read from the sink.
+        newer: decides whether a compacted topic has a newer value for a row's key.
+        reading: how much of each topic to read. The default is the whole topic.
+        epochs: identifies the published events whose xids are valid on this server. An
+            epoch is the counter at the start of the ``cdc.position`` header, and
+            increases after a restore or ``cdc switch``. Once it has increased, even
+            long event ids such as ULIDs are no longer assumed to be unique.
+        run_id: the id of this recovery run. A resumed run uses the id to recognize the
+            events that it published before the interruption.
 
     """
 
@@ -71,10 +71,10 @@ class PublishedIds:
         self._ids = BloomFilter()
 
     def may_have(self, event: Event) -> bool:
-        """Return False if the sink certainly lacks an event, so that it can be sent.
+        """Return whether the sink might already have the event, using a Bloom filter.
 
-        True means that :meth:`judge` has to decide. This check is much cheaper, because
-        it uses a Bloom filter instead of the disk.
+        If the result is False, the event can be sent. If it is True, call the slower
+        :meth:`judge` for a decision.
         """
         return self._is_compacted.get(event.topic, True) or event.event_id in self._ids
 
@@ -136,10 +136,11 @@ class PublishedIds:
         return bool(self._known.count(("replayed", *self._content(event.topic, event))))
 
     def _marks(self, event: Event, xid: int) -> list[Member]:
-        """Return the lookup values that identify an event among the sink's records.
+        """Return the keys under which to look up whether the sink already has an event.
 
-        Some sinks can report only event ids. For such a sink, the list is empty if the
-        event's id may not be unique, because a matching id would prove nothing.
+        A short event id may be reused, so its keys also include details such as a hash
+        of the payload and ``xid``, the row's transaction. Some sinks report only ids,
+        however. With such a sink, a reusable id proves nothing, and the list is empty.
         """
         is_long = len(event.event_id) >= _LONG_ID
         if not self._has_records:

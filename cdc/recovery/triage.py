@@ -62,15 +62,18 @@ _log = structlog.get_logger("cdc.recovery")
 
 
 class StreamState(NamedTuple):
-    """A relay's stored position, and the LSN at which streaming will resume.
+    """Tells a recovery where streaming stopped, and where streaming will resume.
 
-    A recovery uses this information while it holds the relay's lock.
+    A recovery publishes missed rows from the outbox table, under the relay's lock.
 
-    ``gaps`` maps each partition's oid to the xid ranges whose rows may be unpublished.
-    It is set if the recovery reads all rows starting at some xid.
+    Attributes:
+        position: the relay's stored position.
+        stream_at: the LSN at which streaming will resume.
+        gaps: maps each partition's oid to the xid ranges whose rows may be unpublished.
+            It is set only if the recovery selects its rows by a minimum xid.
+        since_ms: the time from which to search the sink for events that are already
+            published. The search starts earlier if a selected row is older.
 
-    The recovery reads the sink to find the events that are already published. That read
-    starts at ``since_ms`` or at the oldest row's time, whichever is earlier.
     """
 
     position: Position
@@ -80,9 +83,9 @@ class StreamState(NamedTuple):
 
     @property
     def passed(self) -> str:
-        """The stored LSN in the format of the ``cdc.position`` header.
+        """The LSN that the relay has reached, formatted as a ``cdc.position`` header.
 
-        The header of every event that committed earlier sorts below this string.
+        Events that committed before that LSN have headers that sort below this string.
         """
         return self._first_at(self.position.end_lsn)
 
@@ -95,7 +98,10 @@ class StreamState(NamedTuple):
         return str(EventPosition(self.position.epoch_at(lsn), lsn, 0))
 
     def has_passed(self, entry: Entry) -> bool:
-        """Return whether the relay has handled every event before this parked one."""
+        """Return whether streaming is known to have moved past this parked event.
+
+        If so, every earlier event has been published, parked or skipped.
+        """
         position = self.position
         # After a restore or failover, it is unknown how far the previous epoch's events
         # were acknowledged.
@@ -105,16 +111,17 @@ class StreamState(NamedTuple):
 
 
 class Exclusions(NamedTuple):
-    """What is known, before any row is read, about the rows that must not be sent.
+    """Tells a recovery which rows to leave out when it publishes from the outbox table.
 
     Attributes:
-        backlog: table, id and key of the rows that the stream will deliver.
-        published: the events that the sink holds, if they are to be omitted.
-        blocking: parked events that block their keys. A row with the same key as one of
-            these events is not sent.
-        unread: the positions of the parked events whose outbox rows this recovery will
-            not read. If recovery moves an earlier event with the same key to a new
-            position, these events must move too.
+        backlog: the rows that normal streaming will publish later, each as a tuple of
+            table, event id and key.
+        published: finds the rows that the sink already has. None disables that check.
+        blocking: events that are parked for a later retry. Rows with the same keys must
+            wait for these events.
+        unread: the positions of parked events whose outbox rows the recovery will not
+            read. The recovery must still keep these events in order with the rows that
+            it parks.
 
     """
 
@@ -125,24 +132,27 @@ class Exclusions(NamedTuple):
 
 
 class Triage:
-    """Decides which rows a recovery sends, chunk by chunk, and parks or skips others.
+    """Decides for each outbox row whether a recovery sends, parks or skips the row.
+
+    A recovery publishes rows from the outbox table instead of the stream. A parked row
+    is stored for a later retry, while a skipped row is left unpublished.
 
     Args:
-        store: the open parking store.
+        store: the open store of parked and skipped events.
         settings: the relay's parking settings.
         outcomes: tells which events are already parked, skipped or discarded.
-        stream: the stored position, and the point where streaming will resume. Pass
-            None if the caller does not hold the relay's lock. In that case, no row is
-            parked or skipped.
-        retries: the earlier outcomes, such as "skipped", whose rows are tried again.
+        stream: where streaming stopped, and where it will resume. Pass None if the
+            caller does not hold the relay's lock; no row is then parked or skipped.
+        retries: selects the rows that get another attempt. For example,
+            ``[Outcome.SKIPPED]`` sends the rows that were skipped earlier.
         exclusions: the rows that must not be sent. By default, no row is excluded.
 
     Attributes:
-        present: counts the rows that were omitted because the sink holds them.
-        withheld: counts the other rows that were not published, by outcome.
-        recovered: the parking store's entries for events that this run sends, or finds
-            in the sink. They can be marked as published once everything is
-            acknowledged.
+        present: the number of rows that were not sent because the sink has them.
+        withheld: the number of other unsent rows, by outcome, such as "parked".
+        recovered: the entries of ``store`` whose events this run has sent or found in
+            the sink. The caller can mark these entries as published once the sink has
+            acknowledged everything.
 
     """
 
@@ -177,11 +187,10 @@ class Triage:
             self._blocked.add(store.log.events[entry.position])
 
     async def select(self, piece: Piece) -> tuple[list[Candidate], list[Event]]:
-        """Decide which rows of a chunk to send.
+        """Decide which of the outbox rows in ``piece`` to send; return (rows, events).
 
-        Rows are dropped if the sink already has them, or the stream will deliver them.
-        Returns two lists: all remaining rows, and the events of the rows that can be
-        sent.
+        The returned rows exclude those that the sink already has, or that streaming
+        will publish later. The events belong to the returned rows that can be sent now.
 
         The caller sends the events, and then passes the rows to :meth:`record`, which
         parks or skips the unsent rows.
@@ -224,20 +233,23 @@ class Triage:
         return True
 
     def reject(self, rejection: RecordRefused) -> bool:
-        """Stop sending the current chunk's rows that the sink has rejected.
+        """Mark the rows that the sink has rejected, so that they are not sent again.
 
         If a rejected row will be parked and key order must be kept, later rows with the
         same key are held back too.
 
-        Returns True if the error names an event that was not rejected before.
-        Otherwise, resending the chunk would only repeat the error.
+        Returns whether resending the remaining rows is worthwhile. The result is False
+        if ``rejection`` names only events that were already rejected.
         """
         if is_new := self._rejections.learn(rejection):
             self._sendable()
         return is_new
 
     def _sendable(self) -> list[Event]:
-        """Return the current chunk's events to send; set ``reason`` on the others."""
+        """Return the events that can be sent from the current chunk of outbox rows.
+
+        Each row that cannot be sent gets an explanation in its ``reason`` attribute.
+        """
         rows, rejections = self._rows, self._rejections
         if not (self._blocked or rejections.reasons or rejections.limits):
             events = [
@@ -260,13 +272,16 @@ class Triage:
         return events
 
     def park_from_now_on(self) -> None:
-        """Park the rows that are rejected, whatever ``CDC_ON_REFUSED`` says."""
+        """Park rejected rows for the rest of this run, overriding ``CDC_ON_REFUSED``.
+
+        An operator requests this to get past rows that the sink keeps failing on.
+        """
         self.settings = self.settings._replace(policy="park")
 
     def parks(self, row: Candidate) -> bool:
-        """Return whether a row that is not sent is parked, rather than skipped.
+        """Return whether an unsent row is parked, that is, stored for a later retry.
 
-        Only a parked row blocks the later rows of its key.
+        A parked row can block later rows with the same key. A skipped row cannot.
         """
         return self._outcome(row) is Outcome.PARKED
 
@@ -313,10 +328,9 @@ class Triage:
     def _require_recorded(self, undecided: Iterable[RejectedEvent]) -> None:
         """Raise OperatorNeeded unless the parking store lists these events as skipped.
 
-        The events were withheld because it is unknown whether a compacted topic has
-        newer values for their keys. The store must record that reason. Otherwise the
-        next replay would judge the rows by their ``txid`` column, and omit them as
-        outdated.
+        The ``undecided`` events were not sent, because they might overwrite newer
+        values in a compacted topic. Without an entry in the store, the next replay
+        would take these events for outdated and omit them.
         """
         for event in undecided:
             if position_of(event.headers) not in self.store.log.skipped:
@@ -337,13 +351,13 @@ class Triage:
             )
 
     def _followers(self, moved: Entry) -> Iterator[str]:
-        """Yield the positions of parked events that must move along with ``moved``.
+        """Yield the positions of parked events that must stay behind ``moved``.
 
-        Parked events are retried in position order. Recovery has given ``moved`` a new
-        position, so later parked events with the same key need new positions too.
+        Parked events are retried in position order. The recovery has given the event
+        ``moved`` a new position, so later events with its key need new positions too.
 
-        An event is left out if recovery reads its outbox row, because the event is
-        handled when that row is reached.
+        This yields only events whose outbox rows the recovery does not read. The other
+        events get their new positions when their rows are read.
         """
         unread = self._unread.after(moved.position, self._parked_from_table)
         return (position for position in unread if position < self._resumes)
@@ -351,16 +365,15 @@ class Triage:
     async def _moved(
         self, positions: Mapping[str, str], recovered: Event
     ) -> list[tuple[str, bytes]]:
-        """Rewrite parked events for new positions; return (position, JSON) pairs.
+        """Return a (new position, updated JSON) pair for each parked event that moves.
 
-        Recovery moves parked events to new positions so that each key's events are
-        retried in order. This method reads each event's JSON from the parking store,
-        and puts the new position into it. The caller stores the result.
+        Parked events are retried in the order of their ``cdc.position`` headers, so a
+        recovery reorders them by changing that header. The caller stores the result.
 
         Args:
             positions: maps each event's old position to its new position.
-            recovered: any event of this recovery run. Its ``cdc.replay`` header, which
-                identifies the run, is copied to the moved events.
+            recovered: any event of this recovery run. The run's id is copied from this
+                event's ``cdc.replay`` header to the moved events.
 
         """
         run_id = dict(recovered.headers).get("cdc.replay")
@@ -373,27 +386,25 @@ class Triage:
         return list(found.items())
 
     def _must_move(self, entry: Entry, head: ParkedHead) -> bool:
-        """Return whether a parked event must be given a new, unused ``cdc.position``.
+        """Return whether a parked event needs a new position to be retried in order.
 
-        Parked events are retried in position order. Recovery parks rows at positions
-        just before the point where the stream will resume. An event that was parked
-        earlier may have to move there too, to keep the order of its key. There are
-        three cases.
+        Parked events are retried in the order of their ``cdc.position``. A recovery
+        parks rows just before the position where streaming resumes. Suppose that it
+        parks row A there, while a newer event B with the same key is already parked at
+        a lower position. B must move behind A, or B would be retried first.
 
-        An event at or after the resume point always moves. Otherwise it would be
-        retried after newer rows with the same key. Also, the stream no longer contains
-        the event, and might assign its position to another event.
+        The rule depends on the parked event's current position:
 
-        An event between the stored position and the resume point moves if this run has
-        parked an older row with the same key. The event also moves if an interrupted
-        recovery parked it, because that recovery may have left the key's events out of
-        order.
+        - At or after the resume point, the event always moves. The stream might reuse
+          the position, and newer rows with the same key would be retried first.
+        - Between the relay's stored position and the resume point, the event moves as B
+          does in the example. It also moves if an interrupted recovery parked it,
+          possibly out of order.
+        - Before the stored position, B moves only if a restore or failover has left it
+          unknown whether older rows were streamed. The resume point must also be after
+          the stored position, so that a rerun can finish the move after a crash.
 
-        An event before the stored position normally stays. But an event from before a
-        restore or failover may be newer than rows that the stream never handled. Such
-        an event moves if this run has parked an older row with the same key. The resume
-        point must also lie after the stored position, so that the next attempt can
-        finish the move after a crash.
+        ``entry`` describes the parked event, and ``head`` holds its key.
         """
         if entry.outcome is not Outcome.PARKED or self._stream is None:
             return False

@@ -15,9 +15,9 @@ if TYPE_CHECKING:
 
 
 class SourceSetup(Protocol):
-    """Checks and creates what one kind of source needs.
+    """The steps of ``cdc check`` and ``cdc init`` that differ for a slot and polling.
 
-    A position store is passed unopened.
+    Callers pass the position store unopened, and each method opens it if necessary.
     """
 
     def check(
@@ -38,17 +38,21 @@ class SourceSetup(Protocol):
         """
 
     async def plan(self, catalog: Catalog | None, role: str, *, upgrade: bool) -> Plan:
-        """Return the steps for the outbox tables and this source; change nothing.
+        """Return the steps that ``cdc init`` would take, without executing them.
 
         Args:
-            catalog: None to plan for an empty database.
-            role: the relay's role, for the grants.
-            upgrade: add ``txid`` and ``seq`` even if the source does not need them.
+            catalog: tells what already exists in the database. Pass None to plan for an
+                empty database.
+            role: the Postgres role that is granted the relay's privileges.
+            upgrade: whether to add the ordering columns ``txid`` and ``seq`` to the
+                outbox tables even if this source does not need them.
 
         """
 
     async def init(self, positions: PositionStore, approved: Plan | None) -> list[str]:
-        """Plan again and execute the steps; return a line for each thing done.
+        """Create what the source needs for ``cdc init``; return the lines to print.
 
-        Refuses to run if the new plan has a statement that ``approved`` lacks.
+        ``approved`` is the plan that the user has confirmed, if any. The database may
+        have changed since then. Raises RequirementMissing if the setup now needs an SQL
+        statement that the user has not approved.
         """

@@ -177,7 +177,10 @@ class Decoder:
     def _layout(
         self, message: dict[str, Any], names: Sequence[Any], type_oids: Sequence[Any]
     ) -> _Layout:
-        """Return the layout for this table and columns, caching a new one."""
+        """Return a cached description of the columns of the table in ``message``.
+
+        ``names`` and ``type_oids`` are the column names and types in the message.
+        """
         key = (message["schema"], message["table"], names, type_oids)
         layout = self._layouts.get(key)
         if layout is None:
@@ -205,7 +208,11 @@ class Decoder:
 def _json_prefixes(
     schema: str, table: str, names: Sequence[str], type_oids: Sequence[int]
 ) -> tuple[bytes, ...]:
-    """Return what the plugin writes before each value of a row of this layout."""
+    """Return, for each column, the JSON text that wal2json writes before its value.
+
+    An example is ``},{"name":"type","typeoid":25,"value":``. The text is the same for
+    every row of the table, so it can be used to find the values in a message.
+    """
     before = f'"schema":{_quoted(schema)},"table":{_quoted(table)},"columns":['
     prefixes = []
     for name, type_oid in zip(names, type_oids, strict=True):

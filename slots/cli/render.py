@@ -158,7 +158,10 @@ def cause_lines(found: Diagnosis) -> list[Text]:
 
 
 def disk_lines(reading: Reading, slot: Slot | None, usage: DiskUsage) -> list[Text]:
-    """Return lines on disk usage other than the slot's WAL; empty if there is none."""
+    """Return report lines on what else fills the disk, besides the slot's retained WAL.
+
+    The list is empty if no other cause is found.
+    """
     found = disk_causes(reading, slot, usage)
     size = f" (pg_wal holds {show_bytes(usage.wal_bytes)})" if usage.wal_bytes else ""
     title = Text(f"other disk usage{size}:", style="bold")

@@ -190,9 +190,12 @@ def count_failure(
 def park_behind(
     tables: Tables, consumer: str, arrivals: Sequence[Arrival], *, by_key: bool
 ) -> Steps[list[Arrival]]:
-    """Set aside (park) each message that has an earlier parked message with its key.
+    """Hold back the messages that must wait for an earlier, failed message.
 
-    Returns the messages that are not parked, which the caller may apply.
+    A message that is set aside for a later retry is called parked. With ``by_key``,
+    later messages with the same ordering key are parked too, to preserve their order.
+
+    Returns the messages in ``arrivals`` that are not parked, for the caller to apply.
     """
     ids = [arrival.event_id for arrival in arrivals]
     rows = yield Query(

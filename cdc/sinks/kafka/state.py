@@ -16,23 +16,23 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True)
 class SinkState:
-    """State that lives as long as the sink, and is shared by its components.
+    """State that the Kafka sink's components share, and that survives reconnects.
 
     Attributes:
-        client_id: shown in the broker's logs and quotas; also the transactional id.
-        before_send: raises if another relay may have taken over.
-        learned: limits learned from the broker's rejections, so that a retry does not
-            fail in the same way.
+        client_id: the Kafka client id, which also serves as the transactional id.
+        before_send: a check that raises if another relay may have become the leader.
+        learned: what failed batches have revealed about each topic, such as its size
+            limit. Retries use this to avoid the same failure.
         taken: each topic's number of acknowledged events, and the time of its latest
             acknowledgement.
         lost_topics: when each topic was found to be deleted or truncated, in Unix
             milliseconds.
-        max_message_bytes: each topic's ``max.message.bytes``; 0 if the topic's settings
-            cannot be read.
-        is_silent: whether the relay has logged that the broker does not answer
-            (``broker_silent``). The next acknowledged batch resets this.
-        unfenced_since: the event loop time at which the relay began trying to fence its
-            earlier runs; None once that has succeeded.
+        max_message_bytes: each topic's ``max.message.bytes``, or 0 if the topic's
+            settings cannot be read.
+        is_silent: whether the relay has logged ``broker_silent`` since the broker last
+            acknowledged a batch.
+        unfenced_since: the event loop time at which the relay began trying to fence the
+            producers of its earlier runs. It is None once they are fenced.
 
     """
 

@@ -14,11 +14,12 @@ if TYPE_CHECKING:
 
 
 class NoPositions(PositionStore):
-    """Stores nothing, so the slot is the only record of the relay's progress.
+    """A position store that discards every write, for relays that print to stdout.
+
+    The replication slot is then the only record of the relay's progress.
 
     Attributes:
-        pace: how often the relay calls ``write``. The interval is the same as for
-            confirming progress to the slot.
+        pace: how often the relay calls ``write`` and confirms its progress to the slot.
 
     """
 

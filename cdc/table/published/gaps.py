@@ -31,19 +31,19 @@ def is_in_a_gap(
 ) -> sql.Composed:
     """Build an SQL condition that matches the rows that the relay may have missed.
 
-    Each item of ``gaps`` is a range of xids whose inserts may be unpublished. Retention
-    keeps the rows of those inserts, and ``cdc replay --unproven`` publishes them.
+    Pruning keeps these rows, and ``cdc replay --unproven`` publishes them.
 
-    An UPDATE changes a row's ``xmin``, so ``xmin`` alone cannot identify these rows.
-    The condition therefore also uses the ``txid`` column and the row's creation time,
-    where the table has them.
+    An UPDATE changes a row's ``xmin``, so ``xmin`` does not always show which
+    transaction inserted the row. The condition therefore also uses the row's ``txid``
+    column and creation time, if the table has them.
 
     Args:
-        gaps: the xid ranges that apply to the table or partition being queried.
+        gaps: the xid ranges of the transactions whose inserts into the queried table
+            may be unpublished.
         time_column: the column with the row's creation time.
-        zones: the time zones that the values of ``time_column`` may be in; empty for
-            ``timestamptz``.
-        with_txid: the table has a ``txid`` column.
+        zones: the time zones that the values of ``time_column`` may be in. Pass no
+            zones for a ``timestamptz`` column.
+        with_txid: whether the table stores the inserting xid in a ``txid`` column.
 
     """
     is_in = _is_in_by_txid if with_txid else _is_in
@@ -66,10 +66,11 @@ def _is_in(gap: Gap, time_column: str | None, zones: tuple[str, ...]) -> sql.Com
 
 
 def _limit(latest: Latest, zones: tuple[str, ...]) -> sql.Composable:
-    """Return ``latest.time`` as SQL that can be compared with a row's creation time.
+    """Return an SQL expression for the latest time at which a missed row was created.
 
-    ``latest`` is the newest creation time among rows that the relay may have missed.
-    ``zones`` are the time zones that the rows' creation times may be in.
+    The relay may have missed rows created up to ``latest.time``, which is in UTC. If
+    the outbox stores local times, ``zones`` lists their possible time zones, and the
+    expression allows for each zone.
     """
     time = sql.Literal(latest.time)
     if latest.column or not zones:

@@ -91,11 +91,13 @@ class Superseded(SinkUncertain):
 class AppendUnverified(SinkUncertain):
     """After the fence, a broker's response does not fit a new append.
 
-    The relay fences earlier producers so that they can no longer write to a partition.
-    It then checks the broker's responses for that partition, and raises this error in
-    two cases. Either the broker rejected a batch's sequence number, or the broker
-    returned an offset below the known end of the log. In the second case, the broker
-    may have dropped the batch as a duplicate.
+    The relay cannot be sure that Kafka has stored a batch. The relay has fenced the
+    producers of its earlier runs, so each batch should be appended at the end of the
+    partition. Instead, the broker gave one of these responses:
+
+    - It rejected the batch's sequence number.
+    - It returned an offset before the end of the partition, so it may have dropped the
+      batch as a duplicate.
     """
 
     hint = (

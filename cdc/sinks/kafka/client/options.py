@@ -76,7 +76,7 @@ def client_arguments(settings: KafkaSettings, client_id: str) -> dict[str, Any]:
 
 
 def codec_of(settings: KafkaSettings) -> int:
-    """Return the configured codec's number in a record batch header.
+    """Return the Kafka protocol's number for the configured compression codec.
 
     Raises SettingsError if the codec's library is not installed.
     """

@@ -54,11 +54,12 @@ class Refused(Exception):
 
 
 class StreamConnection(Link):
-    """An open connection, created by ``connect_by``.
+    """A connection that speaks RabbitMQ's stream protocol; open it with ``connect_by``.
 
     Attributes:
-        frame_max: the negotiated frame size limit.
-        on_frame: called with each unsolicited frame.
+        frame_max: the maximum frame size in bytes, as negotiated with the broker.
+        on_frame: a callback for frames that do not answer a request, such as publish
+            confirmations. It receives the frame's command and content.
 
     """
 

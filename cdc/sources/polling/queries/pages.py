@@ -46,11 +46,17 @@ _SLICE: Final = sql.SQL(
 
 
 class Page(NamedTuple):
-    """A range of polled rows that is small enough for one query.
+    """A range of polled outbox rows that is small enough for one query.
 
-    A page holds either whole transactions or a part of one large transaction. ``rows``
-    is a function that takes a subset of ``tables``, and returns the query for the
-    page's rows in those tables.
+    A page holds either whole transactions or a part of one large transaction.
+
+    Attributes:
+        span: the page's offset and length within the batch of polled rows.
+        tables: the outbox tables to read.
+        rows: builds the page's SQL query for some or all of ``tables``.
+        has_receipts: whether the rows' hashes are already stored. The relay stores a
+            hash of each row as proof that it found the row.
+
     """
 
     span: Span
@@ -79,16 +85,15 @@ _NO_SLICE: Final = _Slice(0, 0, _LOWEST_SEQ, _LOWEST_SEQ - 1)
 class Pages:
     """Splits a poll into pages, each small enough for one short query.
 
-    A poll is the batch of outbox rows that committed between two snapshots. Call
-    :meth:`close` when done.
-
-    If an ``Order`` object has already counted the poll's rows, pass it as ``order`` to
-    avoid a second scan.
+    A poll is the batch of outbox rows that committed between two snapshots. A large
+    poll must be counted and sorted before it is split. If the caller has already
+    counted it, pass the result as ``order`` to save a scan. Call :meth:`close` when
+    done.
 
     Attributes:
-        steps: holds the maximum number of rows for the next page.
-        with_receipts: the range of events whose receipts were stored in advance, or
-            None. A receipt is a hash of a row, which proves that polling found the row.
+        steps: adjusts the number of rows per page, so that queries stay short.
+        with_receipts: the range of rows whose hashes have been stored ahead of reading,
+            if any. The relay stores a hash of each row as proof that it found the row.
 
     """
 
@@ -124,10 +129,10 @@ class Pages:
         self.steps.shrink(min(slow.span.events, self.steps.size))
 
     async def after(self, done: int) -> Page:
-        """Return the next page, given that ``done`` events of the poll have been read.
+        """Return the next range of rows to query, after ``done`` rows have been read.
 
-        The poll's rows were counted when the poll was made. Raises PollMismatch if a
-        recount gives a different number.
+        A large batch of polled rows is counted again before it is split into pages.
+        Raises PollMismatch if the number of rows has changed since they were polled.
         """
         poll = self._poll
         if not self._is_divided:
@@ -159,7 +164,11 @@ class Pages:
         self._order.close()
 
     async def _advance(self, done: int) -> None:
-        """Drop the transactions that have been read, and fetch further ones."""
+        """Refill the queue of transactions from which the next pages are built.
+
+        The first ``done`` rows have been read, so the transactions that end within
+        those rows leave the queue.
+        """
         while True:
             while self._next and self._start + self._next[0].events <= done:
                 self._start += self._next.popleft().events
@@ -172,10 +181,11 @@ class Pages:
             self._fetched += sum(transaction.events for transaction in more)
 
     def _whole_transactions(self, start: int) -> Page | None:
-        """Return a page of whole transactions, skipping the first ``start`` events.
+        """Group as many whole transactions as fit into one query, and return the page.
 
-        This runs no query. Returns None if the next transaction's size has not been
-        fetched, or if that transaction is too large for a page.
+        The page begins after the first ``start`` polled rows. Only transactions whose
+        row counts are already in memory are considered. Returns None if there is no
+        such transaction, or if the first is too large for one query.
         """
         end, limit, by_oids = self._start, start + self.steps.size, defaultdict(list)
         for txid, events, _, oids in self._next:
@@ -201,7 +211,10 @@ class Pages:
         )
 
     async def _slice(self, transaction: Transaction, done: int) -> Page:
-        """Return the next page of a large transaction after ``done`` of its rows."""
+        """Return the next range of rows of a transaction too large for one query.
+
+        ``done`` is the number of the transaction's rows that have already been read.
+        """
         oids, txid = set(map(int, transaction.oids.split(","))), str(transaction.txid)
         written = [table for table in self._tables if table.oid in oids]
         before, events, low, high = self._sliced

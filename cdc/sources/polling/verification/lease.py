@@ -49,9 +49,11 @@ _log = structlog.get_logger("cdc.relay")
 
 @dataclass(frozen=True, slots=True)
 class PollLease(LeaderLease):
-    """The leader's hold on the relay's advisory lock, and the state read under it.
+    """Lets a polling relay act as the leader for as long as it holds the advisory lock.
 
-    While it is held, no other relay of this name polls, publishes or stores a position.
+    Meanwhile, no other relay of this name polls, publishes or stores a position.
+    ``state`` describes the server and the stored position just after the lock was
+    taken.
     """
 
     state: PollState
@@ -60,11 +62,11 @@ class PollLease(LeaderLease):
 
     @property
     def history(self) -> str:
-        """A token that changes whenever polled events may have been renumbered.
+        """A string that changes whenever cached event positions may have become wrong.
 
-        Polling numbers its events consecutively. The same number may refer to a
-        different row after a server restart or failover, or after ``cdc adopt`` has
-        accounted for deleted rows.
+        With polling, an event's position is a serial number. The number may belong to a
+        different row after a server restart, a failover or ``cdc adopt``. When this
+        string changes, the relay drops its cache of parked and rejected events.
         """
         server, stored = self.state.server, self.state.stored
         start = f"{server.system_id}.{server.timeline}.{server.started_us}"
@@ -80,9 +82,13 @@ class PollLease(LeaderLease):
         return await store_position(self.positions, position)
 
     async def verify(self) -> tuple[Poll, Poll]:
-        """Check the poll table against the stored position and the sink.
+        """Raise PollMismatch unless the relay can safely resume polling on this server.
 
-        Returns the oldest and the newest poll, or raises PollMismatch.
+        The relay logs each batch of outbox rows, called a poll, in a Postgres table.
+        That table must agree with the stored position and with the events in the sink.
+        For example, a failover may have lost a poll that was already published.
+
+        Returns the oldest and the newest poll in the table.
         """
         stored, server = self.state.stored, self.state.server
         oldest, newest = await self.state.verify(is_leader=True)
@@ -98,10 +104,11 @@ class PollLease(LeaderLease):
         return oldest, newest
 
     async def next_position(self) -> tuple[Position, Poll]:
-        """Return the position from which a new leader starts, and the newest poll.
+        """Work out where a relay that has just become the leader resumes publishing.
 
-        The table of recorded polls is verified first. The caller must store the
-        returned position.
+        Returns the starting position, which the caller must store, and the newest poll.
+        A poll is a batch of outbox rows, and is logged in a table in Postgres. Raises
+        PollMismatch if that table disagrees with the stored position or the sink.
         """
         state = self.state
         oldest, last = await self.verify()
@@ -140,10 +147,10 @@ class PollLease(LeaderLease):
         return position, newest
 
     def _with_dropped_tables(self, position: Position, last: Poll) -> Position:
-        """Add a possible loss to ``position`` if an old outbox table was dropped.
+        """Note in the returned position if dropping an outbox table may have lost rows.
 
-        This applies when a new table has replaced the old one. Unpublished rows that
-        were not copied to the new table are lost.
+        When a table is replaced and dropped, its unpublished rows are lost unless they
+        were copied. The possible loss is dated from ``last``, the most recent poll.
         """
         found, names = self.state.comparison, self.state.catalog.names
         if found.change is not Change.REPLACED or all(
@@ -162,8 +169,9 @@ class PollLease(LeaderLease):
     async def _add_tables(self, last: Poll) -> Poll:
         """Schedule the existing rows of newly configured tables for publishing.
 
-        This adds a poll that covers those rows to the poll table. Returns the newest
-        poll, which is ``last`` if no table is new.
+        The relay logs each batch of rows to publish, called a poll, in Postgres.
+        ``last`` is the newest poll so far. This logs a further poll for the new tables'
+        rows. Returns the poll that is newest afterwards.
         """
         state = self.state
         polled = set(state.outbox.of(last))
@@ -229,7 +237,11 @@ async def lead(
     positions: PositionStore,
     stand_by: StandBy | None = None,
 ) -> AsyncIterator[PollLease]:
-    """Become the leader, as :func:`locked` does, and read the relay's state."""
+    """Hold the leader lock during the block, and load the state needed for polling.
+
+    If another process has the lock, ``stand_by`` is called to wait for the lock.
+    Without ``stand_by``, SlotBusy is raised.
+    """
     async with locked(config, positions, stand_by) as (connection, lock):
         yield PollLease(
             await load_state(connection, config, positions), lock, positions

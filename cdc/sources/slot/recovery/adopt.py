@@ -52,25 +52,26 @@ _SLOT_TIMEOUT_S: Final = 60.0
 async def adopt(
     config: RelayConfig, positions: PositionStore, *, accept_gap: Lsn | None
 ) -> list[str]:
-    """Make the stored position agree with the server; return what was done.
+    """Run ``cdc adopt``, which lets a relay continue although events may be lost.
+
+    Updates the relay's stored position, and returns the lines to print.
 
     Args:
         config: the relay's configuration.
         positions: the position store, which this function opens and closes.
-        accept_gap: the value of ``--accept-gap``. An LSN may be given only if the
-            server has the same WAL history as the stored position.
+        accept_gap: the value of ``--accept-gap``. Pass None to accept a different
+            server, such as a restored backup. Pass an LSN to skip events on a server
+            whose WAL history is unchanged:
 
-            - None: accept another cluster or WAL history, and start a new epoch.
-            - The LSN in the relay's error message: accept the gap that it reports.
-              This is the slot's LSN or, if the slot must be recreated, the relay's
-              stored position.
-            - The LSN of a transaction at which the relay failed: skip only that
+            - The LSN from an error about a lost or moved slot skips the events that the
+              slot can no longer deliver.
+            - The LSN of a transaction that the relay failed to publish skips only that
               transaction.
-            - Any other LSN ahead of the slot: skip everything that commits before it.
+            - Any other LSN ahead of the slot skips all earlier commits.
 
     Raises:
-        OperatorNeeded: the request does not fit the situation; the hint has the
-            right command.
+        OperatorNeeded: there is nothing to adopt, or ``accept_gap`` is wrong. The
+            error's hint has the right command.
         RequirementMissing: no position is stored, or there is no usable slot.
         SlotBusy: a relay with this name is running.
 
@@ -112,9 +113,10 @@ async def adopt(
 
 
 async def _claim(lease: Lease) -> tuple[Position, list[str]]:
-    """Take over a position or slot that seemed to belong to another relay.
+    """Record the operator's decision that this relay owns its slot and stored position.
 
-    Returns the position to store, and the lines to print.
+    A relay refuses to start if either appears to belong to another relay. ``cdc adopt``
+    overrides that refusal. Returns the position to store, and the lines to print.
     """
     known = begun_position(lease.stored)
     if isinstance(lease.refusal, SlotTaken) and (lease.refusal.is_running or known):
@@ -135,11 +137,12 @@ async def _claim(lease: Lease) -> tuple[Position, list[str]]:
 
 
 async def mismatch_of(state: SlotState, known: Position) -> SourceMismatch | None:
-    """Compare the server with the stored position; return the mismatch, if any.
+    """Return why the relay cannot resume from its stored position, or None if it can.
 
-    If only the slot seems to be wrong, the server's WAL history is checked too. The
-    server could be a restored backup: once a backup has received new writes, it looks
-    like the original server with its slot dropped.
+    ``state`` describes the server and its slot, and ``known`` is the stored position.
+
+    A restored backup can look like the original server with its slot dropped. So before
+    blaming the slot, this also checks for signs of a restore.
     """
     try:
         verify(known, state.server)
@@ -161,14 +164,16 @@ async def mismatch_of(state: SlotState, known: Position) -> SourceMismatch | Non
 async def _other_server(
     lease: Lease, known: Position, found: SourceMismatch | None
 ) -> tuple[Position, list[str]]:
-    """Accept a server whose WAL history differs from that of the stored position.
+    """Let the relay continue on a different server, such as a restored backup.
 
-    Returns the position to store, and the lines to print. The new server may reuse
-    LSNs, so the position gets a higher epoch. The epoch is the counter that precedes
-    the LSN in each event's position.
+    ``known`` is the stored position, and ``found`` says how the server differs from it.
+    Returns the position to store, and the lines to print.
 
-    If the server does match the stored position, the only thing to accept is a change
-    of the relay's outbox tables. Raises OperatorNeeded if there is no such change.
+    The new server may reuse LSNs. To keep event positions increasing, this increments
+    the epoch, a counter that precedes the LSN in the ``cdc.position`` header.
+
+    ``cdc adopt`` also confirms a move to different outbox tables on the same server.
+    Raises OperatorNeeded if neither the server nor the tables have changed.
     """
     names = {table.name for table in known.identity.tables}
     if found is None and any(t.name not in names for t in known.identity.former_tables):
@@ -207,13 +212,14 @@ async def _other_server(
 async def _with_earlier_rows(
     lease: Lease, known: Position, fresh: Position
 ) -> tuple[Position, SkippedRows | None]:
-    """Find out which rows of a new server were published from the old server.
+    """Check whether moving the relay to a new server leaves outbox rows unpublished.
 
-    ``known`` is the position on the old server, and ``fresh`` the position on the new
-    server. Returns a copy of ``fresh`` that marks those rows as published.
+    ``known`` is the relay's position on the old server, and ``fresh`` is its starting
+    position on the new server. Returns two values:
 
-    Also returns a count of the unpublished rows that the new slot will not deliver, or
-    None if there are no such rows. The count is 0 if the rows could not be read.
+    - A copy of ``fresh`` that records which rows were published from the old server.
+    - A warning with the number of unpublished rows that the new slot will not deliver,
+      or None if no row is missed. The number 0 means "unknown": the check failed.
     """
     config, connection = lease.config, lease.connection
     now_ms, rows = time.time_ns() // 1_000_000, 0
@@ -239,11 +245,11 @@ async def _with_earlier_rows(
 
 
 def _new_epoch(lease: Lease, *, term: int, epoch: int) -> Position:
-    """Return a position from which streaming starts at this server's slot.
+    """Return a position that makes the relay start afresh at this server's slot.
 
-    Both given counters are incremented. ``term`` counts changes of leader. ``epoch``
-    precedes the LSN in each event's position, so event positions keep increasing even
-    if this server reuses old LSNs.
+    ``term`` and ``epoch`` are counters from the old position, and the result increments
+    both. The term counts changes of leader. The epoch precedes the LSN in the
+    ``cdc.position`` header, so the header keeps increasing even if LSNs are reused.
     """
     source, slot = lease.config.source, lease.server.slot
     if slot is None or slot.is_lost:
@@ -267,8 +273,10 @@ async def _gap(
 ) -> tuple[Position, list[str]]:
     """Carry out ``cdc adopt --accept-gap``, which skips the events before ``lsn``.
 
-    Returns the position to store, and the lines to print. Raises ``found`` if the
-    server's WAL history differs from that of the stored position.
+    ``known`` is the stored position. Returns its replacement, and the lines to print.
+
+    ``found`` is the error that keeps the relay from resuming, if any. That error is
+    raised if it reports a different WAL history, because LSNs are then not comparable.
     """
     if found is not None and not found.is_same_history:
         raise found
@@ -308,13 +316,16 @@ def _given_up(known: Position, found: SourceMismatch | None, begins: Lsn) -> lis
 
 
 def _named(position: Position, lsn: Lsn) -> tuple[Position, list[str]] | None:
-    """Handle the two uses of ``cdc adopt --accept-gap`` that leave the slot alone.
+    """Apply ``cdc adopt --accept-gap LSN`` if that needs no change to the slot.
 
-    First, ``lsn`` may mark the end of a period in which the relay had no slot. The
-    alarm about that period is then cleared. Second, ``lsn`` may identify a transaction
-    that the relay failed to publish. Only that transaction is then marked as skipped.
+    There are two such cases:
 
-    Returns the new position and the lines to print, or None for any other LSN.
+    - ``lsn`` is the end of a period in which the relay had no slot. The alarm about
+      events that may have been lost in that period is cleared.
+    - ``lsn`` identifies a transaction that the relay failed to publish. The transaction
+      is marked as skipped.
+
+    Returns the position to store and the lines to print, or None in any other case.
     """
     outage = position.losses.outage
     if outage is not None and lsn == outage.until_lsn:
@@ -335,12 +346,12 @@ def _named(position: Position, lsn: Lsn) -> tuple[Position, list[str]] | None:
 
 
 def _identified_commit(position: Position, lsn: Lsn) -> Lsn | None:
-    """Return the commit LSN of the one transaction that ``--accept-gap lsn`` skips.
+    """Return the commit LSN of the single transaction that ``--accept-gap`` skips.
 
-    When the relay fails at a transaction, its error suggests ``--accept-gap`` with the
-    commit LSN plus one. The operator may run that command late or repeatedly, even
-    after the relay has failed at another transaction. The command must still skip only
-    the original transaction.
+    If the relay cannot publish a transaction that commits at 0/10, its error suggests
+    ``--accept-gap 0/11``. For ``lsn`` 0/11, this function returns 0/10. That holds even
+    if the relay has since failed at another transaction, so that repeating the command
+    skips nothing else.
 
     Returns None if ``lsn`` does not identify a transaction that can be skipped alone.
     """
@@ -356,7 +367,11 @@ def _identified_commit(position: Position, lsn: Lsn) -> Lsn | None:
 
 
 def _past_failed_commit(failed: FailedTransaction | None, lsn: Lsn) -> Lsn:
-    """Return ``lsn + 1`` if the failed transaction commits at ``lsn``, else ``lsn``."""
+    """Adjust an ``--accept-gap`` LSN so that it skips the transaction that failed.
+
+    The option skips only commits before ``lsn``. If the operator gave the exact commit
+    LSN of the transaction that the relay failed to publish, return ``lsn + 1``.
+    """
     is_its_place = failed is not None and lsn == failed.commit_lsn
     return Lsn(lsn + 1) if is_its_place else lsn
 

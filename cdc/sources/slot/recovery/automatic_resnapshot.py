@@ -58,9 +58,12 @@ def _resuming_request(
 ) -> ResnapshotRequest | None:
     """Return a request to resume an interrupted resnapshot, or None if not allowed.
 
-    A resnapshot publishes rows from the outbox table instead of the WAL. Any resnapshot
-    may resume if ``on_slot_loss`` is ``resnapshot``. The one for the relay's first
-    start may also resume if ``snapshot`` is ``outbox``.
+    A resnapshot publishes rows from the outbox table instead of the WAL. The relay
+    resumes it without an operator in two cases:
+
+    - The setting ``on_slot_loss`` is ``resnapshot``.
+    - The setting ``snapshot`` is ``outbox``, and the resnapshot was publishing the rows
+      that existed at the relay's first start.
     """
     begun = position.recovery.unfinished
     is_first = begun is not None and FIRST in begun.bounds
@@ -92,10 +95,10 @@ def report_lines(report: Report) -> list[str]:
 
 
 def outage_lines(report: Report) -> list[str]:
-    """Return the report's lines about the period in which there was no slot.
+    """Return lines that warn of events possibly lost while the relay had no slot.
 
-    Rows that were inserted and deleted in that period were never published. The list is
-    empty if the resnapshot has ruled that out.
+    A resnapshot recovers missed events from the outbox table, so it cannot recover rows
+    that were already deleted. The list is empty if no row can have been lost this way.
     """
     if (outage := report.outage) is None:
         return []

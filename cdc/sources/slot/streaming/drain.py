@@ -22,15 +22,19 @@ if TYPE_CHECKING:
 
 
 class DrainCutoff(Cutoff, Protocol):
-    """The point in the WAL at which to stop; ``filter`` shows if it was reached."""
+    """Tells :class:`SlotDrain` at which point in the WAL to stop publishing."""
 
     @property
     def filter(self) -> UntilFilter:
-        """The session's transaction filter, which knows if the cutoff was reached."""
+        """The transaction filter that tells when the stream has reached the cutoff."""
 
 
 class SlotDrain(Draining, Session):
-    """Takes the relay's lock, and publishes the events before a cutoff."""
+    """A relay session that publishes a slot's events up to a cutoff, and then stops.
+
+    Commands such as ``cdc switch`` use it to catch up. The session takes the leader
+    lock, so the relay itself must not be running.
+    """
 
     def __init__(self, config: RelayConfig, sink: Sink, cutoff: DrainCutoff) -> None:
         super().__init__(config, sink, RuntimeState(), on_state=self._refuse_standby)
