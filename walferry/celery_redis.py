@@ -61,7 +61,11 @@ def redis_route(
 def refuse_broadcast(
     task: str, exchange: str, options: Mapping[str, Any], queues: Sequence[Any]
 ) -> None:
-    """Raise UsageError if the task's options or queues make its exchange a fanout."""
+    """Raise UsageError if a Celery task would be broadcast through a fanout exchange.
+
+    Redis drops a broadcast while no worker listens, so the outbox could not guarantee
+    delivery. The exchange's type is looked up in ``options`` and ``queues``.
+    """
     if not exchange:
         return
     known: list[Any] = [options.get("exchange")]
@@ -94,7 +98,7 @@ def bindings_of(queue: Any, exchange: str) -> list[tuple[str, str, str]]:
 
 
 def _channel(options: Mapping[str, Any], database: str, message: Message) -> str:
-    """Return the Pub/Sub channel of a monitoring event."""
+    """Return the Redis Pub/Sub channel for a Celery event, such as ``task-sent``."""
     prefix = options.get("fanout_prefix", True)
     if not isinstance(prefix, str):
         prefix = "/{db}." if prefix else ""

@@ -34,10 +34,10 @@ def sync_session(connection: Any) -> Any:
 
 
 def resolved(connection: Any) -> Any:
-    """Unwrap a SQLAlchemy ``scoped_session``; return any other object unchanged.
+    """Return the current session of a SQLAlchemy ``scoped_session``, or None.
 
-    Returns None if the scope has no session yet. Creating one here could create it in
-    the wrong thread.
+    A missing session is not created, because this may be the wrong thread for it. An
+    argument that is not a ``scoped_session`` is returned unchanged.
     """
     if not hasattr(connection, "registry"):
         return connection
@@ -54,10 +54,11 @@ def can_commit(session: Any) -> bool:
 
 
 def keep_for_hooks(connection: Any) -> None:
-    """Remember a SQLAlchemy session's open transaction as ``tasks_in()`` ends.
+    """Let SQLAlchemy hooks add tasks to a transaction after ``tasks_in()`` has ended.
 
-    Tasks that its event hooks send during a later flush or commit can then still join
-    that transaction.
+    A session may flush or commit after its ``with tasks_in(session)`` block. Tasks sent
+    by hooks such as ``before_commit`` still belong in the same transaction, so this
+    function remembers the transaction for :func:`kept_session`.
     """
     connection = resolved(connection)
     if is_session(connection) and can_commit(connection):
@@ -75,11 +76,12 @@ def session_in_hook() -> Any:
 
 
 def kept_session(session: Any) -> Any:
-    """Return the object that an ended ``tasks_in()`` block was given for ``session``.
+    """Return the session through which a SQLAlchemy hook writes tasks to the outbox.
 
-    That object is either ``session`` itself or the ``AsyncSession`` that wraps it.
-    :func:`keep_for_hooks` saves the object when the block ends. Returns None if there
-    was no such block, or if the block's transaction is no longer open.
+    This is for hooks that run after a ``with tasks_in(session)`` block has ended. The
+    result is ``session``, or its ``AsyncSession`` if the block used that wrapper.
+
+    Returns None unless the block's transaction is still open.
     """
     if session not in _outlived or not can_commit(session):
         return None

@@ -17,10 +17,10 @@ _TIME: Final = "%Y-%m-%d %H:%M:%S UTC"
 
 
 def screen(found: SourceMismatch, *, now_ms: int) -> list[str]:
-    """Return the report for a relay whose stored position does not match Postgres.
+    """Return the lines that tell the operator why the relay stopped, and what to do.
 
-    Its lines say what happened, when, what may be missing, and what to do. ``now_ms``
-    is the current Unix time, used to compute the WAL rate.
+    The relay has stopped because its stored position does not match Postgres, for
+    example after a restore. ``now_ms`` is the current time in Unix milliseconds.
     """
     lines = [f"walferry stopped: {found}", ""]
     lines += [f"  {name:14}  {fact}" for name, fact in facts(found, now_ms).items()]

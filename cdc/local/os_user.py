@@ -25,7 +25,7 @@ class Account:
     gid: int | None = None
 
     def owns(self, path: Path) -> Path:
-        """Make the account the owner of a file or folder, and return it."""
+        """Make this account the owner of ``path``, and return ``path``."""
         if self.uid is not None and self.gid is not None:
             os.chown(path, self.uid, self.gid)
         return path

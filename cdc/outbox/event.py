@@ -22,15 +22,17 @@ LAST: Final = ("cdc.last", b"1")
 
 
 class Event(NamedTuple):
-    """A record to publish.
+    """A message for a sink to publish, made from one outbox row.
 
-    One is created per row, so this is a named tuple: a frozen dataclass costs three
-    times as much.
+    This is a named tuple because a frozen dataclass costs three times as much to
+    create.
 
-    ``partition_key`` selects the partition. It is the key, the value of a mapped
-    partition key column, or an explicit partition number. ``size_bytes`` is an upper
-    bound on the record's size, used for the relay's limit on unacknowledged data and
-    the broker's size limits.
+    Attributes:
+        partition_key: the bytes that are hashed to choose a partition, or an explicit
+            partition number. By default, it equals ``key``.
+        size_bytes: an upper bound on the message's size. It counts toward the broker's
+            size limits and the relay's limit on unacknowledged data.
+
     """
 
     event_id: str
@@ -44,16 +46,21 @@ class Event(NamedTuple):
 
 
 class ColumnTime(int):
-    """A ``timestamp_ms`` from a timestamp column.
+    """An event timestamp that comes from a column of the outbox row.
 
-    Unlike a commit time, it is not replaced when the event is published much later.
+    The Kafka sink replaces timestamps that are too old with the current time. This type
+    lets the sink apply a different age limit to column values than to commit times.
     """
 
     __slots__ = ()
 
 
 class _DetectedHeaders(Event):
-    """An event with headers from a column that was detected rather than configured."""
+    """An event with optional headers, which a sink may drop to avoid a rejection.
+
+    The optional headers come from a ``headers`` column that walferry found by itself,
+    without the user configuring it.
+    """
 
     __slots__ = ()
     first: ClassVar[int]
@@ -64,19 +71,22 @@ class _DetectedHeaders(Event):
 
 @cache
 def with_detected_headers(first: int) -> type[Event]:
-    """Return an Event subclass that marks the headers from an auto-detected column.
+    """Return an Event subclass whose optional headers start at index ``first``.
 
-    In such an event, the headers from the row's ``headers`` column start at index
-    ``first``, so that :func:`without_detected_headers` can remove them. The index is a
-    class attribute because a new tuple field would break custom sinks.
+    Headers are optional if they come from a ``headers`` column that the user did not
+    configure. A sink can drop them with :func:`without_detected_headers`.
+
+    The index is a class attribute because a new Event field would break custom sinks.
     """
     return type("Event", (_DetectedHeaders,), {"__slots__": (), "first": first})
 
 
 def without_detected_headers(event: Event) -> Event | None:
-    """Strip the headers of an auto-detected column; return None if there are none.
+    """Return the event without its optional headers, or None if it has no such headers.
 
-    The user did not configure these headers, so they must never cause a rejection.
+    Headers are optional if they come from a ``headers`` column that the user did not
+    configure. The user never asked for them, so a sink drops them rather than reject
+    the event.
     """
     if not isinstance(event, _DetectedHeaders):
         return None
@@ -87,7 +97,11 @@ def without_detected_headers(event: Event) -> Event | None:
 
 
 def reference_of(headers: Iterable[tuple[str, bytes | None]]) -> str:
-    """Identify an event by its position, or as ``id:...`` if it has none."""
+    """Return the string by which an error refers to the event with these headers.
+
+    The string is the ``cdc.position`` header, or ``id:<event id>`` if that header is
+    missing.
+    """
     known = dict(headers)
     event_id = (known.get("id") or b"").decode(errors="replace")
     return position_of(known.items()) or f"id:{event_id}"
@@ -103,22 +117,26 @@ def mark_last(event: Event) -> None:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EventBatch:
-    """Ordered events, and the position that is reached once they are acknowledged.
+    """Events that the relay hands to a sink together.
+
+    A batch may hold several Postgres transactions, or only part of a large transaction.
 
     Attributes:
-        events: in commit order, then statement order. A sink never gets an empty list.
-        size_bytes: what the batch counts toward the limit on unacknowledged data.
-        end_lsn: the end of the last transaction that ends in this batch; None if its
-            only transaction continues in the next batch.
-        position: every event committed before this LSN is in this batch or an earlier
-            one; None if unknown.
+        events: the events in commit order, then statement order. A sink never gets an
+            empty list.
+        size_bytes: the batch's size, for the relay's limit on unacknowledged data.
+        end_lsn: the end LSN of the last transaction that this batch completes. It is
+            None if the batch completes no transaction.
+        position: the LSN that the relay has reached once this batch and all earlier
+            batches are acknowledged; None if unknown.
         last_transaction: the transaction that ends at ``end_lsn``.
-        transactions: the number of transactions that end in this batch.
-        committed_at_us: the first event's commit time, or an approximation of it, in
-            Unix microseconds.
-        has_refused: some events are rejected and must not be delivered
-            (:mod:`cdc.parking.log`).
-        is_late: the events were parked, and are now delivered after later ones.
+        transactions: the number of transactions that this batch completes.
+        committed_at_us: the first event's commit time in Unix microseconds, which may
+            be approximate.
+        has_refused: whether the batch includes rejected events, which must not be
+            delivered (see :mod:`cdc.parking.log`).
+        is_late: whether the events are out of order, because they were set aside
+            (parked) and are now being retried.
 
     """
 
@@ -139,9 +157,10 @@ class EventBatch:
 
 
 def batch_of(events: list[Event]) -> EventBatch:
-    """Build a batch whose acknowledgement does not advance the relay's checkpoint.
+    """Wrap events in a batch without an LSN, so the relay's position is unaffected.
 
-    ``events`` must not mix deliverable events with rejected ones, which have no topic.
+    Either all of the events must be deliverable, or all must be rejected. Only the
+    first event is checked: an empty topic marks it as rejected.
     """
     size_bytes = sum([event.size_bytes for event in events])
     has_refused = bool(events) and not events[0].topic

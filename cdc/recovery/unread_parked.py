@@ -48,15 +48,16 @@ class UnreadEvents:
             last[head.key] = position
 
     def after(self, position: str, moving: Keys) -> Iterator[str]:
-        """Yield the positions of the parked events that need a new position next.
+        """Yield the positions of the parked events that must move to keep key order.
 
-        The event at ``position`` has been given a new position, and later events with
-        the same key must stay behind it. Each of them is yielded at most once. The
-        search stops at an event whose outbox row the recovery will read, because the
-        recovery repositions that event itself.
+        Parked events wait for a retry, in order of position. The caller has moved the
+        event at ``position`` to a later position, so the following events with the same
+        key must move too. No event is yielded twice.
 
-        ``moving`` holds the keys that already have an event at a new position. The
-        yielded events are added to ``moving``.
+        The search stops at an event whose outbox row the recovery will read, because
+        the recovery moves that event itself.
+
+        ``moving`` holds the keys of the events moved so far, and is updated in place.
         """
         while position in self._next:
             position, head = self._next[position]

@@ -13,16 +13,20 @@ if TYPE_CHECKING:
 
 
 class LeaderLease(ABC):
-    """While this is held, no other relay of its name publishes or stores a position."""
+    """The lock that makes one process the leader among relays with the same name.
+
+    Only the leader may publish events or store the relay's position.
+    """
 
     __slots__ = ()
 
     @property
     @abstractmethod
     def history(self) -> str:
-        """An id for the source's sequence of commits.
+        """A token that tells a sink whether old and new event positions are comparable.
 
-        It changes when new events may reuse earlier positions, as after a restore.
+        After a database restore, for example, new events may reuse the positions of old
+        events. The token changes whenever such reuse is possible.
         """
 
     @abstractmethod
@@ -42,8 +46,8 @@ class LeaderLease(ABC):
     ) -> Sink:
         """Tell the sink that this process is the leader, and return the sink.
 
-        The sink is not opened. It is reused after a reconnect, so this call overwrites
-        the values from any earlier call.
+        Call this for each new lease, because the relay reuses its sink after a
+        reconnect. This call does not open the sink.
 
         ``before_send`` is a check for the sink to call before it sends events. The
         check raises if the relay may have lost its lock.

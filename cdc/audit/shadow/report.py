@@ -48,16 +48,15 @@ _EXAMPLES: Final = 3
 
 @dataclass(slots=True, kw_only=True)
 class ShadowReport:
-    """The result of comparing outbox rows with the records in the broker.
+    """The result of comparing outbox rows with the records of another publisher.
 
-    Each row gets a verdict, such as ``equal`` or ``different``. Differences and missing
-    records are called findings.
+    It shows whether walferry would write the same records as, for example, Debezium.
 
     Attributes:
-        limit: the maximum number of findings that are listed for each key of ``kinds``.
-        kinds: the number of findings for each pair of differing part and header name.
-            For example, ``("key", None)`` counts the differing keys. A row without a
-            record has its verdict in place of the part.
+        limit: how many examples to keep of each kind of problem.
+        kinds: how often each kind of problem occurred. For example, ``("key", None)``
+            counts differing record keys, ``("header", "id")`` counts differing ``id``
+            headers, and ``("missing", None)`` counts missing records.
 
     """
 
@@ -71,16 +70,20 @@ class ShadowReport:
     def add_pair(
         self, event_id: str, place: dict[str, Any], found: Sequence[Difference]
     ) -> None:
-        """Count a row that has a record as equal or different, and list differences.
+        """Add the result of comparing an outbox row with its record in the broker.
 
-        ``place`` holds the record's topic, partition and offset.
+        ``place`` holds the record's topic, partition and offset. ``found`` lists the
+        differences, and is empty if the row and the record match.
         """
         self.counts["different" if found else "equal"] += 1
         for example in found:
             self._list(id=event_id, **place, **example._asdict())
 
     def add_unpaired(self, event_id: str, topic: str | None, verdict: str) -> None:
-        """Count a row that has no record."""
+        """Count an outbox row that could not be compared with a record in the broker.
+
+        ``verdict`` gives the reason, such as ``missing`` or ``expired``.
+        """
         self.counts[verdict] += 1
         if verdict in _FAULTS:
             self._list(id=event_id, topic=topic, part=verdict, header=None)

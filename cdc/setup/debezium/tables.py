@@ -33,7 +33,13 @@ _TOMBSTONE: Final = "org.apache.kafka.connect.transforms.predicates.RecordIsTomb
 
 
 class Column(NamedTuple):
-    """A column: its type's catalog name (or ``enum``), and its default as SQL."""
+    """The definition of a table column.
+
+    Attributes:
+        type: the name in ``pg_type``, such as ``int8``, or ``enum`` for any enum type.
+        default: the column's default, as an SQL expression.
+
+    """
 
     type: str
     is_nullable: bool = False

@@ -76,15 +76,17 @@ def headers_of(
 def _with_exact(
     headers: list[tuple[str, str]], event: Event, at: int
 ) -> list[tuple[str, str]]:
-    """Add a ``walferry-headers`` header, which preserves exact event header names.
+    """Insert a ``walferry-headers`` header into the HTTP headers, at index ``at``.
 
-    Some names do not survive HTTP. Case is ignored, and nginx, gunicorn and Django drop
-    a name with an underscore. Other servers merge ``a_b`` with ``a-b``, which affects
-    both headers.
+    The new header lets the receiver recover event headers that HTTP may mangle. It
+    repeats them as a query string, such as ``trace_id=7&userId=42``. It covers:
 
-    The new header is inserted at index ``at``. It repeats the affected headers as a
-    query string, such as ``trace_id=7&userId=42``. If that makes the headers too large,
-    the affected headers are no longer sent individually as well.
+    - Names with capitals, because HTTP ignores case.
+    - Names with underscores, which nginx, gunicorn and Django drop.
+    - Pairs such as ``a_b`` and ``a-b``, which other servers merge.
+
+    If sending these headers twice would exceed a server's default limits, they are sent
+    only in ``walferry-headers``.
     """
     own = [(name, value) for name, value in event.headers if value is not None]
     fragile = {_folded_field(name) for name, _ in own if not _field(name)[1]}

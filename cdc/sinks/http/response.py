@@ -39,7 +39,10 @@ class HeadersTooLarge(RecordRefused):
 def error_of(
     origin: str, status: int, retry_after: str, now_s: float
 ) -> CdcError | None:
-    """Return the error to raise; None if the event is delivered.
+    """Return the error for an HTTP response status, or None for a 2xx status.
+
+    ``origin`` names the server in the error message. ``retry_after`` is the response's
+    ``Retry-After`` header, and ``now_s`` is the current Unix time.
 
     The error does not quote the response body, which may echo the payload.
     """

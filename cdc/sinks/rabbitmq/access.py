@@ -56,11 +56,12 @@ class Broker:
 
     Attributes:
         where: the broker's node addresses, for error messages.
-        exchange: the exchange to publish to; empty if each row names an exchange.
-        refuses_routes: the broker has denied permission for a routing key. Each denial
-            ends the connection and fails all messages in flight, so from then on each
-            routing key is checked before use.
-        losses: the queues and streams that have disappeared.
+        exchange: the exchange to publish to; empty if each outbox row names its own.
+        refuses_routes: whether RabbitMQ has denied the use of any routing key. If so,
+            routing keys are checked before use, because another denial would fail all
+            messages in flight.
+        losses: tracks the queues and streams that have disappeared, and whose events
+            may therefore be lost.
 
     """
 
@@ -138,11 +139,11 @@ class Broker:
             raise self.refusal(exc) from exc
 
     async def obstacle(self, connection: Connection, exchange: str) -> str:
-        """Return why we cannot publish to an exchange, or "" if we can.
+        """Return why the relay cannot publish to an exchange, or "" if it can.
 
-        Once the broker has denied any routing key, ``refuses_routes`` is set. From then
-        on, ``exchange`` holds a routing key as well as the exchange's name, and the
-        permission for that routing key is checked too.
+        ``exchange`` is normally the exchange's name. If ``refuses_routes`` is set, the
+        string also encodes a routing key (see :func:`parts_of`), and the permission to
+        use that routing key is checked too.
         """
         if exchange.isascii():
             return await self._obstacle(connection, exchange)
@@ -238,7 +239,11 @@ class Broker:
     async def request_on_own_channel(
         self, connection: Connection, command: Any
     ) -> None:
-        """Send a request on a new channel, which the broker closes if it refuses."""
+        """Send an AMQP command on a temporary channel; raise ChannelClosed if refused.
+
+        RabbitMQ refuses a command by closing its channel. Using a temporary channel
+        protects the messages that are in flight on other channels.
+        """
         channel = await connection.open_channel()
         await connection.ask(channel, command)
         await connection.close_channel(channel)

@@ -36,10 +36,13 @@ class QueueSettings:
     arguments: dict[str, Any] = field(default_factory=dict)
 
     def corrected(self, refusal: str) -> QueueSettings | None:
-        """Return these settings with one option corrected to the queue's real value.
+        """Return a copy of these settings with one option changed to match the queue.
 
-        ``refusal`` is the broker's error for a declaration with these settings, which
-        names an option that differs and its real value. Returns None if it names none.
+        RabbitMQ refuses to redeclare a queue with different options. Its error text,
+        ``refusal``, reveals the actual value of one option. The caller can thus
+        discover a queue's options by declaring the queue repeatedly.
+
+        Returns None if no option can be read from the text.
         """
         found = _DIFFERS.search(refusal)
         if found is None:
@@ -67,7 +70,10 @@ def _number(text: str) -> int | str:
 
 
 def safe_arguments(version: int) -> dict[str, Any]:
-    """Return queue arguments that lose nothing on this major version of RabbitMQ."""
+    """Return the arguments for declaring a quorum queue that does not drop messages.
+
+    ``version`` is RabbitMQ's major version.
+    """
     arguments: dict[str, Any] = {
         _TYPE: "quorum",
         # Where a policy limits the queue, the relay waits until there is room.

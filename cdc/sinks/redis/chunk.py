@@ -35,18 +35,18 @@ _log = structlog.get_logger("cdc.sinks.redis")
 
 
 class Chunk:
-    """The Redis commands that append a batch's events in one Lua script call.
+    """Builds the input of the Lua script that writes a batch of events to Redis.
 
-    If an event is rejected, the chunk ends before it.
+    Encoding stops at the first event that cannot be sent, such as an oversized event.
 
     Attributes:
-        events: for each command, the event that it belongs to. A Celery task may need
-            several commands.
-        topics: the number of the batch's events per topic, including events that Redis
-            already has.
-        keys: the keys that the commands write.
-        content: the encoded commands, which are passed to the Lua script.
-        rejection: the error for the rejected event that ends the chunk, if any.
+        events: the event behind each Redis command. A Celery task that needs several
+            commands appears several times.
+        topics: the number of events per topic, including events that were skipped as
+            duplicates.
+        keys: the Redis keys that the commands write.
+        content: the commands, encoded for the script.
+        rejection: the error for the event at which encoding stopped, if any.
 
     """
 

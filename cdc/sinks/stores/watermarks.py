@@ -27,19 +27,19 @@ _Watermark = TypeVar("_Watermark")
 
 
 class WatermarkPositions(TablePositions, Generic[_Watermark]):
-    """A position store that also saves what is needed to detect lost events.
+    """A position store that also saves what is needed to detect a broker's data loss.
 
-    Each write includes a watermark, which describes what the broker has acknowledged.
-    Comparing the watermark with the broker's state later reveals whether the broker has
-    lost events. The topics with known losses are saved in the same write.
+    Each position is saved with a watermark: a sink-specific description of what the
+    broker should hold by now. The sink later compares the watermark with the broker's
+    actual state.
 
     Attributes:
-        member: the watermark's name in the stored JSON object.
-        watermark: the watermark that was last read or stored. It is a dataclass.
-        next_watermark: a callback that returns the watermark for the next write.
-            Without a callback, as in a command that publishes nothing, the stored
-            watermark is kept.
-        losses: when each topic was found to have lost events, in Unix milliseconds.
+        member: the key under which the watermark is saved in the position's JSON.
+        watermark: the watermark that was last read or saved. It is a dataclass.
+        next_watermark: a callback that returns the watermark to save next. If there is
+            no callback, the previous watermark is saved again.
+        losses: maps each topic that has lost events to the time of the discovery, in
+            Unix milliseconds. The losses are saved with the position too.
 
     """
 
@@ -72,9 +72,9 @@ class WatermarkPositions(TablePositions, Generic[_Watermark]):
         return stored
 
     async def write(self, kept: StoredPosition) -> None:
-        """Store a position with a fresh watermark of what the broker has acknowledged.
+        """Store a position, along with the data for detecting a broker's event losses.
 
-        If ``kept.name`` is not this relay's name, no watermark is added.
+        If ``kept.name`` is not this relay's name, ``kept`` is stored unchanged.
         """
         async with self._turn:
             await (self._store if kept.name == self._relay else super().write)(kept)

@@ -33,7 +33,10 @@ class SlotProbe:
     async def lag(
         self, connection: Connection, limits: Limits
     ) -> tuple[Lag, Sequence[Finding]]:
-        """Return the unconfirmed WAL and the slot's alarms."""
+        """Return the slot's lag in bytes of WAL, and any problems with the slot.
+
+        ``limits`` holds the alert thresholds. An inactive slot is not a problem here.
+        """
         names = [self.config.source.slot]
         reading = await catalog.read(connection, names)
         for slot in diagnoses(reading, History(is_continuous=False), limits, names):
@@ -57,7 +60,9 @@ class SlotProbe:
     ) -> Position | None:
         """Return the stored position, if any, after verifying it against the server.
 
-        See :meth:`SourceProbe.position` for ``stored_only``.
+        The position includes the xid below which every transaction is published. If the
+        relay has caught up with an idle server, the result may have a higher xid than
+        was stored. Pass ``stored_only`` to get the stored xid regardless.
         """
         async with inspect(self.config, positions) as state:
             known = state.position()

@@ -84,19 +84,17 @@ SELECT (SELECT nspname::text FROM pg_catalog.pg_namespace WHERE oid = c.relnames
 class Partition:
     """A leaf partition or unpartitioned table, and the current role's privileges on it.
 
-    The fields from ``added_by`` to ``is_changed`` are the parts of :attr:`lineage`,
-    which tells when and how the partition joined its parent.
+    :attr:`lineage` tells which transactions created or attached the partition.
 
     Attributes:
         root: the oid of the partitioned table. An unpartitioned table is its own root.
-        upper: the upper bound of a time range partition, as text. It is None for a
-            DEFAULT partition, for a MAXVALUE bound, and if the table is not partitioned
-            by time.
-        row_estimate: from the planner's statistics.
+        upper: the end of the partition's time range, as text. It is None if there is no
+            such end, as with DEFAULT, MAXVALUE or hash partitioning.
+        row_estimate: the planner's estimate of the number of rows.
         may_prune: whether the role may read and delete rows directly in the partition.
         may_lock: whether the role may lock rows. The privilege is checked on the
-            partition if ``may_prune`` is true, and otherwise on the root.
-        role: the current role.
+            partition if ``may_prune`` is true, and otherwise on the root table.
+        role: the name of the current role.
 
     """
 

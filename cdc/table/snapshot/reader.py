@@ -76,7 +76,10 @@ SELECT pg_catalog.pg_snapshot_xmin(s)::text, pg_catalog.pg_snapshot_xmax(s)::tex
 
 
 class Piece(list[Event]):
-    """Consecutive events of one table, with the transactions that inserted them."""
+    """A chunk of consecutive events that were read from one outbox table.
+
+    ``xids[i]`` is the id of the transaction that wrote the row of event ``i``.
+    """
 
     table: str
     xids: list[int]
@@ -110,7 +113,11 @@ class Snapshot:
     async def check_bounds(
         self, config: SourceConfig, mapping: EventMapping, bounds: Bounds
     ) -> None:
-        """Raise if the bounds cannot be applied to every table; this scans no rows."""
+        """Raise if a row filter, such as ``--since``, is invalid for any outbox table.
+
+        For example, a table that records no times cannot be filtered by time. Outbox
+        rows are read only to look up an event id given as ``--since`` or ``--until``.
+        """
         selection = await self.select(config, mapping, bounds)
         for table in selection.tables:
             selected_rows(table, selection)
@@ -196,10 +203,10 @@ class Snapshot:
         horizon: int,
         limit_ms: int,
     ) -> tuple[int, int]:
-        """Return two counts of the rows whose xid is below ``horizon``.
+        """Count the outbox rows that are recent, and the rows whose age is unknown.
 
-        The first counts rows written after ``limit_ms``, and the second counts rows
-        whose write time is unknown.
+        A row is recent if it was written after ``limit_ms``, in Unix milliseconds. Both
+        counts cover only rows whose transaction id is below ``horizon``.
         """
         younger = undated = 0
         selection = await self.select(config, mapping, Bounds())
@@ -256,10 +263,10 @@ class Snapshot:
     async def select(
         self, config: SourceConfig, mapping: EventMapping, bounds: Bounds
     ) -> Selection:
-        """Return the Selection from which queries for rows in ``bounds`` are built.
+        """Gather what is needed to query the outbox rows that match ``bounds``.
 
-        Reads the tables' definitions, checks privileges, and looks up any event that is
-        given as a bound.
+        Reads the tables' definitions, and checks that the role may read the tables. If
+        ``bounds`` starts or ends at an event id, that event's row is looked up too.
         """
         async with self._connection.within(_ANSWER_LIMIT_S):
             found = await read_tables(
@@ -333,7 +340,11 @@ class Snapshot:
 
     @contextmanager
     def _explained(self, table: OutboxTable, key: str | None) -> Iterator[None]:
-        """Add a remedy to the server's errors."""
+        """Add a hint for the user to the errors of a query on ``table``.
+
+        A permission error gets a GRANT statement. ``key`` is the event key that the
+        query filters by; a key that is invalid for its column raises SettingsError.
+        """
         try:
             yield
         except PermissionDenied as exc:

@@ -73,21 +73,21 @@ _log = structlog.get_logger("cdc.sinks.kafka")
 
 
 class ExactlyOnce:
-    """Keeps one producer from duplicating events that earlier runs have written.
+    """Prevents a restarted relay from writing duplicate events to Kafka.
 
-    It fences the relay's earlier producers, and then reads their latest records (the
-    *read-back*), so that those events can be skipped.
+    First it fences the producers of the relay's earlier runs, so that Kafka rejects
+    their writes. Then it reads their latest records, to learn which events to skip.
 
     Args:
-        producer: a connected producer. It will publish under the producer id that
-            belongs to ``transactional_id``.
+        producer: this run's producer, already connected.
         positions: the position store, which must already have read the relay's
-            position. It also stores the offsets at which a read-back starts.
+            position.
+        transactional_id: the Kafka transactional id that all runs of the relay share.
 
     Attributes:
-        offsets: where the relay's next run will start reading back.
-        reasons: by topic, why it is not yet fenced and read back.
-        unreadable: topics that cannot be read back, and so are at-least-once.
+        offsets: the Kafka offsets from which the next run will search for sent events.
+        reasons: maps each topic that is not ready for publishing to the reason.
+        unreadable: the topics that the relay cannot read, and that may get duplicates.
         on_truncated: called with the topics that have lost acknowledged records.
 
     """
@@ -155,8 +155,9 @@ class ExactlyOnce:
     def has_taken_over(self, topic: Topic) -> bool:
         """Return whether events can be sent to a topic without causing duplicates.
 
-        The relay's earlier producers must have been fenced in every partition of the
-        topic. The latest records of those producers must also have been read.
+        A topic is ready once :meth:`take_over_topics` has handled all its partitions.
+        That method fences the relay's earlier producers, and finds out which events
+        they wrote.
         """
         return self._taken_over.get(topic.name, 0) >= topic.partitions
 
@@ -188,10 +189,12 @@ class ExactlyOnce:
     async def _fence_and_read(
         self, topics: Collection[Topic], wanted: Mapping[str, int], limit_s: float
     ) -> dict[str, str]:
-        """Fence earlier producers in the ``wanted`` topics, and read what they wrote.
+        """Fence the producers of earlier runs, and find out which events they wrote.
 
-        ``wanted`` maps topic names to partition counts. The result maps each topic that
-        could not be fenced or read to the reason.
+        ``wanted`` maps the name of each topic to fence to its partition count.
+        ``topics`` supplies the topics' metadata, such as their compression.
+
+        Returns an explanation, by topic name, for each topic that is not ready yet.
         """
         try:
             async with asyncio.timeout(limit_s):
@@ -242,10 +245,11 @@ class ExactlyOnce:
         return True
 
     def _obstacle(self, place: TopicPartition) -> str:
-        """Return why a partition cannot take a transaction marker; empty if it can.
+        """Return why a partition is not writable now, or "" if it is writable.
 
-        A transaction stuck on that partition would block the fencing of every other
-        topic, and every later run of this relay.
+        The relay fences its earlier producers with a Kafka transaction. An unwritable
+        partition would keep that transaction from ending, and so block the fencing of
+        other topics and every later run of the relay.
         """
         known = self._producer.connections.partitions(place.topic).get(place.partition)
         if known is None:
@@ -301,13 +305,18 @@ class ExactlyOnce:
     async def _read_back(
         self, starts: dict[TopicPartition, int], compressed: set[str], limit_s: float
     ) -> set[str]:
-        """Read each partition to find the events that earlier producers have written.
+        """Read Kafka to find the events that earlier runs of the relay have written.
 
-        Reading goes from the offset in ``starts`` to the transaction marker that fenced
-        those producers. Finished partitions are removed from ``starts``.
+        Returns the topics that must wait for a Read ACL. Topics wait only if the
+        settings require exactly-once delivery. Otherwise an unreadable topic falls back
+        to at-least-once delivery.
 
-        If exactly-once delivery is required, returns the topics that lack a Read ACL;
-        their events must wait. Otherwise such topics fall back to at-least-once.
+        Args:
+            starts: the offset at which to start in each partition. A partition is
+                removed once it has been read up to where the earlier runs were fenced.
+            compressed: the topics whose compression library is not installed.
+            limit_s: the time limit for reading.
+
         """
         reading = ReadBack(
             self._producer, self._fence, self.offsets.producer_ids, self._published
@@ -363,10 +372,11 @@ class ExactlyOnce:
         return set()
 
     def accept(self, batch: EventBatch) -> None:
-        """Note a batch's last Postgres transaction before the batch is published.
+        """Update the state for duplicate detection before a batch is sent or queued.
 
-        If the batch retries parked events, those events are noted too, because they
-        arrive out of order. Call this before any event of the batch is sent or queued.
+        The state includes the newest Postgres transaction that may have reached Kafka.
+        It also tracks events that are retried out of order: finding a later event in
+        Kafka does not prove that they were delivered.
         """
         self.offsets.send(batch.events[-1].headers)
         if batch.is_late:
@@ -391,8 +401,9 @@ class ExactlyOnce:
     async def touch(self) -> NoReturn:
         """Write transaction markers periodically, so brokers remember this producer.
 
-        When a partition's replica is rebuilt, the broker learns of producers only from
-        the log. A producer whose records have all expired would be forgotten.
+        A broker that rebuilds a replica learns of producers only from the partition's
+        log. The markers keep this producer in the log after retention has deleted its
+        records.
         """
         touched_at = time.monotonic()
         while True:

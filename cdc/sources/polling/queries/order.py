@@ -68,13 +68,13 @@ class Transaction(NamedTuple):
 
 
 class Order:
-    """Counts the rows between two snapshots, and sorts their transactions on disk.
+    """Decides the publishing order of a backlog that is too large for one query.
 
-    It serves polls that are too large for one query. Transactions are ordered by their
-    highest ``seq``.
+    :meth:`count` scans the new outbox rows once, and lists their transactions on disk.
+    :meth:`fetch` then returns the transactions, sorted by the highest value that each
+    wrote to the outbox's ``seq`` column.
 
-    Counting and reading can share one instance, so that the outbox is scanned only
-    once. Call :meth:`close` when done; the instance can then be used again.
+    Call :meth:`close` to delete the list. The instance remains usable.
     """
 
     def __init__(self, connection: Connection) -> None:
@@ -147,10 +147,11 @@ class _Sorter:
         self._inserting: deque[Future[None]] = deque()
 
     async def add(self, parts: Sequence[Part]) -> None:
-        """Start inserting transaction summaries into SQLite, in the background.
+        """Add transactions to the temporary SQLite database that sorts them.
 
-        The caller can read more from Postgres meanwhile. This waits only if too many
-        inserts are pending.
+        Each item of ``parts`` summarizes outbox rows of one transaction. The insert
+        runs in the background, so the caller can read more from Postgres meanwhile.
+        This call waits only if too many inserts are pending.
         """
         self._inserting.append(self._thread.submit(self._insert, parts))
         if len(self._inserting) > _PENDING_STEPS:

@@ -34,10 +34,10 @@ _ROWS: Final = Bounds(txid=REQUEUED_TXID)
 
 
 async def has_requeued(lease: PollLease, position: Position) -> bool:
-    """Return whether the next rows to publish are those left over in a restored dump.
+    """Return whether the relay must first publish rows from a restored database dump.
 
-    They were unacknowledged when the dump was taken, and ``cdc adopt`` has queued them
-    again.
+    A dump may contain outbox rows that the broker had not yet acknowledged. After the
+    restore, ``cdc adopt`` queues those rows for publishing again.
     """
     return await _pending_poll(lease, position) is not None
 
@@ -77,12 +77,12 @@ async def recover_requeued(
 
 
 async def share_run_id(lease: PollLease, run: RowPublisher, position: Position) -> None:
-    """Give ``run`` the same run id on every attempt to publish a restored dump's rows.
+    """Set a repeatable ``run.run_id`` for publishing the rows of a restored dump.
 
-    A retry searches the sink for the events that an earlier attempt has sent. A short
-    event id, such as a serial number, may not be unique. So a record with a short id is
-    recognized only if it also carries the current run id. If the run id changed, the
-    retry would publish those events again.
+    After an interruption, the next attempt searches the sink for events that were
+    already sent. An event id such as ``42`` may not be unique, so the search also
+    compares the run id that each message carries. With a new run id, the search would
+    miss such events, and they would be published twice.
     """
     if (poll := await _pending_poll(lease, position)) is not None:
         seconds, microseconds = divmod(poll.at_us, 1_000_000)
@@ -93,15 +93,14 @@ async def share_run_id(lease: PollLease, run: RowPublisher, position: Position) 
 async def publish_requeued(
     lease: PollLease, run: RowPublisher, position: Position
 ) -> tuple[Position, Progress]:
-    """Publish the rows that were still unacknowledged in a restored dump.
+    """Publish a restored dump's unacknowledged rows, except those already handled.
 
-    ``run`` must already be open. Returns the position after those rows, and the row
-    counts.
+    A row is already handled if its event is in the sink, or was parked, skipped or
+    discarded. If such rows cannot be identified, this function leaves all rows to
+    normal polling, which has the advantage of resuming halfway after a crash.
 
-    Event ids are compared with the ids in the sink and in the parking store, to leave
-    out the events that were already handled. If there are no ids to compare with, this
-    function publishes nothing. Normal polling sends the rows instead, because polling
-    can resume halfway after a crash.
+    ``run`` must already be open. Returns the position to continue from, and the counts
+    of the rows processed.
     """
     poll = await _pending_poll(lease, position)
     if poll is None:
@@ -116,9 +115,9 @@ async def publish_requeued(
 
 
 async def _has_outcomes(run: RowPublisher, snapshot: Snapshot) -> bool:
-    """Return whether any requeued row's event is parked, skipped or discarded.
+    """Return whether a restored dump's backlog has events that must not be resent.
 
-    The requeued rows are the rows that were still unacknowledged in a restored dump.
+    These are the events that have already been parked, skipped or discarded.
     """
     ids = {entry.event_id for entry in Outcomes(None, run.store.log).entries}
     source, mapping = run.config.source, run.config.mapping

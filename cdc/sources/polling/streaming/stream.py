@@ -66,22 +66,23 @@ _PROBE: Final = "SELECT EXISTS ({}), pg_snapshot_xmin(pg_current_snapshot()) >= 
 class PollStream:
     """Polls the outbox, and presents the rows as a stream of pgoutput messages.
 
-    It is a :class:`cdc.relay.source.FrameStream`, fed by :meth:`run` in another task.
+    The relay can thus read polled rows as it reads a replication slot, through
+    :class:`cdc.relay.source.FrameStream`. Consecutive event numbers take the place of
+    LSNs. :meth:`run` does the polling, and must run in a separate task.
 
     Args:
         lease: gives access to the database while this relay is the leader.
-        start: the number of the first event to emit. Polling numbers events
-            sequentially, and uses the numbers in place of LSNs. Earlier events are
-            acknowledged and checkpointed.
-        newest: the latest poll that is recorded in the poll table.
-        missed: detects rows that polling misses; it is notified of every poll.
-        interval_s: the time between polls. With None, the stream emits the rows of the
-            polls already recorded, and makes no new poll.
+        start: the number of the first event to emit. Earlier events are acknowledged
+            and checkpointed.
+        newest: the latest entry in ``walferry_poll``, where the relay logs its polls.
+        missed: the detector of rows that polling never saw. It is told of every poll.
+        interval_s: the time between polls. With None, the stream only emits the rows of
+            the polls that are already logged.
 
     Attributes:
-        on_finding: called when ``missed`` needs the position to be stored, for example
-            after it has detected a loss.
-        on_partitions: called with the outbox's partitions each time they are read.
+        on_finding: called to make the relay store its position, for example so that a
+            loss that ``missed`` has detected is saved too.
+        on_partitions: called with the outbox's partitions each time they are listed.
 
     """
 
@@ -147,9 +148,10 @@ class PollStream:
         self._lease.lock.check()
 
     async def finish(self, *, limit_s: float) -> None:
-        """Record the confirmed event number in the poll table, within ``limit_s``.
+        """Save in ``walferry_poll`` how far the events have been acknowledged.
 
-        If that fails, the next start records it.
+        Gives up silently after ``limit_s`` or a database error, because the relay saves
+        this progress at its next start anyway.
         """
         with suppress(SlotError, TimeoutError):
             async with asyncio.timeout(limit_s):
@@ -203,13 +205,13 @@ class PollStream:
             await asyncio.sleep(max(0.0, began + interval_s - time.monotonic()))
 
     async def _is_scan_due(self, interval_s: float) -> bool:
-        """Return whether to scan the outbox tables now, or to skip this poll.
+        """Return whether it is time to scan the outbox tables for new rows.
 
-        The minimum pause between scans grows with the number of tables.
+        Scanning many tables is expensive, so the pause between scans grows with their
+        number, and may exceed the polling interval ``interval_s``.
 
-        The pause is longer still while ``pg_current_snapshot()`` is unchanged, because
-        no row can have been committed. Occasional scans continue so that the polled
-        rows can be compared with the server's table statistics.
+        Such a pause is extended while the server commits nothing. Scans never stop
+        entirely, because the check for missed rows depends on them.
         """
         if self._scan_pause_s <= interval_s:
             return True
@@ -256,12 +258,12 @@ class PollStream:
             self.on_partitions(await read_partition_trees(state.connection, roots))
 
     async def _poll(self) -> Poll | None:
-        """Look for newly committed rows, and add an entry for them to the poll table.
+        """Look for newly committed rows, and log this poll in ``walferry_poll``.
 
-        Returns the entry, or None if there are no new rows. As an exception, an entry
-        with no rows is added when the relay's stored position has to advance.
+        Returns the new log entry, or None if nothing was logged. A poll that finds no
+        rows is logged only if the relay needs to update its stored position.
 
-        If the previous call found no rows, a read-only query checks for rows first.
+        An idle relay checks for rows with a read-only query first.
         """
         state, last, settles = self._state, self.newest, self._must_store
         if self._probe and not settles:
@@ -322,9 +324,11 @@ class PollStream:
     async def _emit_from(
         self, tables: Sequence[PolledTable], poll: Poll, framer: Framer
     ) -> None:
-        """Read a poll's remaining rows from ``tables``; queue them for :meth:`read`.
+        """Fetch the rows that ``poll`` has counted, and queue them for :meth:`read`.
 
-        Raises PollMismatch if the number of rows is not what the poll recorded.
+        ``framer`` converts the rows to pgoutput messages. Rows that it has already
+        converted are skipped. Raises PollMismatch if the number of rows has changed
+        since the count.
         """
         with closing(Pages(self._state.connection, poll, tables, self._order)) as pages:
             while framer.done < poll.events:
@@ -335,10 +339,10 @@ class PollStream:
                     raise_unless_locked(exc)
 
     async def _emit_page(self, poll: Poll, pages: Pages, framer: Framer) -> None:
-        """Read the next page of a poll's rows, and queue them for :meth:`read`.
+        """Fetch the next page of outbox rows, and queue the rows for :meth:`read`.
 
-        If the query times out before it yields a new row, the next call gets a smaller
-        page. A page of one row is read again without the timeout.
+        If the query times out without progress, the page size is reduced for the next
+        call. A one-row page cannot shrink, so it is retried at once without a timeout.
         """
         done = framer.done
         page = await pages.after(done)
@@ -359,9 +363,10 @@ class PollStream:
     async def _read_and_prepare(
         self, poll: Poll, pages: Pages, page: Page, framer: Framer
     ) -> None:
-        """Read a page of rows, and meanwhile write the next page's receipts.
+        """Read a page of outbox rows while preparing the next page concurrently.
 
-        A receipt is a stored hash that proves that polling has read a row.
+        Preparing a page stores a hash of each row. The hashes later show which rows
+        polling has seen, and which it has missed.
         """
         following = pages.following(page)
         if following is None or following.has_receipts:
@@ -387,7 +392,12 @@ class PollStream:
     async def _read(
         self, poll: Poll, page: Page, framer: Framer, *, is_slow: bool = False
     ) -> None:
-        """Emit a page's remaining rows, or as many as one short query returns."""
+        """Query a page of outbox rows, and queue the rows for :meth:`read`.
+
+        If the sink is slow, rows are buffered on disk so that the query can end soon.
+        Part of the page may then be left for another call. ``is_slow`` lifts the
+        statement timeout.
+        """
         span = page.span
         framer.restart(span)
         if page.tables:
@@ -405,10 +415,11 @@ class PollStream:
     async def _stream_directly(
         self, pieces: AsyncIterator[Rows], framer: Framer
     ) -> bool:
-        """Queue rows as fast as the sink takes them; return True once all are queued.
+        """Pass a running query's rows to :meth:`read`, as fast as the sink takes them.
 
-        Returns False after ``QUERY_S`` seconds, so that the caller can buffer the rest
-        on disk and end the query.
+        Returns True if all rows were passed on, and False if ``QUERY_S`` seconds ran
+        out first. The caller then buffers the remaining rows on disk, so that a slow
+        sink does not keep the query open.
         """
         deadline, done = None, framer.done
         async for rows in pieces:

@@ -30,11 +30,11 @@ async def require_own_polls(
     *,
     is_leader: bool,
 ) -> None:
-    """Raise NameTaken if this relay's name is still in use for other outbox tables.
+    """Raise NameTaken if a relay for other outbox tables still needs this relay's name.
 
-    The stored position may list tables other than the configured ones. The name is then
-    in use if another relay is running under it, or if the listed tables may have
-    unpublished events.
+    Positions are stored by relay name, so two relays must not share a name. If
+    ``stored`` lists other tables than ``config``, it may belong to another relay. That
+    relay needs the name while it is running or may have unpublished events.
     """
 
     async def is_drained(found: Comparison) -> bool:

@@ -128,16 +128,16 @@ class PollState:
             raise PollMismatch(reason, hint=OLDER_TIMELINE_REMEDY)
 
     async def ends(self) -> tuple[Poll, Poll] | None:
-        """Return the oldest and the newest poll; None if no poll is recorded.
+        """Return the relay's oldest and newest entries in ``walferry_poll``, or None.
 
-        The newest poll's ``is_restored`` says whether the database was restored from a
-        dump. Normally the poll's row reveals a restore, because its ``xmin`` no longer
-        equals its ``txid``.
+        The newest entry has ``is_restored`` set if the database was restored from a
+        dump. There are two signs of a restore:
 
-        The two ids can match by chance, which makes a restore look like a
-        ``pg_upgrade``. So on a new cluster, the outbox is checked too. ``is_restored``
-        is also set if an unpublished row has a ``txid`` that the new cluster may assign
-        again.
+        - The entry's ``xmin`` differs from the transaction id in its ``txid`` column.
+        - The cluster has changed, and an unpublished outbox row has a ``txid`` that the
+          new cluster may assign again.
+
+        The second sign is needed because ``xmin`` and ``txid`` can match by chance.
         """
         ends = await self.polls.ends()
         if ends and self.comparison.change is Change.OTHER_CLUSTER:
@@ -147,12 +147,16 @@ class PollState:
         return ends
 
     async def verify(self, *, is_leader: bool) -> tuple[Poll, Poll]:
-        """Check the polls recorded in ``walferry_poll``; return the oldest and newest.
+        """Check that polling can safely resume from the relay's stored position.
 
-        Unless ``is_leader``, a running relay may have advanced since the position was
-        read, so the poll table is allowed to be ahead.
+        The position must agree with ``walferry_poll``, the table in which the relay
+        logs its polls. Returns the oldest and the newest poll in that table.
 
-        Raises PollMismatch, or RequirementMissing before ``cdc init``.
+        Pass ``is_leader=False`` if the relay may be running in another process. The
+        table may then show more progress than the position, which was read earlier.
+
+        Raises PollMismatch if resuming is unsafe, and RequirementMissing if ``cdc
+        init`` has not been run.
         """
         self.refuse_older_timeline()
         stored, name = self.stored, self.config.name
@@ -242,10 +246,10 @@ class PollState:
             )
 
     async def renamed(self) -> list[str]:
-        """Return a ``CDC_NAME`` hint for each other relay that polls these tables.
+        """Return error hints for a user whose relay may have changed its name.
 
-        That relay may be this one under its former name, because the default name
-        changes when the database is renamed.
+        Renaming a database changes the relay's default name. Each hint suggests setting
+        ``CDC_NAME`` to another name under which the same tables have been polled.
         """
         return [
             f"to continue relay {name} and its backlog, set"
@@ -275,15 +279,16 @@ class PollState:
         return [poll for poll in polls if poll.end > end or poll.at_us > at_us]
 
     async def acknowledged_in(self, poll: Poll, oldest: Poll) -> Visibility:
-        """Return a snapshot that shows only the transactions known to be published.
+        """Return a Postgres snapshot in which only published transactions are visible.
 
-        ``poll`` is the first poll that is not fully acknowledged. The snapshot shows
-        all transactions of earlier polls, and the acknowledged transactions of
-        ``poll``.
+        After a dump is restored, the snapshot decides which rows need no republishing.
 
-        The relay knows only how many of the poll's rows are acknowledged. If the poll's
-        total number of rows has changed, the relay cannot tell which rows those were.
-        The snapshot then shows no transaction of ``poll``.
+        ``poll`` is the first poll that the sink has not fully acknowledged. ``oldest``
+        is the oldest entry in ``walferry_poll``, which stores the acknowledged progress
+        as a row count.
+
+        If ``poll`` has since gained or lost rows, a count cannot identify the
+        acknowledged rows. All transactions of ``poll`` are then treated as unpublished.
         """
         number, stored = oldest.confirmed, self.stored
         if stored and stored.polling.poll and poll.at_us <= stored.polling.poll.at_us:
@@ -302,7 +307,10 @@ class PollState:
         return poll.now.excluding(await transactions_after(self.connection, rows, done))
 
     async def recounted(self, poll: Poll) -> Poll:
-        """Return ``poll`` with its event count set to the rows that it selects now."""
+        """Count a past poll's outbox rows again; return the poll with the new count.
+
+        A lower count reveals that rows have been deleted since the poll.
+        """
         _, events = await as_counted(self.connection, self.outbox.of(poll), poll)
         return replace(poll, events=events)
 
@@ -406,7 +414,10 @@ async def refuse_slot_relay(
 async def read_state(
     connection: PooledConnection, config: RelayConfig, stored: Position | None
 ) -> PollState:
-    """Describe the database; raise RequirementMissing if it cannot be polled."""
+    """Read what a polling relay needs to know about the server and the outbox tables.
+
+    Raises RequirementMissing if the database is not set up for polling.
+    """
     server = await identify(connection)
     tables = await require_outbox(connection, config.source)
     refuse_failures(await check_polling(connection, config))

@@ -60,12 +60,16 @@ class Streaming:
 
 
 class WholeTransactions:
-    """A :class:`FrameStream` whose transactions are whole and in commit order.
+    """Wraps a replication stream so that the relay sees only committed transactions.
+
+    Postgres can send a large transaction in blocks before it commits. This class
+    buffers the blocks, and passes each transaction on whole, in commit order.
 
     Args:
-        stream: may include blocks of in-progress transactions.
+        stream: the replication stream to wrap.
         connection: an ordinary connection to the same server.
-        streaming: is turned off if a streamed transaction cannot be handled.
+        streaming: the switch that asks Postgres for uncommitted transactions. This
+            class turns the switch off if it cannot handle such a transaction.
 
     """
 
@@ -112,11 +116,11 @@ class WholeTransactions:
             raise
 
     def _take_parts(self) -> list[Frame]:
-        """Return the queued frames of committed transactions, and spool the others.
+        """Return the received frames that are ready for the relay.
 
-        Stops at the commit of a transaction that was spooled. The result then ends with
-        that transaction's Begin frame, and :meth:`_hand_on` returns the transaction's
-        remaining frames.
+        Frames of uncommitted transactions are buffered instead. When a buffered
+        transaction commits, the result ends with that transaction's Begin frame.
+        :meth:`_hand_on` then supplies the rest of the transaction.
         """
         ready: list[Frame] = []
         while self._parts and self._due is None:

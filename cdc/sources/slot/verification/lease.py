@@ -153,7 +153,11 @@ class Lease(SlotState, LeaderLease):
         return position.with_identity(server_started_us=proven_us)
 
     def resume_filter(self, tables: Collection[int]) -> ResumeFilter | None:
-        """Return the filter for redelivered transactions; None if none is needed."""
+        """Return a filter that drops the published transactions that the slot resends.
+
+        ``tables`` holds the oids of the outbox tables. Returns None if there is nothing
+        to drop.
+        """
         known = self.position()
         if known is None:
             return None
@@ -227,20 +231,19 @@ async def lead(
     wait_s: float = LOCK_WAIT_S,
     has_run: bool = False,
 ) -> AsyncIterator[Lease]:
-    """Acquire a relay's lock for a command; abort the block if the lock is lost.
+    """Hold the relay's lock, so that the relay cannot run during a CLI command.
 
-    Opens and closes the position store. Waits up to ``wait_s`` for the lock.
+    Waits up to ``wait_s`` for the lock, and aborts the ``with`` block if the lock is
+    lost. Opens and closes the position store.
 
-    A server that seems restarted or promoted may really be a copy, and the relay may
-    still be running on the original. The lock cannot exclude that relay. So on such a
-    server, this function watches the stored position for a while, and raises NameTaken
-    if another relay writes it.
-
-    Pass ``has_run`` to skip that check if this process was already the leader or a
-    standby, and has merely reconnected after a failover.
+    A server that seems restarted or promoted may really be a copy. A lock on the copy
+    does not stop a relay that runs on the original. To detect that relay, this function
+    watches the stored position for writes for a while. Pass ``has_run`` to skip this
+    check if this process was already the leader or a standby, and is only reconnecting.
 
     Raises:
-        SlotBusy: a relay with this name is running; the message says where.
+        SlotBusy: a relay with this name holds the lock; the message says where.
+        NameTaken: another relay wrote the stored position during the check.
         ServerUnavailable: the lock's connection broke or timed out.
 
     """
