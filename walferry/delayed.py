@@ -54,7 +54,11 @@ def table_of(outbox: str) -> str:
 
 
 def exists(table: str, *, is_cached: bool = False) -> Steps[bool]:
-    """Return whether Postgres has this table; only True is ever cached."""
+    """Return whether a table exists in Postgres.
+
+    With ``is_cached``, a table that was found before need not be looked up again. A
+    missing table is always looked up again.
+    """
     return bool((yield Query(_EXISTS, (table,), is_cached=is_cached)))
 
 
@@ -100,7 +104,7 @@ def upsert(
 
 
 def delete(table: str, name: str) -> Steps[bool]:
-    """Delete a waiting event, and return whether there was one."""
+    """Cancel the delayed event called ``name``; return whether it existed."""
     yield from require(table)
     if (yield from is_sqlite()):
         return (yield from sqlite.delete_delayed(table, name))

@@ -23,9 +23,10 @@ _due_at: dict[str, float] = {}
 
 
 def warn_without_relay(connection: Any) -> None:
-    """Log a warning after the commit if no relay is connected to deliver the task.
+    """Warn a Django developer who enqueues a background task while no relay runs.
 
-    This applies only inside Django's ``atomic()``, with ``DEBUG`` on.
+    The check for a connected relay runs after the current transaction commits. Nothing
+    is checked outside ``atomic()``, or if ``DEBUG`` is off.
     """
     if not getattr(connection, "in_atomic_block", False):  # only Django's have it
         return

@@ -31,11 +31,14 @@ class Servers(NamedTuple):
 def demo_servers(
     sink: str, say: Callable[[str], None], source: str = "slot"
 ) -> Iterator[Servers]:
-    """Run the servers until the end of the block, and remove their data.
+    """Run the demo's Postgres and destination for the length of a ``with`` block.
+
+    Their data is deleted afterwards. ``say`` is called with progress messages.
 
     Raises:
-        SettingsError: the sink or the source is unknown.
-        RequirementMissing: a server can neither be found nor fetched.
+        SettingsError: ``sink`` or ``source`` is not a name that the demo supports.
+        RequirementMissing: a server's program is not installed and cannot be
+            downloaded.
 
     """
     if sink not in DEMO_SINKS:
@@ -58,7 +61,11 @@ def demo_servers(
 
 
 def keep_servers(sink: str, say: Callable[[str], None], source: str = "slot") -> None:
-    """Run the servers until Ctrl-C; print the relay's settings for them."""
+    """Run the demo's Postgres and destination until the user presses Ctrl-C.
+
+    Prints the ``export`` commands that point a relay at these servers. ``say`` is
+    called with progress messages.
+    """
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     with suppress(KeyboardInterrupt), demo_servers(sink, say, source) as servers:
         say("Ctrl-C stops them and deletes their data. In another terminal, run:")

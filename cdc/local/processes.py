@@ -26,9 +26,10 @@ _KILL_DEADLINE_S = 10.0
 
 
 class Program:
-    """A server process, running in its own session.
+    """A local server, such as Postgres, that runs as a child process.
 
-    Ctrl-C at the terminal does not reach it, so the caller decides when it stops.
+    The process is detached from the terminal and does not receive Ctrl-C, so the caller
+    decides when the server stops.
     """
 
     def __init__(

@@ -21,9 +21,10 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SlotPlace:
-    """A slot's server and confirmed LSN.
+    """A slot's location and progress, for matching the slot to a relay's position.
 
-    ``system_id`` is empty if the role may not read the system identifier.
+    ``system_id`` is the Postgres cluster's system identifier. It is empty if the
+    database role has no permission to read the identifier.
     """
 
     name: str
@@ -35,9 +36,9 @@ class SlotPlace:
     def can_resume(self, position: Position) -> bool:
         """Return whether the relay that stored ``position`` could use this slot.
 
-        Databases are compared by name as well as by oid. Renaming a database changes
-        the default relay name, which leaves a position behind under the old name. By
-        oid alone, that position would look like a second relay using this slot.
+        The database's name must match, not just its oid. When a database is renamed,
+        the relay's default name changes too, and a position remains stored under the
+        old name. That leftover position must not be mistaken for a second relay.
         """
         known = position.identity
         return (
@@ -61,7 +62,10 @@ class SlotPlace:
 
 
 class OutboxTable(NamedTuple):
-    """A table that looks like an outbox; ``is_older`` if it predates the slot."""
+    """A table that looks like an outbox, whether of this relay or another service.
+
+    ``is_older`` is True if the table was created before the slot that is being checked.
+    """
 
     oid: int
     schema: str
@@ -84,7 +88,7 @@ class PublishedTables(NamedTuple):
 
 
 class SlotActivity(NamedTuple):
-    """A logical slot of this database."""
+    """A logical slot's name and plugin, and whether a consumer has read from it."""
 
     name: str
     plugin: str
@@ -107,15 +111,14 @@ class SlotUse:
     tables: Sequence[OutboxTable] = ()
 
     def unserved(self) -> list[OutboxTable]:
-        """Return other services' outbox tables that no other slot seems to stream.
+        """Return the outbox tables of other services that may depend on this slot.
 
-        Those services may depend on this slot.
+        The result is empty if there seem to be enough other slots for those tables.
+        Postgres does not record what a slot reads, so two assumptions are made:
 
-        The catalog does not say which slot reads which publication, so this is a guess.
-        A slot that is named like a publication is assumed to read that publication.
-        Every further slot with our plugin is assumed to read one of the remaining
-        publications, or one table under wal2json. If there are enough such slots to
-        cover what remains, the result is empty.
+        - A slot with the same name as a publication reads that publication.
+        - Any other slot that uses this slot's plugin reads one more publication. With
+          wal2json, which has no publications, the slot reads one more table.
         """
         theirs = [table for table in self.tables if not table.is_ours]
         names = {slot.name for slot in self.other_slots}
@@ -147,12 +150,11 @@ class SlotUse:
     def foreign_because(self, *, streams_other_tables: bool = False) -> str:
         """Return a reason to suspect that the slot belongs to another consumer.
 
-        Returns an empty string if there is no such reason. ``streams_other_tables``
-        means that a relay is streaming from the slot now, but reads none of our tables.
+        Returns an empty string if there is no such reason. Set ``streams_other_tables``
+        if the slot is in use by a relay that reads none of this relay's tables.
 
-        One sign is not checked here, because it requires decoding the WAL: a slot that
-        has been read before may hold pending events of other services' tables. See
-        :meth:`unserved` for those tables.
+        This method does not decode the WAL. The caller must check separately whether
+        the slot holds pending events of other services.
         """
         slot, ours = self.slot, [table for table in self.tables if table.is_ours]
         by_name = {publication.name: publication for publication in self.publications}

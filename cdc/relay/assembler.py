@@ -55,24 +55,27 @@ class Relations(Protocol):
 
 
 class Assembler:
-    """Turns replication messages into batches of events, each with its position.
+    """Turns replication messages into batches of events for the sink.
 
     Args:
-        decoder: for the slot's output plugin.
-        relations: the tables known so far.
+        decoder: decodes the messages of the slot's output plugin.
+        relations: the cache that says how to turn each table's rows into events.
         resume_filter: drops the transactions that were published before a reconnect.
-        refusals: marks the events that must not be delivered. By default, a row that
-            cannot be mapped raises an error.
+        refusals: decides which events are skipped or set aside instead of sent. If it
+            is omitted, a row that cannot be turned into an event raises an error.
         batch_bytes: the size at which a batch is full.
-        on_foreign_insert: called for each row of another table; it may raise.
+        on_foreign_insert: a callback for each insert into a non-outbox table. It may
+            raise an exception to stop the stream.
 
     Attributes:
         transaction: the open transaction, whose commit has not been read yet.
-        position: every transaction that commits before this LSN has been consumed.
+        position: the LSN up to which all commits have been read.
         transactions: the number of commits in the batch that is being built.
         is_full: whether the last :meth:`take` filled the batch.
-        skipped: counts the changes that produced no event; the caller clears it.
-        ignored: kinds of outbox changes that were dropped; the caller logs them.
+        skipped: counts the changes that produced no event, by kind. The caller resets
+            the counts.
+        ignored: the kinds of unexpected outbox changes that were seen, such as updates
+            and deletes. The caller logs them.
 
     """
 
@@ -116,13 +119,16 @@ class Assembler:
 
     @property
     def is_on_our_history(self) -> bool:
-        """Whether the stream is verified to continue from the stored position."""
+        """Whether the server's WAL is known to match the relay's stored position.
+
+        The WAL may not match if, for example, the server was restored from a backup.
+        """
         return self._filter is None
 
     def when_verified(self, callback: Callable[[], None]) -> None:
-        """Call ``callback`` once the stream is known to continue the stored position.
+        """Call ``callback`` once the WAL is verified against the stored position.
 
-        If that is already known, it is called at once.
+        If the match is already verified, ``callback`` is called immediately.
         """
         self._on_verified = callback
         if self.is_on_our_history:
@@ -136,19 +142,22 @@ class Assembler:
         )
 
     def take(self, frames: Iterator[Frame], *, now_us: int) -> Relation | None:
-        """Consume frames until they run out or the batch is full.
+        """Decode replication messages, and add their events to the current batch.
 
-        Returns early with a relation that is not known yet. The caller must add it to
-        ``relations``; the next call then resumes with the same row.
+        Returns None when the messages run out or the batch is full.
+
+        If a row belongs to an unknown table, returns that table instead. The caller
+        must add the table to the relation cache and call again, which retries the row.
 
         Args:
-            frames: pass the same iterator again to resume.
-            now_us: Unix time in microseconds, for transactions without a usable time.
+            frames: the messages. Pass the same iterator again to resume.
+            now_us: the current Unix time in microseconds. It becomes the timestamp of
+                events that were replicated from another server.
 
         Raises:
             DecodeError: a message is malformed or out of sequence.
             MappingError: a row cannot be mapped to an event.
-            SourceMismatch: the stream does not continue the stored position's history.
+            SourceMismatch: the server's WAL does not match the relay's stored position.
 
         """
         self._now_us = now_us
@@ -189,10 +198,11 @@ class Assembler:
         return None
 
     def flush(self) -> EventBatch:
-        """Return the batch so far.
+        """Return the events collected so far as a batch, and start a new batch.
 
-        The newest event of an open transaction is held back until it is known whether
-        it is the last one.
+        The last event of each transaction must carry the ``cdc.last`` header. If a
+        transaction's commit has not been read yet, its newest event may be the last.
+        That event is therefore kept for the next batch.
         """
         self._note_anomalies()
         events, last = self._events, None
@@ -227,14 +237,22 @@ class Assembler:
         return batch
 
     def drop_open(self) -> None:
-        """Drop the events of the open transaction, which cannot be published whole."""
+        """Remove the events of the partly read transaction from the current batch.
+
+        Call this when an error prevents reading the rest of the transaction. Otherwise,
+        every restart would publish its first events again.
+        """
         dropped = self._events[self._whole :]
         del self._events[self._whole :]
         self._size_bytes -= sum([event.size_bytes for event in dropped])
         self._rows = 0
 
     def _next(self, frames: Iterator[Frame]) -> Frame | None:
-        """Let the C extension consume simple rows; return the first other frame."""
+        """Return the next replication message that must be handled in Python.
+
+        If the C extension is in use, it first processes as many messages as it can, and
+        their events are added to the batch.
+        """
         if self._plain is None:
             return next(frames, None)
         room = self._batch_bytes - self._size_bytes
@@ -288,8 +306,8 @@ class Assembler:
     def _use_read_time(self) -> None:
         """Timestamp the open transaction's events with the current time.
 
-        The transaction was replicated from another server, so its commit time is that
-        of its replication origin.
+        This is for a transaction that was replicated from another server. Its commit
+        time says when it committed on the other server, which may have been long ago.
         """
         if self.transaction is not None:
             self.transaction = self.transaction._replace(read_at_us=self._now_us)
@@ -335,7 +353,7 @@ class Assembler:
         self.position = max(self.position, change.end_lsn)
 
     def _pass(self, position: Lsn) -> None:
-        """Record that everything committed below a position has been consumed."""
+        """Advance to the LSN of a keepalive, since all earlier commits were read."""
         if self._filter is not None:
             self._filter.passed(position)
             self._leave_filter()
@@ -365,7 +383,7 @@ class Assembler:
             self.ignored.add(change.kind.value)
 
     def _change_mapper(self, mapper: RowMapper, relation: Relation) -> None:
-        """Switch to the rows of another table."""
+        """Start using ``mapper`` to turn the rows of ``relation`` into events."""
         if len(self._active) >= _MAX_ACTIVE:
             self._forget_mappers()
         self._mapper = mapper
@@ -375,7 +393,7 @@ class Assembler:
             self._plain = self._plans[relation.wire_key] = mapper.plain
 
     def _drop_outdated(self) -> None:
-        """Stop using mappers that the relation cache has replaced or dropped."""
+        """Clear this object's row mappers if any no longer matches the table cache."""
         current = map(self._relations.mappers.get, self._active.values())
         if list(current) != list(self._active):
             self._forget_mappers()

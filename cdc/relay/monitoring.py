@@ -21,14 +21,15 @@ if TYPE_CHECKING:
 
 
 class Monitoring(NamedTuple):
-    """The relay's state, limits and callbacks that a :class:`SourceWatch` uses.
+    """What the relay passes to the monitor of its slot or its polled tables.
 
     Attributes:
-        registry: where the source's own metrics are registered.
-        findings: returns the relay's own alarms.
-        has_begun: returns whether startup is far enough that a missing slot is an
-            alarm.
-        is_recovering: returns whether the relay replaces a lost slot by itself.
+        registry: the registry to which the monitor adds its metrics.
+        findings: returns the alarms that the relay itself has raised.
+        has_begun: returns whether the slot should exist by now. While it returns False,
+            a slot that has not been created yet raises no alarm.
+        is_recovering: returns whether the relay will replace a lost slot automatically.
+            If so, a lost slot is only a warning.
 
     """
 
@@ -44,10 +45,16 @@ class Monitoring(NamedTuple):
 def backlog_alarm(
     config: RelayConfig, waiting: str, age_s: float, active: Sequence[Finding]
 ) -> list[Finding]:
-    """Return the alarm for events that have waited too long; empty if there is none.
+    """Return an alarm if events have waited too long, or else an empty list.
 
-    ``waiting`` starts the alarm's text, as in "3 events are". ``age_s`` is the age of
-    the oldest event. ``active`` holds the current alarms, for hysteresis.
+    Args:
+        config: supplies the age thresholds.
+        waiting: the first words of the alarm's text. "3 events are" gives "3 events are
+            waiting, the oldest for ...".
+        age_s: the age of the oldest unpublished event.
+        active: the alarms that are already raised. They are needed to keep the alarm
+            from flapping while the age is near a threshold.
+
     """
     was = max(
         (alarm.level for alarm in active if alarm.kind is Kind.BACKLOG),

@@ -124,7 +124,7 @@ class Route(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class Rows:
-    """The conditions that select the rows to delete from one partition.
+    """Builds the SQL that prunes old, published rows from one outbox partition.
 
     Attributes:
         partition: the partition, or an unpartitioned table.
@@ -136,14 +136,17 @@ class Rows:
         time_type: the SQL type of ``time_column``.
         zones: the time zones that ``time_column`` may be in; empty for ``timestamptz``.
         keep_s: the age that a row must reach before it may be deleted.
-        horizon: an xid; every relay that reads the table has processed all older
-            transactions.
-        is_unproven: the condition for a row that the relay may never have read.
-        held: the rows that are kept because their events are parked or skipped.
-        was_without_id: the condition for a row that may have been parked or skipped
-            with a NULL id, and been given an id since.
+        horizon: the xid below which every relay has processed all transactions. Rows
+            with this xid or a higher one are kept.
+        is_unproven: SQL that matches rows which the relay may have missed. These rows
+            are kept.
+        held: the rows that are kept because their events were skipped, or set aside for
+            a later retry.
+        was_without_id: SQL that matches rows whose id may have been NULL when their
+            events were skipped or set aside. These rows are kept too, even if they have
+            an id by now.
         id_column: the column with the event id; None if the table lacks it.
-        row_filter: the publication's row filter, as SQL; None when it sends every row.
+        row_filter: the publication's row filter as SQL; None if there is no filter.
         limit: the maximum number of rows to delete in one transaction.
 
     """
@@ -165,7 +168,11 @@ class Rows:
     def query(
         self, template: sql.SQL, *, skips_locked: bool = False, **bounds: Any
     ) -> sql.Composed:
-        """Fill in one of this module's SQL templates for this partition."""
+        """Fill in one of this module's SQL templates for this partition.
+
+        With ``skips_locked``, the query skips rows that other transactions have locked.
+        ``bounds`` supplies the placeholders that vary by batch, such as ``{since}``.
+        """
         column, time_type = self.time_column, sql.SQL(self.time_type)
         age = COMMIT_TIME if column is None else sql.Identifier(column)
         is_ours = self._is_ours()
@@ -239,10 +246,10 @@ class Rows:
         return sql.SQL("({})").format(sql.SQL(" OR ").join(conditions))
 
     def _is_ours(self) -> sql.Composable:
-        """Return an SQL condition that the partition is still attached.
+        """Return SQL that is true while the partition is attached to the outbox.
 
-        Pruning the earlier partitions may take hours, during which this partition may
-        be detached for archiving.
+        Pruning may take hours. If someone detaches the partition meanwhile to archive
+        it, its rows must not be deleted.
         """
         oid, root = self.partition.oid, self.partition.root
         if oid == root:

@@ -35,12 +35,13 @@ _ORDERING: Final = {"txid": "xid8", "seq": "bigint"}
 
 
 class Unmapped(NamedTuple):
-    """Columns that are not published.
+    """Outbox columns that events leave out, with a suggestion for publishing them.
 
     Attributes:
-        columns: their names.
-        setting: the assignment that would publish them, quoted for a shell.
-        schedules: the columns that probably hold a scheduled send time.
+        columns: the names of the columns.
+        setting: the ``NAME=value`` setting that would publish the columns, quoted for a
+            shell.
+        schedules: those of ``columns`` that seem to say when an event should be sent.
 
     """
 
@@ -52,10 +53,16 @@ class Unmapped(NamedTuple):
 def unmapped_columns(
     types: Mapping[str, str], mapping: EventMapping, topic_setting: str
 ) -> list[Unmapped]:
-    """Return the unpublished columns, grouped by the setting that would publish them.
+    """Find the columns that events leave out, and suggest settings to publish them.
 
-    walferry's ordering columns, ``txid`` and ``seq``, are left out. No setting occurs
-    twice, so all of them can be used together.
+    Each setting is suggested only once, so the user can apply all suggestions together.
+    walferry's own columns, ``txid`` and ``seq``, are not reported.
+
+    Args:
+        types: the Postgres type of each outbox column, by column name.
+        mapping: says which columns the events currently use.
+        topic_setting: the name of the setting that chooses an event's topic.
+
     """
     used = {column.name for column in mapping.layout(types)}
     if _ORDERING.items() <= types.items():

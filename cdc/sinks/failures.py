@@ -6,8 +6,9 @@ from cdc.errors import SinkUnavailable, SinkUncertain
 class Busy(SinkUnavailable):
     """The destination cannot take this event now, for example because of a rate limit.
 
-    The event's key waits for at least ``seconds``. Its topic slows down if most of its
-    events get this answer.
+    The relay waits at least ``seconds`` before it retries the event. Later events with
+    the same key wait too. If most events of a topic fail with this error, the relay
+    sends to that topic more slowly.
     """
 
     def __init__(self, message: str, seconds: float = 0.0, *, hint: str = "") -> None:
@@ -38,6 +39,6 @@ class TimedOut(SinkUncertain):
 class Declined(SinkUncertain):
     """The destination calls the event invalid, as an outdated one may do with any.
 
-    This alone does not prove that the event is at fault: a receiver that has not been
-    updated yet may also refuse valid events.
+    The event may be valid nonetheless. For example, a receiver that runs an old version
+    may reject a new event type until the receiver is upgraded.
     """

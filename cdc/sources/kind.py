@@ -28,26 +28,27 @@ if TYPE_CHECKING:
 
 
 class AutomaticRecovery(Recovery, Protocol):
-    """A recovery that the relay runs by itself between two sessions.
+    """A repair that the relay makes without an operator before it reconnects.
 
-    An example is replacing a lost slot and publishing the missed rows from the table.
-    The recovery takes the relay's lock, and stores positions as a new leader would.
+    For example, the relay replaces a lost slot and publishes the missed rows from the
+    outbox table. The repair takes the leader lock, and updates the stored position.
     """
 
     @property
     def term(self) -> int | None:
-        """The fencing token that this recovery writes with each stored position.
+        """The leader epoch under which this recovery stores the relay's position.
 
-        Each new leader uses a higher token. The value is None until the recovery has
-        stored a position.
+        Each new leader uses a higher epoch, so that late writes by a former leader have
+        no effect. The value is None until the recovery has stored a position.
         """
         ...
 
 
 class SourceKind(ABC):
-    """Creates everything that depends on how the outbox is read.
+    """The base class for a way to read the outbox, such as a slot or polling.
 
-    To add a source, subclass this in a new folder and see ``registry``.
+    The relay and the ``cdc`` commands call these methods for all work that differs
+    between sources. :mod:`cdc.sources.registry` explains how to add a source.
     """
 
     def __init__(self, settings: Settings) -> None:
@@ -83,24 +84,32 @@ class SourceKind(ABC):
     ) -> RecoveryAssessment:
         """Find out whether the relay can continue from its stored position.
 
-        This is safe while the relay runs. ``bounds`` holds the options, such as
-        ``--since``, that select the rows to recover. ``skips`` is ``--skip-missing``.
+        It is safe to call this while the relay runs.
+
+        Args:
+            positions: the store that holds the relay's position.
+            bounds: the command-line options that select the rows to recover, such as
+                ``--since``.
+            skips: whether the operator passed ``--skip-missing``, to continue without
+                the missing events.
+
         """
 
     @abstractmethod
     async def adopt(
         self, positions: PositionStore, accept_gap: Lsn | None
     ) -> list[str]:
-        """Run ``cdc adopt``: make the stored position agree with the server.
+        """Run ``cdc adopt``: let the relay continue on a new server, or skip events.
 
-        Returns a line to print for each action.
+        ``accept_gap`` is the LSN passed to ``--accept-gap``. With this option, the
+        operator agrees to skip the events before that LSN. Returns the lines to print.
         """
 
     @abstractmethod
     async def accept_losses(self, positions: PositionStore) -> list[str]:
-        """Clear the alarms for lost events, under the relay's lock.
+        """Run ``cdc adopt --accept-losses``: clear the alarms for lost events.
 
-        This is ``cdc adopt --accept-losses``. Returns the lines to print.
+        This takes the relay's leader lock. Returns the lines to print.
         """
 
     @abstractmethod
@@ -115,7 +124,11 @@ class SourceKind(ABC):
         """
 
     def extra_records(self) -> Mapping[str, str]:
-        """Describe each extra key that this source writes to the position store."""
+        """Return what ``cdc destroy`` must delete besides the relay's position.
+
+        A source may keep records of its own in the position store. The result maps each
+        such record's name to a description for the user.
+        """
         return {}
 
     def automatic_recovery(

@@ -55,14 +55,14 @@ _log: Final = logging.getLogger("walferry.inbox")
 class _Misuse(UsageError):
     """A mistake in the call, which must not be counted against the message.
 
-    An example is a handler that is a generator. It uses up none of the message's
-    attempts.
+    For example, the application passed a generator function as its handler. The message
+    is not at fault, so the failure does not count towards its retry limit.
     """
 
 
 @dataclass(frozen=True, slots=True)
 class Processor:
-    """Applies messages with one handler, each in its own transaction."""
+    """Runs a consumer's handler on each message, in one transaction per message."""
 
     database: Any
     handler: Callable[[Any, Message], Any]
@@ -74,9 +74,13 @@ class Processor:
     async def process(
         self, arrival: Arrival, retry_delay_s: float, transient_timeout_s: float
     ) -> Outcome:
-        """Try a message until it is applied, found to be a duplicate, or set aside.
+        """Run the handler on a message, with retries, unless it is a duplicate.
 
-        Transient errors are retried for ``transient_timeout_s``, and then raised.
+        Attempts are ``retry_delay_s`` apart. A message that fails too often is stored
+        in a table for a later retry.
+
+        Transient errors, such as deadlocks, do not count as failures. They are retried
+        with backoff for up to ``transient_timeout_s``, and then raised.
         """
         self._require_no_transaction()
         deadline = time.monotonic() + transient_timeout_s
@@ -146,16 +150,20 @@ class Processor:
             time.sleep(seconds)  # noqa: ASYNC251 - runs without an event loop
 
     async def _note_transient(self, arrival: Arrival, error: Exception) -> None:
-        """Log a transient error. Raise if a lost connection cannot be replaced."""
+        """Log a transient error, and test the database if the connection was lost.
+
+        The test query raises an exception if no working connection is available.
+        """
         names = self.consumer, arrival.event_id
         _log.warning("consumer %r hit a transient error on event %r: %r", *names, error)
         if is_disconnect(error):
             await committed(self.database, _execute("SELECT 1"))
 
     async def _attempt(self, arrival: Arrival) -> Outcome | None:
-        """Try a message once; return None if it failed and has attempts left.
+        """Try to process a message once; return None if it should be retried.
 
-        Transient errors are raised without being counted.
+        A transient error, such as a deadlock, is raised to the caller. It does not
+        count towards the message's retry limit.
         """
         try:
             with self._span(arrival):

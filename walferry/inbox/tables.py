@@ -19,13 +19,14 @@ the message is acknowledged to the broker right after the commit.
 
 
 class Tables(NamedTuple):
-    """The quoted names of the inbox tables.
+    """The quoted names of the tables in which an inbox tracks a consumer's progress.
 
     Attributes:
-        taken: the ids of applied events.
-        failed: failed messages, and later messages with the same key.
-        offsets: the last applied offset of each Kafka partition, for ``OffsetInbox``.
-        versions: the last applied version of each aggregate.
+        taken: the table with the ids of processed events, for detecting duplicates.
+        failed: the table with the messages whose handler failed. Later messages with
+            the same key wait there too, to stay in order.
+        offsets: the table with the last processed offset of each Kafka partition.
+        versions: the table with the last processed version of each aggregate.
 
     """
 

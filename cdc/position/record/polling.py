@@ -11,9 +11,11 @@ The old primary may have used numbers that the promoted server does not know of.
 
 
 class PollId(NamedTuple):
-    """Identifies a stored poll by its first event number and its time.
+    """Identifies one poll, which is one query for new outbox rows.
 
-    After a restore the number may be used again, but the time will differ.
+    A polling relay numbers its events consecutively, and ``first`` is the number of the
+    poll's first event. Numbers may repeat after a database restore, so the id also
+    includes the poll's time, ``at_us``.
     """
 
     first: int
@@ -21,15 +23,17 @@ class PollId(NamedTuple):
 
 
 class WriteCounters(NamedTuple):
-    """The server's cumulative statistics, summed over the outbox tables.
+    """Postgres' counts of row changes, summed over the outbox tables.
+
+    A polling relay uses these counts to detect rows that it has missed.
 
     Attributes:
-        scope: a hash that changes when the server restarts, its statistics are reset,
-            or the set of tables changes. Only counters with equal hashes are
-            comparable.
+        scope: a hash that must be equal for two readings to be comparable. It changes
+            when the server restarts, its statistics are reset, or the set of tables
+            changes.
         inserted: the number of inserted rows. Like ``updated`` and ``deleted``, it
             includes changes that were rolled back.
-        committed: committed inserts, updates and deletes since the last ANALYZE.
+        committed: the number of row changes committed since the last ANALYZE.
 
     """
 
@@ -41,25 +45,26 @@ class WriteCounters(NamedTuple):
 
 
 class Tally(NamedTuple):
-    """Running totals that compare polled rows with the server's count of inserts.
+    """Running totals for detecting rows that were deleted before a poll saw them.
 
-    If the server has counted more inserts than the relay has polled, rows were deleted
-    before a poll saw them.
+    Rows were missed if Postgres has counted more inserts than the relay has read.
 
-    Postgres updates its statistics with a delay, so a row is often polled before its
-    insert is counted. Such rows are kept as *credit*, and offset against the inserts
-    that are counted later. Time is divided into ten-minute periods so that unused
-    credit can expire.
+    Postgres updates its statistics with a delay, so the relay is often ahead. If the
+    relay has read 10 rows and Postgres has counted 7, the relay has a *credit* of 3
+    rows. Inserts that are counted later use up this credit. Time is divided into
+    ten-minute periods so that unused credit can expire.
 
     Attributes:
-        counters: the server's statistics when they were last read.
-        number: the sequence number of the relay's next event, as of that reading.
+        counters: the statistics that were last read from Postgres.
+        number: the sequence number of the relay's next event when ``counters`` was
+            read. The relay numbers its events consecutively.
         credit: the unused credit from the current period, in rows.
         old_credit: the unused credit from the previous period. It expires when the
             current period ends.
         period_ms: when the current period began, in milliseconds since 1970.
-        copies: how many rows were added to ``credit`` because they were inserted with
-            an older row's ``txid``. No poll selects such rows, but they are not lost.
+        copies: how many rows were inserted with an older row's ``txid`` value. Polling
+            skips such rows. They are added to ``credit`` so that they are not mistaken
+            for deleted rows.
 
     """
 
@@ -72,20 +77,18 @@ class Tally(NamedTuple):
 
 
 class Receipts(NamedTuple):
-    """Where a polling relay stores proof of the rows it has read, and since when.
+    """Says where and since when a polling relay records which rows it has read.
 
-    The proof for a row is a hash of the row, called a receipt. See
-    :mod:`cdc.table.published.receipts`.
+    The relay stores a hash of each row that it reads, called a *receipt*. Receipts let
+    walferry find rows that polling missed. See :mod:`cdc.table.published.receipts`.
 
     Attributes:
-        schema: the schema of the table in which the relay stores its polls.
-        since: the xid at which the relay began keeping receipts. A row last written by
-            an older transaction counts as published without a receipt, unless the
-            position records that the relay may have missed the row.
+        schema: the schema of the table that holds the receipts.
+        since: the xid at which the relay began keeping receipts. Until older rows have
+            been given receipts too, their lack of a receipt means nothing.
         running: the transactions older than ``since`` that were still open when the
-            relay began keeping receipts. Their rows need receipts too.
-        is_backfilled: whether receipts have been added for the rows older than
-            ``since``.
+            relay began keeping receipts. Their rows are treated like newer rows.
+        is_backfilled: whether the rows older than ``since`` have been given receipts.
 
     """
 
@@ -100,17 +103,17 @@ class PollingState:
     """The part of the stored position that only a polling relay uses.
 
     A polling relay does not read the WAL. It numbers its events consecutively, and
-    stores these numbers in the position's LSN fields, such as ``end_lsn``.
+    stores these numbers in the position's LSN fields.
 
     Attributes:
-        poll: the poll that the relay was publishing, or had just finished, at
-            ``end_lsn``; None for a relay that reads a slot.
-        recounts: how many times events were renumbered because rows of a poll had been
-            deleted.
-        tally: the comparison of polled rows with the server's insert count; None until
-            the relay has run.
-        receipts: where the relay stores proof of the rows that it has read; None if
-            version 0.2.0 wrote the position.
+        poll: identifies the query for new rows whose result the relay was publishing,
+            or had just published. It is None for a relay that reads a slot.
+        recounts: how many times events were renumbered because rows were deleted after
+            they had been polled.
+        tally: the totals for detecting rows that were deleted before a poll saw them.
+            It is None until the relay has run.
+        receipts: where the relay stores the hashes of the rows that it has read. It is
+            None if version 0.2.0 wrote the position.
 
     """
 

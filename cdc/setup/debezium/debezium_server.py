@@ -27,9 +27,10 @@ _PREFIXES: Final = {
 
 
 def server_report(given: dict[str, str]) -> Report:
-    """Return a new Report with Debezium Server's options under Kafka Connect's names.
+    """Start a migration report from the Debezium Server options in ``given``.
 
-    The original names are kept for display.
+    Each option is renamed to its Kafka Connect equivalent, so that the same code can
+    translate both kinds of configuration. The user still sees the original names.
     """
     report = Report({})
     for name, value in given.items():

@@ -71,7 +71,11 @@ class Router:
     envelope: dict[str, str] = field(default_factory=dict)
 
     def option_of(self, role: str) -> str:
-        """Return the Debezium option that sets the column for a role like ``KEY``."""
+        """Return the name of the Debezium option that picks an event field's column.
+
+        ``role`` names the field. For example, ``KEY`` gives the router's prefix
+        followed by ``table.field.event.key``.
+        """
         return self.prefix + _COLUMNS[role][0]
 
     def option_naming(self, column: str) -> str:
@@ -180,7 +184,11 @@ def _translate_topic(report: Report, router: Router) -> None:
 
 
 def translate_payload(report: Report, router: Router, converter: str) -> None:
-    """Translate the EventRouter's tombstone and JSON expansion options."""
+    """Translate Debezium's tombstone and JSON payload options to walferry settings.
+
+    The results are added to ``report``. ``converter`` is the format of the connector's
+    ``value.converter``, such as ``json`` or ``bytes``.
+    """
     option = router.prefix + _TOMBSTONES
     if option in report.options:
         report.translate(option, CDC_RECORD__TOMBSTONE_ON_EMPTY=report.flag(option))

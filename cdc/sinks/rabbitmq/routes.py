@@ -86,18 +86,21 @@ class _Route:
 class Routes:
     """Tracks one connection's messages, and decides which of them may be sent now.
 
-    State is kept per *route*. A route is a routing key. If the outbox rows choose their
-    own exchanges, the route also includes the exchange.
+    A *route* is a routing key, together with the exchange if the outbox row names one.
+    Each route can be paused separately.
+
+    Publishing to a missing exchange closes the channel. If a row names an exchange, its
+    message therefore waits until the caller has checked that exchange at the broker.
 
     Args:
-        ask_for_each: if true, each route is looked up at the broker before its first
-            message is sent. If false, only the exchanges chosen by rows are looked up.
+        ask_for_each: require such a check for every route instead. This is needed after
+            the broker has denied permission for a routing key.
 
     Attributes:
-        sent: unconfirmed messages by delivery tag, oldest first.
-        held: maps each paused route to the reason why it accepts no messages.
-        unknown: maps each exchange that is still being looked up to the routes that
-            wait for the result. With ``ask_for_each``, the keys are routes too.
+        sent: the unconfirmed messages by delivery tag, oldest first.
+        held: maps each paused route to the reason for the pause.
+        unknown: maps each exchange that has not passed its check to the routes that use
+            the exchange. With ``ask_for_each``, each such route maps to itself.
         missing: the keys of ``unknown`` that were found not to exist at the broker.
 
     """
@@ -225,9 +228,9 @@ class Routes:
         return message
 
     def confirmed(self, tag: int, now: float, *, multiple: bool) -> list[Message]:
-        """Handle an ``ack``; return the messages that are now delivered.
+        """Handle an ``ack``; return the messages that now count as delivered.
 
-        The broker also acks returned messages, which do not count as delivered.
+        RabbitMQ also acks unroutable messages. Those are left out of the result.
         """
         delivered: list[Message] = []
         for message in self._pop_confirmed(tag, multiple=multiple):
@@ -237,11 +240,10 @@ class Routes:
     def refused(self, tag: int, now: float, *, multiple: bool) -> list[Message]:
         """Handle a ``nack``, which means that a queue is full or has failed.
 
-        The nacked message is queued to be resent, and its route is paused.
+        The nacked message is queued to be resent, and its routing key is paused.
 
-        Returns the messages that now count as delivered. A confirmed message counts
-        only once all earlier messages of its route have a response, and the nack may be
-        the last such response.
+        Returns any other messages that now count as delivered. Deliveries are reported
+        in order, so messages that were already acked may have waited for this response.
         """
         delivered: list[Message] = []
         for message in self._pop_confirmed(tag, multiple=multiple):
@@ -251,12 +253,13 @@ class Routes:
         return delivered
 
     def returned(self, key: str, mark: str) -> bool:
-        """Handle an unroutable message; return whether it matches one in flight.
+        """Handle a ``basic.return``: queue the unroutable message to be resent.
 
-        ``key`` is the message's route, and ``mark`` its ``message_id``. If two messages
-        in flight have that id, the earlier one is taken to be the returned one, which
-        can duplicate a message but not lose one. The broker still sends an ``ack`` for
-        the returned message afterwards.
+        The message is looked up by its routing key, ``key``, and its ``message_id``,
+        ``mark``. The result is False if no message in flight matches. If several match,
+        resending starts at the earliest, which may cause duplicates but loses nothing.
+
+        The broker still sends an ``ack`` for the unroutable message afterwards.
         """
         route = self._routes.get(key)
         if route is None:
@@ -270,9 +273,9 @@ class Routes:
     def resume(self, now: float) -> None:
         """Resume sending for the paused routing keys whose backoff is over.
 
-        This also marks idle routing keys as stale, because their binding may have been
-        removed. For a stale key, one message is sent and must be confirmed before more
-        follow.
+        This also guards against a queue having been unbound while its routing key was
+        idle. The next message for an idle routing key is sent alone, and later messages
+        wait until the broker has confirmed it.
         """
         pending = len(self._queue) + len(self.sent)
         pending += 0 if self.held else len(self._waiting.messages)
@@ -302,10 +305,13 @@ class Routes:
         return [self.sent.pop(tag) for tag in tags]
 
     def _settle(self, message: Message, now: float, delivered: list[Message]) -> None:
-        """Record the broker's response to a message, and update its route's state.
+        """Mark a message as acked or nacked, and collect the completed deliveries.
 
-        A message is appended to ``delivered`` once it and all earlier messages of its
-        route have a response, unless it is going to be resent.
+        Messages with the same routing key are appended to ``delivered`` in the order in
+        which they were sent. If message 2 is acked before message 1, both are appended
+        when message 1 is acked. Messages that will be resent are left out.
+
+        The response may also resume a paused routing key, or start its backoff.
         """
         message.is_settled = True
         route = self._routes[message.route]
@@ -335,9 +341,11 @@ class Routes:
             self._waiting.stall(key)
 
     def _fail(self, message: Message, reason: str) -> None:
-        """Pause a failed message's route, and queue the message to be resent.
+        """Queue a failed message to be resent, and pause its routing key.
 
-        Later messages in flight that may have overtaken it are resent too.
+        To preserve order, later in-flight messages with that routing key are resent
+        too. So are later in-flight messages about the same aggregate as a resent
+        message.
         """
         route = self._routes[message.route]
         self._hold(message.route, reason)

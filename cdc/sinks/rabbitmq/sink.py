@@ -52,7 +52,12 @@ def from_settings(
     source: Target,
     schemas: Sequence[str] = (),
 ) -> RabbitmqSink | StreamSink:
-    """Create the exchange or stream sink; raise SettingsError for invalid settings."""
+    """Create the sink that publishes to a RabbitMQ exchange or a RabbitMQ stream.
+
+    ``relay`` is the relay's name. The sink keeps the relay's position and rejected
+    events in the Postgres database ``source``. Raises SettingsError if the settings are
+    invalid.
+    """
     del constant_topics  # any routing key may be used
     if not settings.url.get_secret_value():
         raise SettingsError(

@@ -35,9 +35,10 @@ SELECT oid::int8, base::int8 FROM domain
 
 
 async def require_outbox(connection: Connection, config: SourceConfig) -> list[Table]:
-    """Check the server and the outbox tables, and return the tables.
+    """Verify that the server and the outbox tables are usable; return the tables.
 
-    Raises RequirementMissing if they lack something that every source needs.
+    Only the requirements that apply to both polling and reading a slot are checked.
+    Raises RequirementMissing if a requirement is not met.
     """
     refuse_failures(common_requirements(await read_server(connection)))
     tables = await read_tables(connection, config.tables, config.publication)

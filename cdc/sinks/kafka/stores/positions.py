@@ -61,21 +61,19 @@ class KafkaPositions(CompactedTopic):
     """Stores each relay's position (its checkpoint) in a compacted Kafka topic.
 
     Args:
-        settings: the cluster's settings. The timeouts for events apply here too.
-        client_id: shown in the broker's logs and quotas.
+        settings: the Kafka settings. Positions are written with the same timeouts as
+            events.
+        client_id: the name of this client in the broker's logs and quotas.
 
     Attributes:
-        pace: how often the position is written. While events flow, the rate is ten
-            times a second: a 500-byte record is cheap, and a crash resends the events
-            after the stored position. While only other tables generate WAL, the rate is
-            once a second, because a write merely lets Postgres free disk space.
-        offsets: the offset in each partition at which the relay's next run starts to
-            look for events that were already sent. :meth:`read` loads these offsets,
-            and they are written along with later positions.
+        pace: how often the position is written. While events flow, it is written ten
+            times a second, so that few events are resent after a crash. Without events,
+            once a second is enough, because a write only lets Postgres free WAL.
+        offsets: the Kafka offsets from which a restarted relay searches for events that
+            it has already sent. They are stored along with the position.
         max_throttle_s: the longest that a position write waits when Kafka throttles the
-            client. Positions and events count against the same quota. The wait is short
-            because position writes are also the heartbeat that keeps other servers from
-            taking over.
+            client, for example because events used up the quota. The wait is short
+            because another relay may take over if position writes stop.
 
     """
 
@@ -121,11 +119,11 @@ class KafkaPositions(CompactedTopic):
         ]
 
     async def newest_published(self) -> str:
-        """Return the highest ``cdc.position`` that this relay has written to Kafka.
+        """Return the ``cdc.position`` header of this relay's newest event in Kafka.
 
-        Only the records from the stored offsets on are searched. The result is empty if
-        there are none. Call this after :meth:`read`. Parked events are included, and
-        topics that we may not read are skipped.
+        Call :meth:`read` first, to load the offsets at which the search starts. Events
+        that were set aside for a later retry count too. Topics that the relay has no
+        permission to read are skipped. Returns an empty string if no event is found.
         """
         parking = KafkaParking(self._settings, self._client_id, self)
         newest = await newest_parked(parking, self._latest[0])
@@ -172,7 +170,11 @@ class KafkaPositions(CompactedTopic):
                 del known[key]
 
     async def remove_position(self, name: str) -> None:
-        """Write tombstones for a relay's positions and offsets, earliest run first."""
+        """Delete a relay's stored positions and Kafka offsets by writing tombstones.
+
+        The newest position is deleted last, so that an interruption cannot make an
+        older position current again.
+        """
         async with self._lock:
             producer = await self._ready()
             await self._read(producer, name)
@@ -182,14 +184,13 @@ class KafkaPositions(CompactedTopic):
                 left = left[await self._append(producer, left) :]
 
     def _due_offsets(self, kept: StoredPosition) -> list[tuple[bytes, bytes | None]]:
-        """Return the offsets record to write along with a position, or an empty list.
+        """Advance ``offsets`` to the position ``kept``; return any record to write.
 
-        That record says where in each partition the next run starts to look for events
-        that were already sent. It can be large, so it is rewritten only as often as
-        ``_OFFSETS_BYTES_S`` allows, or when the leader term or a topic id has changed.
+        After a restart, the relay searches Kafka from these offsets for events that it
+        has already sent. The record that stores the offsets can be large, so its writes
+        are rate-limited. The result is empty until the next write is due.
 
-        This also advances ``offsets`` to match the position, even if it returns
-        nothing.
+        A write is due immediately if the leader has changed, or a topic has a new id.
         """
         if not (self.offsets.producer_ids or self.offsets.topic_ids):
             return []
@@ -262,11 +263,11 @@ class KafkaPositions(CompactedTopic):
     async def _scan(
         self, producer: Producer, only: Sequence[bytes] = ()
     ) -> dict[bytes, dict[int, bytes]]:
-        """Read the whole topic; return the latest values by key prefix, then by term.
+        """Read the whole position topic, and return the latest value of each key.
 
-        A key is ``{prefix}#{term}``. The prefix names a relay, and the term increases
-        each time that relay starts. If ``only`` is given, all other prefixes are
-        skipped.
+        A key consists of a prefix that names the relay, and a leader epoch. The value
+        for the key ``orders#0000000007`` is returned as ``result[b"orders"][7]``. If
+        ``only`` lists any prefixes, keys with other prefixes are skipped.
         """
         await self._find_topic(producer)
         start = await producer.offset(self._topic, PARTITION, BEGINNING)

@@ -24,10 +24,10 @@ _FAILED: Final = -2
 
 
 def python_drain(pgconn: Any, rows: Rows, room: int) -> tuple[int, int]:
-    """Move COPY rows from libpq's buffer to ``rows``, up to about ``room`` bytes.
+    """Move the COPY rows that libpq has already received into ``rows``.
 
-    Returns what is left of ``room``, and a status. The status is -1 if the COPY has
-    ended, and 0 otherwise.
+    ``room`` is a budget in bytes, which the last row may exceed. Returns the remaining
+    budget and a status. The status is -1 if the COPY has ended, and 0 otherwise.
     """
     while room > 0:
         size, row = pgconn.get_copy_data(1)

@@ -36,17 +36,18 @@ _DETACHED: Final = (
 
 
 class RelationCache:
-    """Finds and caches the row mapper for each relation.
+    """Finds and caches, for each table, the mapper that turns its rows into events.
 
     Args:
-        mapping: how rows become events.
-        facts: the tables' oids at the start of the session.
-        connection: an ordinary connection, for catalog lookups.
-        covered: checks that a table is still in the publication. Given None, it checks
-            all tables. It is awaited whenever pgoutput resends a Relation message,
-            which is the only sign that a table may have been removed and added back.
-        aliases: maps additional table names to outbox tables. Rows of such a table are
-            treated as rows of that outbox table.
+        mapping: says which column supplies each part of an event.
+        facts: holds the oids that the outbox tables had when the relay connected.
+        connection: a non-replication connection, for catalog lookups.
+        covered: a callback that raises if a table has left the publication. If called
+            with None, it checks all outbox tables. It runs when pgoutput describes a
+            table again, which is the only sign that the table may have been removed
+            from the publication and added back.
+        aliases: maps additional table names to outbox tables. With ``{old: outbox}``,
+            rows of ``old`` are treated as rows of ``outbox``.
 
     """
 
@@ -73,13 +74,15 @@ class RelationCache:
         reads it directly, and calls :meth:`find` on a miss."""
 
     async def find(self, relation: Relation, xid: int = 0) -> RowMapper | None:
-        """Return a relation's mapper, or None if it is not an outbox table.
+        """Return the mapper that turns a table's rows into events.
 
-        ``xid`` is the transaction that wrote the row.
+        Returns None if the table is not an outbox table. ``xid`` is the transaction
+        whose insert prompted this lookup.
 
         Raises:
-            ColumnMissing: the relation lacks a mapped column.
-            RequirementMissing: the relation is gone and may have been a partition.
+            ColumnMissing: the table lacks a column that the events are built from.
+            RequirementMissing: the table may be an outbox partition that has since been
+                dropped or detached. Ignoring its rows could lose events.
             SlotError: the catalog query failed.
             SourceMismatch: the publication has changed.
 
@@ -105,8 +108,8 @@ class RelationCache:
     async def _check(self, table: TableName) -> None:
         """Verify that a table is still in the publication.
 
-        One read of the stream may require checks of many tables. Once separate queries
-        would cost more, all outbox tables are checked in a single query.
+        If many tables need this check at once, all outbox tables are checked in a
+        single query, which is cheaper.
         """
         self._single_checks += 1
         if self._single_checks * _TABLES_PER_QUERY < len(self._names):
@@ -117,11 +120,11 @@ class RelationCache:
             self._is_checked = True
 
     def expire_lookups(self) -> None:
-        """Drop cached catalog lookups that may not hold for newly read messages.
+        """Forget the cached catalog lookups whose results may have become outdated.
 
-        Call this after each read of the stream, because the publication may have
-        changed. With wal2json, a table that was ignored so far may also have become a
-        partition of the outbox.
+        Call this whenever new replication messages arrive. Since the last lookup, an
+        outbox table may have left the publication. With wal2json, an ignored table may
+        have been attached to the outbox as a partition.
         """
         self._is_checked, self._single_checks = False, 0
         for relation in self._lookalikes:
