@@ -92,10 +92,11 @@ def buffer_stdout() -> None:
 
 
 def exit_on_sigterm() -> None:
-    """Give SIGTERM its usual effect in a container, where the command is PID 1.
+    """Make SIGTERM end the process even if it runs as PID 1, as in a container.
 
-    The kernel drops a signal to that process unless it has a handler. Commands that
-    stop gracefully replace this one.
+    The kernel delivers SIGTERM to PID 1 only if the process has a handler. So this
+    function installs a handler that exits at once. Commands that shut down gracefully
+    install their own handler later.
     """
     if os.getpid() == 1:
         signal.signal(signal.SIGTERM, lambda number, _: os._exit(_KILLED + number))

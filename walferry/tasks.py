@@ -104,7 +104,12 @@ def _scope(connection: Any) -> Iterator[None]:
 
 @contextmanager
 def request_scope() -> Iterator[None]:
-    """Share the connections of ``tasks_in()`` among the threads of one request."""
+    """Make ``tasks_in()`` work across the threads that serve one web request.
+
+    FastAPI runs a ``def`` dependency in a worker thread. Without this scope, the
+    endpoint would not see a ``tasks_in()`` block that the dependency has entered.
+    ``TasksMiddleware`` wraps each request in this scope.
+    """
     with (
         _setting(_named, [*_named.get([])]),
         _setting(_is_request, value=True),
@@ -170,7 +175,11 @@ def task_connection(
 
 
 def in_scope() -> Any:
-    """Return the connection of the ``tasks_in()`` block that applies, or None."""
+    """Return the connection that ``tasks_in()`` has chosen for new tasks, or None.
+
+    Normally the innermost ``tasks_in()`` block decides. Inside a SQLAlchemy event hook,
+    the hook's session may still be returned after its block has ended.
+    """
     named = _named.get([])
     connection = named[-1] if named else None
     if (session := session_in_hook()) is None:

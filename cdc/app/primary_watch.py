@@ -26,7 +26,9 @@ _ANSWER_LIMIT_S: Final = 10.0
 class PrimaryWatch:
     """Periodically checks whether several of the DSN's hosts act as the primary.
 
-    ``split_brains`` has an entry for each server that should be shut down.
+    This can happen if the old primary keeps running after a failover. ``split_brains``
+    lists the surplus primaries that the last check found. An operator should shut those
+    servers down.
     """
 
     def __init__(self, target: Target, interval_s: float) -> None:

@@ -21,7 +21,11 @@ _INLINE_IDS: Final = 100
 
 
 def require_writable(path: Path, option: str) -> None:
-    """Raise SettingsError before the audit runs if a file could not be replaced."""
+    """Raise SettingsError if the audit could not write its output to ``path``.
+
+    Call this before the audit, to fail early. ``option`` is the command-line option
+    that supplied the path, and appears in the error's hint.
+    """
     is_special = path.exists() and not path.is_file()
     if is_special or not os.access(path.resolve().parent, os.W_OK | os.X_OK):
         raise SettingsError(

@@ -45,10 +45,12 @@ SELECT pg_catalog.count(*) FROM due
 def move(
     table: DelayedTable, config: SourceConfig, limit: int, names: Sequence[str] = ()
 ) -> bytes:
-    """Return SQL that moves up to ``limit`` due rows into the outbox and counts them.
+    """Return SQL that moves delayed events into the outbox once they are due.
 
-    It takes the rows in ``names`` or, if that is empty, the earliest rows whose move
-    has not failed before.
+    The SQL moves up to ``limit`` events, earliest first, and returns how many it moved.
+
+    By default, it skips events that failed to move before. If ``names`` is given, it
+    tries only the events whose ``due_name`` is listed, even if they failed before.
     """
     values = _values(table, config.time_column)
     named = sql.SQL("due_name = ANY ({}::text[])").format(list(names))

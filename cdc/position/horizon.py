@@ -27,10 +27,12 @@ _MAX_RUNNING: Final = 16
 
 
 def sampled(position: Position, sample: TransactionSample) -> Position:
-    """Return a copy of the position with ``sample`` added to its server snapshots.
+    """Return a copy of the position that remembers one more Postgres snapshot.
 
-    The position is returned unchanged if it already has a snapshot at the same or a
-    higher LSN.
+    ``sample`` is a snapshot together with the server's LSN at the time. The relay keeps
+    such pairs to work out which transactions had ended by a given LSN.
+
+    ``sample`` is ignored unless its LSN is higher than that of every saved snapshot.
     """
     if position.coverage.samples and sample.lsn <= position.coverage.samples[-1].lsn:
         return position
@@ -42,10 +44,12 @@ def sampled(position: Position, sample: TransactionSample) -> Position:
 
 
 def acknowledged(position: Position, end_lsn: Lsn) -> Position:
-    """Return the position after the sink has acknowledged everything to ``end_lsn``.
+    """Return a copy of the position, advanced to ``end_lsn``.
 
-    This also advances the horizon, the xid below which every transaction is
-    acknowledged, using the server snapshots that were recorded up to that LSN.
+    Call this once the sink has acknowledged every event up to that LSN.
+
+    The position also stores an xid below which every transaction is acknowledged. That
+    xid rises to the highest ``xmin`` of the Postgres snapshots saved up to ``end_lsn``.
     """
     horizon, running = position.coverage.horizon, position.coverage.running
     for sample in position.coverage.samples:
@@ -68,16 +72,17 @@ def acknowledged(position: Position, end_lsn: Lsn) -> Position:
 
 
 class Passed(NamedTuple):
-    """Describes which committed transactions lie behind the relay's position.
+    """The set of committed transactions that the relay will not read again.
 
-    The relay has *passed* these transactions: it will not read them again.
+    For example, ``Passed(100, 200, frozenset({100, 150}))`` contains every committed
+    transaction with an xid below 200, except 100 and 150.
 
     Attributes:
-        below: the relay has passed every committed transaction with a lower xid.
-        listed_below: a second limit. The relay has also passed the committed
-            transactions below this xid, except those in ``unfinished``.
-        unfinished: the transactions and subtransactions that were open in a recorded
-            server snapshot. That snapshot is the newest whose LSN is acknowledged.
+        below: every committed transaction with a lower xid is in the set.
+        listed_below: a committed transaction with a lower xid is also in the set,
+            unless ``unfinished`` lists it.
+        unfinished: the xids of transactions and subtransactions that may have been
+            still open at the point up to which the relay has published.
 
     """
 
@@ -86,10 +91,13 @@ class Passed(NamedTuple):
     unfinished: frozenset[int] = frozenset()
 
     def includes(self, xid: int, txid: int = 0) -> bool:
-        """Return whether the relay has moved past the transaction that wrote a row.
+        """Return whether the relay has finished reading the transaction of a row.
 
-        ``xid`` may be that of a savepoint. With polling, also pass the row's ``txid``
-        column, which names the top-level transaction.
+        Args:
+            xid: the id of the transaction or subtransaction that wrote the row.
+            txid: the row's ``txid`` column, which holds the id of the top-level
+                transaction. Pass it if the relay polls instead of using a slot.
+
         """
         return xid < self.below or (
             xid < self.listed_below and self.unfinished.isdisjoint((xid, txid))
@@ -97,18 +105,17 @@ class Passed(NamedTuple):
 
 
 def passed(position: Position, still_open: Collection[int]) -> Passed:
-    """Return the committed transactions that the relay will not read any more.
+    """Work out which committed transactions the relay has finished reading.
 
-    The position stores a *horizon*, the xid below which every transaction is
-    acknowledged. The result includes all of those transactions, and may include more.
+    ``position`` stores an xid below which the sink has acknowledged every transaction.
+    A long transaction holds that xid back, so the result also includes later
+    transactions where that is safe. ``still_open`` lists the xids that are open now.
 
-    For example, a long transaction with xid 100 keeps the horizon at 100 while the
-    relay publishes 101 to 200. As long as 100 is in ``still_open``, its rows are
-    invisible, so every visible row with an xid up to 200 is behind the relay.
+    For example, transaction 100 stays open while the relay publishes 101 to 200. The
+    stored xid remains 100, but the result includes 101 to 200.
 
-    Once 100 has committed, a row with xid 150 could come from one of its savepoints.
-    With polling, the row's ``txid`` column reveals this, because it names the top-level
-    transaction. With a slot, the position lists the xids of the savepoints.
+    If 100 then commits, xid 150 could turn out to be one of its subtransactions, with
+    unread rows. :meth:`Passed.includes` returns False for such rows.
     """
     coverage = position.coverage
     horizon, running = coverage.horizon or 0, coverage.running
@@ -133,12 +140,14 @@ def passed_below(position: Position, still_open: Collection[int]) -> int:
 
 
 def horizon_at(position: Position, lsn: Lsn) -> int | None:
-    """Return a lower bound on the xids that commit at or after ``lsn``.
+    """Return an xid below which every transaction had ended before ``lsn``.
 
-    The bound is the highest ``xmin`` of the server snapshots that ``position`` recorded
-    up to ``lsn``. The position also stores an xid below which every transaction is
-    acknowledged. That xid is used if it is higher and the position is not past ``lsn``.
-    Returns None if no bound is known.
+    The result is the higher of these two values, or None if neither is available:
+
+    - the highest ``xmin`` of the Postgres snapshots that ``position`` saved up to
+      ``lsn``;
+    - the xid below which ``position`` says that every transaction is acknowledged,
+      provided that the position is not past ``lsn``.
     """
     known = [sample.xmin for sample in position.coverage.samples if sample.lsn <= lsn]
     if lsn >= position.end_lsn and position.coverage.horizon is not None:
@@ -147,17 +156,17 @@ def horizon_at(position: Position, lsn: Lsn) -> int | None:
 
 
 def rewound(position: Position, lsn: Lsn) -> Position:
-    """Return the position without the xid information recorded after ``lsn``.
+    """Return a copy of the position that forgets the xids assigned after ``lsn``.
 
-    Use this if the server's WAL may have diverged after ``lsn``, as in a failover. The
-    server may then assign the later xids again.
+    Use this if the server may have lost the WAL after ``lsn``, as in a failover. The
+    server then reuses xids, and the new transactions must not be taken for published.
 
-    Server snapshots taken after ``lsn`` are dropped. The *horizon*, the xid below which
-    every transaction is acknowledged, is recomputed from the remaining snapshots.
+    The copy drops the Postgres snapshots that the position saved after ``lsn``. The
+    position also stores an xid below which every transaction is acknowledged. That xid
+    is recomputed from the remaining snapshots.
 
-    After a quiet period, all snapshots may be newer than ``lsn``. The last published
-    transaction is therefore used too: if it committed by ``lsn``, its xid cannot be
-    reused, so the horizon is not lowered past that xid.
+    After a quiet period, no snapshot may remain. So the computation also uses the xid
+    of the last published transaction, provided that it committed by ``lsn``.
     """
     samples = tuple(sample for sample in position.coverage.samples if sample.lsn <= lsn)
     horizon, stored = horizon_at(position, lsn), position.coverage.horizon

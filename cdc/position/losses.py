@@ -27,15 +27,24 @@ def lost_topics(
 ) -> tuple[LostTopic, ...]:
     """Return the topics that have lost published events, sorted by name.
 
-    This merges the stored ones with ``noticed``, which maps a topic to the time at
-    which the sink found it deleted, recreated or truncated.
+    A topic loses events when it is deleted, recreated or truncated. The result combines
+    the topics from both arguments.
+
+    Args:
+        known: the losses that the relay has already stored.
+        noticed: maps each further topic to the time when the sink noticed the loss.
+
     """
     by_time = sorted({**dict(known.lost_topics), **noticed}.items(), key=itemgetter(1))
     return tuple(sorted(LostTopic(*pair) for pair in by_time[-MAX_LOST_TOPICS:]))
 
 
 def with_lost_topics(position: Position, noticed: Mapping[str, int]) -> Position:
-    """Return the position with the topics that its sink has found to be lost."""
+    """Return a copy of the position that also lists these topics as having lost events.
+
+    ``noticed`` maps each topic to the time when the sink found that the topic had been
+    deleted, recreated or truncated.
+    """
     return position.with_losses(lost_topics=lost_topics(position.losses, noticed))
 
 
@@ -59,10 +68,13 @@ def may_have_pruned_last_row(
 def inherit_losses(
     new: Position, old: Position, *, is_same_history: bool = False
 ) -> Position:
-    """Return ``new`` with the information on lost events copied from ``old``.
+    """Return position ``new`` with the record of lost events copied from ``old``.
 
-    The summary of parked events is carried over too, because the relay needs it to
-    notice that the parking store was lost.
+    Call this when replacing a stored position, so that no loss is forgotten. The
+    summary of parked (undeliverable) events is copied too. The relay needs that summary
+    to notice if those events disappear.
+
+    ``is_same_history`` says whether the LSNs in ``old`` are still valid on the server.
     """
     outage = old.losses.outage
     if outage is not None and not is_same_history:

@@ -53,23 +53,25 @@ _OWN_NAME = {"CDC_NAME=...": f"{_IF_OTHER}: give it its own name and slot"}
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServerState:
-    """The state of the server at the start of a session.
+    """The facts about a Postgres server that decide whether the relay can resume there.
+
+    The relay reads them when it connects, and compares them with its stored position.
 
     Attributes:
         system_id: the cluster's system identifier.
         timeline: the current timeline.
-        switches: the switch point of each ancestor timeline.
+        switches: maps each ancestor timeline to the LSN at which the server left it.
         wal_position: the end of the WAL.
-        database: the connected database.
+        database: the name of the connected database.
         slot: the relay's replication slot; None if the slot does not exist.
         publication: the current state of the publication.
-        catalog: the identity of the database and its outbox tables.
-        is_standby: the server is in recovery, and may be promoted at any moment.
+        catalog: the database's oid, and the oids and names of the outbox tables.
+        is_standby: whether the server is a standby, which may be promoted at any time.
         started_us: the postmaster's start time, in Unix microseconds.
         published: the commit LSN of the newest event in the sink, or None if unknown.
             It is looked up after a failover, and may be ahead of the stored position.
-        slot_recreated: evidence that the slot was created after the server's WAL had
-            diverged from the stored position; empty if there is none.
+        slot_recreated: the reason to believe that the server was restored and the slot
+            was then created anew, as text for an error message. Normally empty.
 
     """
 
@@ -94,7 +96,7 @@ class ServerState:
 
     @property
     def slot_at(self) -> Lsn | None:
-        """Where the slot's stream would begin; None if it is missing or invalidated."""
+        """The LSN from which the slot would stream; None without a valid slot."""
         slot = self.slot
         return None if slot is None or slot.is_lost else slot.confirmed_flush_lsn
 
@@ -162,10 +164,11 @@ class SourceMismatch(OperatorNeeded):
         super().__init__(message, hint=self._hint())
 
     def at(self, position: Position) -> Self:
-        """Return this error with a later position, for use in its suggested commands.
+        """Return a copy of this error whose recovery commands use a newer position.
 
-        Events in flight may be acknowledged after the error was raised, which advances
-        both the position and the slot. The commands must name the final LSN.
+        The sink may acknowledge more events after the error was raised, which advances
+        the relay's position. The commands that the error suggests to the operator
+        contain an LSN, and that LSN must be up to date.
         """
         return type(self)(
             str(self),
@@ -193,11 +196,11 @@ class SourceMismatch(OperatorNeeded):
         An automatic recovery stores this string. If the slot is lost again for the same
         cause, the relay leaves the recovery to an operator.
 
-        The string is empty if this error is not about a lost slot. It is also empty in
-        two cases where losing the slot is normal. The first is a failover: the standby
-        may have no copy of the slot, or only an invalid slot from when it was the
-        primary. The second is a slot that is missing after a restart, because some
-        servers drop their slots when they restart.
+        The string is empty in these cases, which do not count as a repeated loss:
+
+        - The error is not about a lost slot.
+        - A failover happened. The new primary may simply have no valid slot.
+        - The slot is missing after a restart. Some servers drop slots on restart.
         """
         known, server = self.position.identity, self.server
         if server is not None and server.timeline != known.timeline:
@@ -211,24 +214,28 @@ class SourceMismatch(OperatorNeeded):
 
     @property
     def gap_end(self) -> Lsn | None:
-        """The LSN that ``cdc adopt --accept-gap`` takes; None if it does not apply."""
+        """The LSN to pass to ``cdc adopt --accept-gap`` to skip the missing events.
+
+        The value is None if skipping events cannot resolve this error.
+        """
         if not self.is_same_history or self.cause is MismatchCause.UNFINISHED:
             return None
         return self.resumes_at or self.position.end_lsn
 
     @property
     def commands(self) -> list[str]:
-        """The recovery commands, as they appear in the log.
+        """The commands that the log suggests to an operator for resolving this error.
 
-        ``cdc recover --skip-missing`` is given as ``cdc adopt --accept-gap LSN``,
-        because scripts look for that command and its LSN.
+        The list has the commands in ``choices``, with one substitution: it shows ``cdc
+        adopt --accept-gap LSN`` instead of ``cdc recover --skip-missing``. Scripts
+        search the log for the ``cdc adopt`` command to get the LSN.
         """
         adopt = f"cdc adopt --accept-gap {self.gap_end}"
         return [adopt if choice == _SKIP else choice for choice in self.choices]
 
     @property
     def diagnosis(self) -> RecoveryDiagnosis:
-        """The facts from which ``steps_for`` chooses how to recover."""
+        """A summary of what went wrong, used to plan the steps of ``cdc recover``."""
         position, server = self.position, self.server
         is_promoted = has_all = False
         if server is not None and position.identity.timeline in server.switches:
@@ -310,8 +317,9 @@ def refuse_older_timeline(position: Position, server: ServerState) -> None:
 def verify(position: Position, server: ServerState) -> None:
     """Check that the relay can resume from its stored position on this server.
 
-    Raises SourceMismatch if it cannot, or SlotGone for a lost slot. Checks that need
-    the stream are left to :class:`cdc.position.ResumeFilter`.
+    Raises SlotGone if the slot was dropped or invalidated, and SourceMismatch for any
+    other mismatch. Some mismatches show only once the relay streams from the slot.
+    :class:`cdc.position.ResumeFilter` detects those later.
     """
     found = verify_database(position, server)
     if position.recovery.doubt:
@@ -352,7 +360,14 @@ def verify_database(position: Position, server: ServerState) -> Comparison:
 def verify_publication(
     position: Position, publication: Publication, *, resumes_at: Lsn | None
 ) -> None:
-    """Raise SourceMismatch if the publication may have omitted rows."""
+    """Raise SourceMismatch if a publication change may have made the relay miss rows.
+
+    For example, a table may have been removed from the publication and added again.
+    Changes are found by comparing ``publication`` with the state saved in ``position``.
+
+    ``resumes_at`` is the LSN at which the slot would resume streaming. The error uses
+    it to suggest recovery commands.
+    """
     changed = changed_parts(
         position.identity.fingerprint, publication, horizon=position.coverage.horizon
     )
@@ -410,12 +425,12 @@ def on_own_timeline(position: Position, server: ServerState) -> Position:
 def history_end(position: Position, server: ServerState) -> Lsn:
     """Return the LSN up to which this server has the WAL that the relay has read.
 
-    Normally this is the LSN of the stored position. If the server was promoted before
-    it had reached that LSN, the result is the LSN of the timeline switch.
+    Normally this is the LSN of the relay's stored position. But a standby may have been
+    promoted before it had received that much WAL. The result is then the LSN at which
+    the standby was promoted.
 
-    The WAL between the switch and the stored position is lost, but it held no events.
-    :func:`verify` ensures this by checking that the server has the last published
-    transaction.
+    Such a promotion is harmless if the missing WAL held no published events.
+    :func:`verify` checks that separately.
     """
     return min(
         position.end_lsn,

@@ -19,28 +19,30 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RelayConfig:
-    """A relay's identity, source and limits.
+    """The settings with which a relay reads the outbox and publishes its events.
 
     Attributes:
         name: identifies the relay across restarts and clusters.
-        target: the source's connection parameters.
-        source: slot, plugin, publication, tables and columns.
+        target: the parameters for connecting to Postgres.
+        source: which slot, plugin, publication, tables and columns to use.
         mapping: how rows become events.
         first_snapshot: whether the first start publishes the rows already in the
             outbox.
-        status_interval_s: the longest time between status updates.
-        window_bytes: the limit on the size of events in flight.
-        grace_s: how long a shutdown waits for acknowledgements.
-        on_refused: the policy for an event that cannot be delivered.
-        parks_key: later events with the key of a parked one are parked, too.
-        destination: hashes of the sink's address and topic settings. A standby compares
-            its own hashes with the leader's.
-        handover_s: how long a standby waits before it fails, if the leader publishes to
-            a different destination.
+        status_interval_s: the longest time between progress reports to Postgres.
+        window_bytes: the limit on the total size of events in flight.
+        grace_s: how long a shutdown waits for the sink's acknowledgements.
+        on_refused: what to do with an event that cannot be delivered. For example, the
+            relay can stop, or can park the event (set it aside).
+        parks_key: whether parking an event also parks later events with the same key.
+        destination: hashes of the sink's address and topic settings. A standby relay
+            uses them to check that the active relay publishes to the same place.
+        handover_s: how long a standby relay waits before failing, if the active relay
+            publishes elsewhere. 0 means no limit, and None selects the default.
         keep_s: the age at which the relay deletes published rows; None to keep them.
-        retry: the backoff and the startup timeout of a recovery.
-        accepts_older_timeline: an operator has confirmed that a server on an older
-            timeline is a restored backup, and not the old primary.
+        retry: how long and how often a recovery retries after a failure.
+        accepts_older_timeline: whether to accept a server on an older timeline than the
+            relay has read. The operator thereby confirms that the server is a restored
+            backup, and not the old primary.
 
     """
 

@@ -42,13 +42,12 @@ class SourceProbe(Protocol):
     async def position(
         self, positions: PositionStore, *, stored_only: bool = False
     ) -> Position | None:
-        """Return the stored position, or None if the relay has never run.
+        """Return the relay's stored position, or None if the relay has never run.
 
-        The position includes a horizon: the xid below which every transaction is
-        published. While the server is idle, this method may report a higher horizon
-        than the stored value. After the server's next write, a later call may report a
-        lower horizon again. Pass ``stored_only`` if the horizon must never decrease
-        between calls.
+        The position includes an xid below which every transaction is published. If the
+        server is idle, this method may replace that xid with a more recent value. The
+        replacement is not stored, so a later call may return a lower xid. Pass
+        ``stored_only=True`` to always get the stored xid.
 
         Raises OperatorNeeded if the stored xids may not be valid on this server, for
         example after a restore.

@@ -73,7 +73,11 @@ class Command:
         )
 
     async def shows(self, **expected: object) -> dict[str, Any]:
-        """Wait until /status has these fields, and /readyz, page and metrics agree."""
+        """Wait until the relay's /status has the ``expected`` values, and return it.
+
+        Also wait until /readyz, /page.json and the ``walferry_state`` metric are
+        consistent with that status.
+        """
 
         async def consistent() -> dict[str, Any]:
             status = await self.document("/status")
@@ -111,11 +115,13 @@ def _get(port: int, path: str) -> tuple[int, str]:
 
 
 class Deployment:
-    """A database and the settings of its relay.
+    """Lets a test run ``cdc`` commands and SQL against one database.
 
     Args:
-        settings: ``CDC_`` variables; those of the environment are ignored.
-        folder: the working directory, so that no settings file is picked up.
+        settings: the ``CDC_`` environment variables for the commands. The commands do
+            not inherit any ``CDC_`` variables from the test process.
+        folder: the commands' working directory. Use a separate directory, so that the
+            commands do not pick up an unrelated settings file.
 
     """
 

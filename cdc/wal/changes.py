@@ -96,13 +96,15 @@ class Column(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
 class Relation:
-    """A table's name and columns at one point in the stream, compared by identity.
+    """A table's name and columns, as the replication stream has described them.
+
+    Two instances are equal only if they are the same object.
 
     Attributes:
-        oid: None if the plugin does not report it (wal2json).
+        oid: the table's oid; None with wal2json, which does not report it.
         columns: the published columns, in the order of a row's values.
-        json_prefixes: the bytes that wal2json writes before each value of a row; empty
-            for pgoutput.
+        json_prefixes: for each column, the JSON text that precedes the column's value
+            in a wal2json row message. It is empty for pgoutput.
 
     """
 
@@ -114,17 +116,23 @@ class Relation:
 
     @property
     def wire_key(self) -> int | bytes:
-        """The table's id in row messages: its oid, or wal2json's schema and name."""
+        """The value that identifies this table in the output plugin's row messages.
+
+        pgoutput uses the table's oid. For wal2json, the value is the beginning of the
+        JSON message, which includes the schema and the table name.
+        """
         if self.json_prefixes:
             return self.json_prefixes[0].partition(b',"columns":[')[0]
         return self.oid or 0
 
 
 class Begin(NamedTuple):
-    """The start of a committed transaction, which already carries its commit LSN.
+    """The replication message that starts a transaction.
 
-    Like everything created per row or per transaction, this is a named tuple: a frozen
-    dataclass takes three times as long to construct.
+    Postgres sends it after the transaction has committed, so the commit LSN is known.
+
+    This is a named tuple for speed: a frozen dataclass takes three times as long to
+    construct.
     """
 
     xid: int
@@ -173,9 +181,10 @@ class SkipKind(enum.StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Skipped:
-    """A change that is counted but not published.
+    """A replication message that yields no event, such as an UPDATE or a DELETE.
 
-    ``relation`` is set for updates and deletes if the plugin identifies the table.
+    The relay counts these messages by ``kind``. For an UPDATE or a DELETE, ``relation``
+    is the changed table, if the output plugin identifies it.
     """
 
     kind: SkipKind

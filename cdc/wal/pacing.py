@@ -76,13 +76,20 @@ class ReadPacing:
         self._frames = self._size_bytes = self._rowless_frames = 0
 
     def count(self, frames: int, size_bytes: int, *, has_rows: bool = True) -> None:
-        """Record a socket read's frames and bytes, which determine the next pause."""
+        """Count the data from one socket read, to decide how long to pause reading.
+
+        ``frames`` is the number of replication messages, and ``size_bytes`` is their
+        total size. ``has_rows`` says whether the messages contain any table rows.
+        """
         self._rowless_frames = 0 if has_rows else self._rowless_frames + frames
         self._frames += frames
         self._size_bytes += size_bytes
 
     def drained(self, *, now: float) -> float:
-        """Note that the socket is empty; return when to read it again."""
+        """Return the time at which to read the replication socket again.
+
+        Call this after reading all available data. A result of ``now`` means no pause.
+        """
         frames, size_bytes = self._frames, self._size_bytes
         if not frames:
             return now

@@ -19,14 +19,21 @@ if TYPE_CHECKING:
 
 
 class AwsMessage(NamedTuple):
-    """A message as it was received, with its location for error messages."""
+    """A message that a consumer has received from AWS, not yet decoded to an event.
+
+    ``place`` says where the message came from, for use in error messages.
+    """
 
     body: str
     attributes: Mapping[str, Mapping[str, Any]]
     place: str
 
     def headers(self) -> list[tuple[str, bytes | None]]:
-        """Return the attributes, followed by the headers packed in ``cdc.headers``."""
+        """Return the event's headers as (name, value) pairs.
+
+        A header arrives either as its own message attribute, or URL-encoded with other
+        headers in the attribute ``cdc.headers``. The encoded headers are listed last.
+        """
         named = {name: _value(value) for name, value in self.attributes.items()}
         named.pop("cdc.encoding", None)
         packed = named.pop("cdc.headers", None)

@@ -51,7 +51,10 @@ class FileParking(DiskWork):
         self._events = Path(path)
 
     async def read(self, start: int = 0) -> AsyncIterator[ParkedRecords]:
-        """Yield the records in chunks; see :class:`cdc.sinks.ParkingPlace`."""
+        """Yield the entries in the file of parked (undeliverable) events, in chunks.
+
+        ``start`` is a byte offset. To continue after a chunk, pass its ``next`` field.
+        """
         while (piece := await self._in_thread(partial(self._next, start))).next > start:
             start = piece.next
             yield piece
@@ -136,7 +139,12 @@ class FileParking(DiskWork):
 
 
 def _record(line: bytes) -> tuple[str, bytes | None] | None:
-    """Return a line's key and document, or None for a line torn by a crash."""
+    """Parse a line of the file that stores parked (undeliverable) events.
+
+    Returns the entry's key and its JSON document. A document of None means that the
+    entry was deleted. If the line is damaged, as after a crash, returns None instead of
+    a pair.
+    """
     try:
         found = orjson.loads(line)
         key, document = found["key"], found["parked"]

@@ -98,7 +98,12 @@ class JsonlReadBack(RecordReader):
 
 
 def newest_position(path: Path) -> str:
-    """Return the greatest ``cdc.position`` near the end of a file; empty for none."""
+    """Find out how far the relay has published, from the end of its events file.
+
+    Each event's ``cdc.position`` header gives its place in the event stream. Returns
+    the highest such value in the last lines, or an empty string if no event can be
+    read.
+    """
     with suppress(OSError), path.open("rb") as file:
         end, size = file.seek(0, os.SEEK_END), _READ_BYTES
         while True:

@@ -38,11 +38,16 @@ _COMPRESSORS: Final[dict[int, Callable[[bytes], bytes]]] = {
 
 
 class Clock(NamedTuple):
-    """The current time, and the range of event timestamps that records may keep.
+    """Decides whether an event's own time can be used as its Kafka timestamp.
 
-    An event whose timestamp is outside the range gets ``now_ms`` instead. The lower
-    bound is ``oldest_ms`` for a commit time, and ``oldest_column_ms`` for a time that
-    comes from a column of the row.
+    An event whose time is too far in the past or future gets the current time instead.
+
+    Attributes:
+        now_ms: the current time.
+        oldest_ms: the lower limit, if the event's time is its commit time.
+        oldest_column_ms: the lower limit, if the event's time comes from a column.
+        newest_ms: the upper limit for every event.
+
     """
 
     now_ms: int
@@ -51,20 +56,24 @@ class Clock(NamedTuple):
     newest_ms: int
 
     def record_time(self, time_ms: int) -> int:
-        """Return the record timestamp to use for an event's timestamp."""
+        """Choose the Kafka timestamp for an event whose own time is ``time_ms``.
+
+        A time too far in the past or future is replaced by the current time.
+        """
         is_column = isinstance(time_ms, ColumnTime)
         oldest_ms = self.oldest_column_ms if is_column else self.oldest_ms
         return int(time_ms) if oldest_ms < time_ms < self.newest_ms else self.now_ms
 
 
 class LibraryRecords:
-    """The records of one batch, encoded by aiokafka.
+    """Builds one Kafka record batch with aiokafka.
 
     Attributes:
-        encode: appends offset, timestamp, key, value and headers. Returns None if the
-            record does not fit and is not the first. The caller updates ``count``.
-        size: returns the uncompressed size so far.
-        count: the number of records.
+        encode: a function that appends a record, given its offset, timestamp, key,
+            value and headers. It returns None if the record does not fit. The first
+            record of a batch always fits.
+        size: a function that returns the batch's uncompressed size so far.
+        count: the number of records. The caller of ``encode`` must increment it.
         last_ms: the timestamp of the last record.
 
     """
@@ -154,9 +163,10 @@ else:
     fill = _records.fill
 
     class Records(_records.Records):
-        """The records of one batch, encoded by the C extension.
+        """Builds one Kafka record batch with the C extension.
 
-        It replaces :class:`LibraryRecords`. :func:`fill` appends to it.
+        This is a faster alternative to :class:`LibraryRecords`, which uses aiokafka.
+        Add events to the batch with :func:`fill`.
         """
 
         def __init__(self, limit_bytes: int, compression: int) -> None:

@@ -34,7 +34,10 @@ class Durability(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Server:
-    """The parsed output of ``INFO``, and the server's address for messages."""
+    """What a Redis server reports about itself in its ``INFO`` output.
+
+    The server's address is included so that error messages can name the server.
+    """
 
     where: str
     fields: dict[str, str]
@@ -86,7 +89,7 @@ class Server:
         return sum(map(int, counts))
 
     def number(self, name: str) -> int:
-        """Return a numeric field; 0 if the server omits it."""
+        """Return a field of the ``INFO`` output as an integer; 0 if it is missing."""
         found = re.match(r"\d+", self.fields.get(name, ""))
         return int(found[0]) if found else 0
 

@@ -32,22 +32,23 @@ _WRITTEN: Final = "(SELECT {column} FROM {table} WHERE {new} ORDER BY txid LIMIT
 
 
 class Backlog(NamedTuple):
-    """Committed events that are not acknowledged, and the age of the oldest."""
+    """How many committed events await delivery, and the age of the oldest event."""
 
     events: int
     age_s: float
 
 
 async def measure(state: PollState, acknowledged: int = 0) -> Backlog:
-    """Return the number of unacknowledged events, and the age of the oldest.
+    """Return how many events await delivery, and the age of the oldest event.
 
-    This works whether or not the relay runs.
+    This only queries the database, so it works whether or not the relay runs.
 
-    The age of a row that has not been polled comes from its time column. That age is
-    capped at the time since the last poll, because the row committed after that poll.
+    The database may not yet reflect the sink's latest acknowledgements. The relay
+    numbers events as it polls them, so a caller can pass the first undelivered event's
+    number as ``acknowledged``. Events with lower numbers are then not counted.
 
-    Polled events are numbered consecutively. Events with a number below
-    ``acknowledged`` are not counted, even if the database still lists them as pending.
+    For a row that has not been polled yet, the age comes from its time column. That age
+    is capped at the time since the last poll, because the row committed later.
     """
     ends = await state.polls.ends()
     if ends is None:

@@ -33,9 +33,10 @@ def has_txid(table: Table) -> bool:
 
 
 def latest_time(time_column: str | None) -> sql.Composable:
-    """Build an SQL aggregate for the maximum of a time column, as text.
+    """Build an SQL aggregate for the latest value of a time column, as text.
 
-    Far-future values such as ``infinity`` are ignored, since those rows never expire.
+    Far-future values such as ``infinity`` are ignored, because their rows never become
+    old enough to be pruned. If ``time_column`` is None, the SQL yields NULL.
     """
     if time_column is None:
         return sql.SQL("NULL::text")

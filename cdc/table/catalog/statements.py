@@ -195,10 +195,10 @@ def _block(body: str) -> str:
 
 
 def allow_plugin(plugin: str, allowed: Iterable[str] = ()) -> str:
-    """Return the statements that let the server load an output plugin.
+    """Return SQL that adds ``plugin`` to the server's ``output_plugin_libraries``.
 
-    The plugins in ``output_plugin_libraries`` are written as separate values. ALTER
-    SYSTEM would take a quoted list such as ``'a, b'`` for the name of one plugin.
+    The new value also lists the default plugins and those in ``allowed``. The list is
+    not quoted as a whole, because ALTER SYSTEM would read ``'a, b'`` as a single name.
     """
     names = dict.fromkeys([*_DEFAULT_PLUGINS, *allowed, plugin])
     listed = ", ".join(

@@ -60,28 +60,30 @@ _NO_ROWS_LATEST: Final = "0001-01-02 00:00:00+00"
 
 
 class Group(NamedTuple):
-    """Statistics of one category of rows in an outbox table.
+    """One result row of the GROUP BY query that summarizes an outbox table.
 
-    The first three attributes define the category. ``last_xid``, ``latest`` and
+    The query groups the table's rows by the first three attributes. The other
+    attributes are aggregates over the group. ``last_xid``, ``latest`` and
     ``may_have_copies`` are computed only when the whole table is scanned.
 
     Attributes:
         is_published: whether the rows pass the publication's row filter.
-        is_in_bounds: whether the rows are in the range that the caller asked for.
+        is_in_bounds: whether the rows pass the caller's filter, such as ``--since``.
         is_recent: whether the rows' ``xmin`` is at least the ``recent_xid`` that was
             passed to :func:`groups_query`.
-        unsequenced: how many rows lack a ``txid`` or a ``seq``.
-        oldest_s: a lower bound on their creation times; Unix time, 0 if unknown.
-        first_txid: the lowest ``txid``; 0 if unknown.
-        first_ctid: the lowest physical address, if our role may read ``ctid``.
-        last_ctid: the highest physical address.
-        first_time: the lowest value of the time column; None if any value is NULL.
+        unsequenced: how many rows lack a value in ``txid`` or ``seq``, the two columns
+            that put outbox rows in order.
+        oldest_s: a Unix time before which none of the rows was created; 0 if unknown.
+        first_txid: the lowest value in the ``txid`` column; 0 if unknown.
+        first_ctid: the lowest ``ctid``, if the relay's role may read that column.
+        last_ctid: the highest ``ctid``.
+        first_time: the earliest creation time, as text; None if any row lacks a time.
         last_xid: the newest transaction that wrote one of the rows.
         latest: the latest creation time, as text.
         restored_seq: the highest ``seq`` of a row restored from another cluster. Such a
             row is recognized by a ``txid`` that is higher than its ``xmin``.
-        may_have_copies: whether a row may have been inserted with another row's
-            ``txid``.
+        may_have_copies: whether a row's ``txid`` may have been copied from another row,
+            instead of naming the transaction that inserted the row.
 
     """
 
@@ -104,16 +106,20 @@ class Group(NamedTuple):
 
     @property
     def is_selected(self) -> bool:
-        """Whether the rows pass the publication's filter and the requested bounds."""
+        """Whether the rows in this group are to be published.
+
+        They must pass both the publication's row filter and the caller's filter, such
+        as ``--since``.
+        """
         return self.is_published and self.is_in_bounds
 
 
 @dataclass(frozen=True, slots=True)
 class TableSummary:
-    """Statistics of one outbox table, as a :class:`Group` for each category of row.
+    """Statistics of one outbox table, gathered before publishing rows from it.
 
-    Normally the groups cover only the rows that are selected for publishing. Within a
-    :class:`FullSurvey`, they cover the whole table.
+    ``groups`` holds the result of :func:`groups_query`. Depending on how that query was
+    built, it describes either the whole table or only the rows to be published.
     """
 
     table: OutboxTable
@@ -121,16 +127,17 @@ class TableSummary:
 
     @property
     def selected(self) -> list[Group]:
-        """The groups that pass the publication's filter and the requested bounds."""
+        """The statistics of only those rows that are to be published."""
         return [group for group in self.groups if group.is_selected]
 
     @property
     def extent(self) -> sql.Composable:
-        """An SQL condition that lets Postgres find the selected rows without a scan.
+        """An SQL condition that helps Postgres find the rows to be published quickly.
 
-        It bounds their ``ctid``, ``txid`` and creation time, so the planner can choose
-        a TID range or the index on either column. A TID range needs no index, but new
-        rows are scattered once VACUUM has freed space.
+        The condition gives the range of those rows' ``ctid``, and their lowest ``txid``
+        and creation time. The planner can then choose between a TID range scan and an
+        index scan. A TID range scan needs no index, but is slow if the rows are
+        scattered over space that VACUUM has freed.
         """
         if not self.selected:
             return _NO_ROWS
@@ -155,9 +162,11 @@ class TableSummary:
 
     @property
     def left_out(self) -> LeftOut:
-        """An xid and a time that no row outside the requested bounds is newer than.
+        """Upper limits on the xid and creation time of the rows that are skipped.
 
-        Rows that the publication's row filter excludes do not count.
+        A row is skipped if it passes the publication's row filter but not the caller's
+        filter, such as ``--since``. Such rows may never have been published, so pruning
+        must keep them.
         """
         groups = [
             group
@@ -197,26 +206,28 @@ class TableSummary:
 
 
 class Survey(NamedTuple):
-    """A summary of the outbox rows that are selected for publishing.
+    """What a replay or recovery needs to know about the outbox rows it will publish.
 
-    The summary is valid only in the Postgres snapshot in which it was computed.
+    The values are valid only in the Postgres snapshot in which they were computed.
+    ``txid`` and ``seq`` are the two outbox columns that put the rows in order.
 
     Attributes:
-        oldest_ms: a Unix time before which no selected row was inserted; 0 if unknown.
-        disorder: why ``txid`` and ``seq`` do not give the order of the rows; empty if
-            they give it.
+        oldest_ms: a Unix time before which none of the rows was inserted; 0 if unknown.
+        disorder: why the rows cannot be ordered by ``txid`` and ``seq``, as text for
+            the user. It is empty if there is no such problem.
         ambiguities: a warning for each time column whose time zone is unknown. The list
             is empty unless the rows are selected by time.
         first_xid: a lower bound on the rows' ``txid``; 0 if unknown.
-        extents: for each table oid, an SQL condition that lets Postgres find the
-            selected rows without a full scan.
-        restored_seq: rows up to this ``seq`` are known to come from another cluster.
-        restarted: the tables whose ``seq`` sequence was restarted between two of the
-            selected rows.
-        may_have_copies: whether some row, selected or not, may have been inserted with
-            another row's ``txid``.
-        has_unsequenced: whether ``disorder`` reports rows that lack ``txid`` or
-            ``seq``.
+        extents: for each table oid, an SQL condition that lets Postgres find the rows
+            without a full scan.
+        restored_seq: the highest ``seq`` of a row that is known to have been restored
+            from another cluster.
+        restarted: the tables whose ``seq`` sequence was restarted between the inserts
+            of two of the rows.
+        may_have_copies: whether any row in the tables may have a ``txid`` that was
+            copied from another row.
+        has_unsequenced: whether the order is uncertain because several rows of a table
+            lack a ``txid`` or a ``seq``.
 
     """
 
@@ -253,10 +264,15 @@ class Survey(NamedTuple):
 
 
 class FullSurvey(NamedTuple):
-    """Statistics of whole outbox tables, including rows not selected for publishing.
+    """Statistics of the outbox rows to be published, and of all the other rows too.
 
-    ``selection`` says which rows are selected, and ``survey`` summarizes only those
-    rows. ``tables`` maps each table's oid to a summary of all its rows.
+    A recovery uses these to note which rows it leaves unpublished.
+
+    Attributes:
+        survey: the statistics of only the rows to be published.
+        selection: the filter that chose those rows.
+        tables: the statistics of each whole table, by oid.
+
     """
 
     survey: Survey
@@ -265,10 +281,11 @@ class FullSurvey(NamedTuple):
 
     @property
     def left_out(self) -> dict[int, LeftOut]:
-        """For each table oid, an xid and a time that no omitted row is newer than.
+        """Upper limits on the xid and creation time of skipped rows, by table oid.
 
-        A row is omitted if it is outside the requested bounds and is not known to be
-        published.
+        A row is skipped if the caller's filter, such as ``--since``, excludes it.
+        Pruning must keep such rows, because they may never have been published. Rows
+        that are known to have been published earlier do not count.
         """
         found = {oid: summary.left_out for oid, summary in self.tables.items()}
         bounds = self.selection.bounds
@@ -332,9 +349,15 @@ def groups_query(
 def survey_of(
     summaries: Sequence[TableSummary], *, has_times: bool, at_ms: int, xmax: int
 ) -> Survey:
-    """Combine per-table summaries into one summary of all selected rows.
+    """Combine per-table statistics into one summary of the rows to be published.
 
-    ``at_ms`` and ``xmax`` are those of the snapshot in which the tables were read.
+    Args:
+        summaries: the statistics of each outbox table.
+        has_times: whether the rows were selected by time. If so, the summary warns of
+            time columns whose time zone is unknown.
+        at_ms: when the tables were read, in Unix milliseconds.
+        xmax: the ``xmax`` of the Postgres snapshot in which the tables were read.
+
     """
     selected = [group for summary in summaries for group in summary.selected]
     disorder = [

@@ -67,7 +67,11 @@ class PollingSetup:
     async def check(
         self, connection: Connection, server: ServerInfo
     ) -> AsyncIterator[CheckResult]:
-        """Check privileges, ordering columns and the poll table."""
+        """Yield the ``cdc check`` results that say whether the outbox can be polled.
+
+        The checks cover the role's privileges, the outbox's ``txid`` and ``seq``
+        columns, and the table in which the relay logs its polls.
+        """
         del server
         for result in await check_polling(connection, self._config):
             yield result
@@ -79,7 +83,12 @@ class PollingSetup:
     async def check_position(
         self, results: list[CheckResult], positions: PositionStore | None
     ) -> list[CheckResult]:
-        """Compare the poll table with the stored position."""
+        """Check that the relay can resume polling from its stored position.
+
+        The position must agree with the relay's log of polls in the database. Returns
+        ``results`` with the outcome appended. Nothing is appended if ``positions`` is
+        None, or if ``results`` already reports the same error.
+        """
         if positions is None:
             return results
         name = "position.agreement"
@@ -139,7 +148,12 @@ class PollingSetup:
         return [*done, *started]
 
     async def plan(self, catalog: Catalog | None, role: str, *, upgrade: bool) -> Plan:
-        """Return the ``cdc init`` steps: tables, where polling starts, and grants."""
+        """Return the steps that ``cdc init`` would take to set up polling.
+
+        The steps create or upgrade the tables, set the starting point for polling, and
+        grant privileges to ``role``. ``catalog`` describes what already exists, and is
+        None without a database connection. ``upgrade`` is ignored.
+        """
         del upgrade  # polling always needs txid and seq
         config = self._config
         plan = await _plan(catalog, config, role)
@@ -193,7 +207,11 @@ def _start_step(table: TableName, config: RelayConfig) -> Step:
 
 
 async def prepare_tables(connection: Connection, config: RelayConfig) -> list[str]:
-    """Create or upgrade the outbox tables and the poll table; return what was done."""
+    """Create or upgrade the tables that a polling relay needs.
+
+    These are the outbox tables and the table in which the relay logs its polls. Returns
+    messages that tell the user what was done.
+    """
     done, _ = await _prepare(connection, config)
     return done
 
@@ -201,10 +219,13 @@ async def prepare_tables(connection: Connection, config: RelayConfig) -> list[st
 async def _prepare(
     connection: Connection, config: RelayConfig, approved: Plan | None = None
 ) -> tuple[list[str], Sequence[Step]]:
-    """Check the server, and create or upgrade the outbox tables and the poll table.
+    """Check the server, and create or upgrade the tables that a polling relay needs.
 
-    Returns lines that say what was done, and the steps not yet run, which record where
-    polling starts.
+    ``approved`` is the plan that the user agreed to, if any. The work must not go
+    beyond that plan.
+
+    Returns two lists. The first has messages that tell the user what was done. The
+    second has the steps that the caller can run to set the starting point for polling.
     """
     await identify(connection)
     refuse_failures(common_requirements(await read_server(connection)))

@@ -44,9 +44,11 @@ and its rounds must not cost a lookup for every block of receipts.
 
 
 class ReceiptUpkeep:
-    """Writes missing receipts and deletes obsolete ones during one session.
+    """Maintains the proof that a polling relay has read each outbox row.
 
-    A receipt is a stored hash that proves that polling has read a row.
+    The relay stores hashes, called receipts, to prove that it has read rows. Rows may
+    have been published without a receipt, for example before a switch to polling. This
+    class adds the missing receipts, and removes the receipts of deleted rows.
     """
 
     def __init__(self, state: PollState, position: Position, newest: Poll) -> None:
@@ -61,7 +63,11 @@ class ReceiptUpkeep:
         self._swept_rows = tally.counters.deleted if tally else 0
 
     def annotate(self, position: Position) -> Position:
-        """Return ``position``, updated to say whether :meth:`backfill` has finished."""
+        """Return ``position``, updated to say whether old rows still need receipts.
+
+        A receipt is a stored hash that proves that the relay has read a row. With this
+        note, a restarted relay knows whether :meth:`backfill` has work left.
+        """
         return position.with_polling(receipts=self._receipts)
 
     async def backfill(self, rows: float = _ROWS_PER_TURN) -> bool:
@@ -92,9 +98,12 @@ class ReceiptUpkeep:
         return True
 
     async def sweep(self, counters: WriteCounters) -> None:
-        """Delete one batch of obsolete receipts, if outbox rows may have been deleted.
+        """Delete one batch of the receipts whose outbox rows no longer exist.
 
-        A receipt is a stored hash that proves that polling has read a row.
+        A receipt is a stored hash that proves that the relay has read a row. A search
+        for obsolete receipts starts when ``counters``, Postgres' statistics of the
+        outbox, show new deletions. A search also starts every hour, because the
+        statistics miss TRUNCATE.
         """
         state, deletes = self._state, (counters.scope, counters.deleted)
         if self._sweep is None:
@@ -119,13 +128,14 @@ class ReceiptUpkeep:
 async def backfilled(
     state: PollState, position: Position, newest: Poll, rows: float = math.inf
 ) -> Position:
-    """Mark rows that were polled earlier as read, and return the updated position.
+    """Store the missing proof that old outbox rows were read, for a CLI command.
 
-    A row is marked by storing a hash, called a receipt. The returned position says
-    whether any of these rows still lack a receipt.
+    A polling relay proves that it has read rows by storing hashes, called receipts.
+    Rows that were published another way, such as by a replay, still need receipts.
 
-    CLI commands call this function. It stops after about ``rows`` rows, and the running
-    relay marks the remaining rows later.
+    This function handles about ``rows`` such rows, up to the poll ``newest``. It
+    returns ``position``, updated to say whether the running relay has to finish the
+    work.
     """
     upkeep = ReceiptUpkeep(state, position, newest)
     await upkeep.backfill(rows)

@@ -36,13 +36,13 @@ SELECT min(seq) FILTER (WHERE txid >= {change}) <= {max_seq}
 
 
 async def split_at_new_sequence(state: PollState, last: Poll) -> Poll:
-    """Keep unpolled rows in order if the ``seq`` sequence was restarted or replaced.
+    """Keep unread rows in order after the ``seq`` column's sequence starts over.
 
-    The rows of one poll are sorted by ``seq``, so new rows with low values would
-    overtake older rows. To prevent that, the rows from before the sequence changed are
-    recorded as a separate poll.
+    The relay reads new rows in batches, called polls, and sorts each poll by ``seq``.
+    If the sequence was restarted or replaced, new rows with low values would overtake
+    older rows. So this function stores a separate poll for the older rows.
 
-    Returns the newest poll, which is ``last`` if no separate poll was needed.
+    ``last`` is the newest poll before the call. Returns the newest poll after the call.
     """
     connection, tables = state.connection, state.outbox.tables
     oids = [table.oid for table in tables]

@@ -45,15 +45,16 @@ _RETRY_S: Final = 0.02
 class FormerTables:
     """The tables that used to be this relay's outbox, and still exist.
 
-    The keys of both mappings are table names as they appear in the replication stream.
+    Their rows can still appear in the replication stream. The relay looks up a row's
+    table name in the two mappings below to decide what to do with the row.
 
     Attributes:
-        replaced: maps each partition of a replaced outbox table to the new outbox
-            table. The pending rows of the old partitions must still be published. The
-            mapping is needed because wal2json does not name a partition's parent.
-        left: the tables that are no longer configured. A new event in such a table
-            suggests that two services use the same relay name. The relay must not
-            confirm the slot past that event, which may belong to the other service.
+        replaced: maps the partitions of an old outbox table to the new table that took
+            its name. Rows in those partitions must still be published. The mapping is
+            needed because wal2json does not name a partition's parent.
+        left: the tables that were removed from the relay's settings. A new row in such
+            a table suggests that another service uses the same relay name. The relay
+            must not advance the slot past the row, or that service could lose it.
 
     """
 
@@ -72,7 +73,12 @@ class FormerTables:
         return wal2json.options(names)
 
     def check_insert(self, relation: Relation, begun: Begin | None) -> None:
-        """Raise NameTaken for a new row in a table that is no longer configured."""
+        """Raise NameTaken if a row is inserted into a former outbox of this relay.
+
+        Such a row suggests that another service uses the same relay name. ``relation``
+        is the row's table, and ``begun`` is the start of its transaction. Transactions
+        that committed before the relay's stored position are ignored.
+        """
         table = self.left.get(TableName(relation.schema, relation.name))
         position = self.position
         if table and begun and position and begun.commit_lsn >= position.end_lsn:

@@ -34,9 +34,11 @@ _log = structlog.get_logger("cdc.recovery")
 
 
 async def replay_unproven(run: RowPublisher) -> Progress:
-    """Publish possibly missed rows under the relay's lock, and mark them published.
+    """Publish the rows that the relay may have missed (``cdc replay --unproven``).
 
-    Older events with the same keys that still wait in the slot are streamed first.
+    To keep each key's events in order, first stream any older events with the same keys
+    from the slot. Then publish the rows, holding the lock that keeps the relay from
+    running. Finally, note in the stored position that the rows are published.
     """
     if not run.dry_run and (commit_lsn := await _older_backlog(run)):
         _log.info(
@@ -59,13 +61,14 @@ async def replay_unproven(run: RowPublisher) -> Progress:
 
 
 async def _older_backlog(run: RowPublisher) -> Lsn | None:
-    """Return the commit LSN up to which the slot must be streamed before a replay.
+    """Find the events in the slot that must be published before rows are replayed.
 
-    The slot may still hold events that are older than a replayed row with the same key.
-    Those events must be published first. Returns None if there are no such events.
+    Events with the same key must stay in order. So a replayed row has to wait for any
+    older event with its key that is still in the slot. Returns the commit LSN of the
+    last such event, or None if no row has to wait.
 
-    Also returns None if the store of parked events was lost, because nothing can be
-    streamed until those events are recovered.
+    Also returns None if the store of parked (undeliverable) events was lost. The slot
+    cannot be streamed until the parked events are recovered.
     """
     async with (
         _leading(run) as (lease, info, position),
@@ -82,10 +85,14 @@ async def _older_backlog(run: RowPublisher) -> Lsn | None:
 async def _leading(
     run: RowPublisher,
 ) -> AsyncIterator[tuple[Lease, SourceInfo, Position]]:
-    """Hold the relay's lock; yield the lease, the source's details and the position.
+    """Take the lock that keeps the relay from running, and prepare for a replay.
 
-    The stored position is first verified against the server. The position lists the
-    outbox tables, and any newly configured table is added to that list.
+    Yields three values:
+
+    - the lease, which holds the lock until the block ends;
+    - the catalog's description of the outbox tables;
+    - the relay's stored position, verified against the server and extended to any newly
+      configured outbox tables.
     """
     async with lead(run.config, run.sink.positions) as lease:
         position = await _verified(lease)
