@@ -235,9 +235,10 @@ class OutboxAMQP(AMQP):  # type: ignore[misc]
         return {_address(self.app.connection_for_write(url)) for url in urls}
 
     def _own_broker(self, task: str, broker: Any) -> tuple[str, str | None]:
-        """Return the broker's type, and the virtual host to record in the row.
+        """Return the broker type and the virtual host for a task's outbox row.
 
-        Raises UsageError unless the task is addressed to the app's own broker.
+        The relay delivers only to the broker that the Celery app is configured with.
+        Raises UsageError if ``broker`` is a connection to any other broker.
         """
         driver, *_, virtual_host = address = _address(broker)
         if address not in self._brokers:
@@ -251,10 +252,11 @@ class OutboxAMQP(AMQP):  # type: ignore[misc]
         return driver, {"amqp": virtual_host, **_MADE_UP_HOSTS}.get(driver)
 
     def _ends_running_task(self, task_id: str, body: Any) -> bool:
-        """Return whether a message comes from ``self.retry()`` or ``self.replace()``.
+        """Return whether a message retries or replaces the task that is running.
 
-        Both go on to raise an exception, which rolls back the enclosing transaction.
-        The message must survive that rollback.
+        Celery's ``Task.retry()`` and ``Task.replace()`` send a message and then raise
+        an exception. The exception rolls back the enclosing transaction, so a message
+        in the outbox would be lost.
         """
         running = self.app.current_worker_task
         if running is None:
@@ -294,7 +296,7 @@ def _schedule(task_id: str, message: Message, body: Any) -> Schedule | None:
 
 
 def _has_task(part: Any, task_id: str) -> bool:
-    """Return whether a message part contains a signature with this task id."""
+    """Return whether a piece of a Celery message has this ``task_id`` at any depth."""
     if isinstance(part, dict):
         return part.get("task_id") == task_id or _has_task([*part.values()], task_id)
     return isinstance(part, list | tuple) and any(
@@ -303,7 +305,7 @@ def _has_task(part: Any, task_id: str) -> bool:
 
 
 class _OutboxProducer(Producer):  # type: ignore[misc]
-    """A producer that builds messages as usual but declares nothing."""
+    """A kombu producer for outbox tasks, which declares no queues or exchanges."""
 
     def maybe_declare(self, entity: object, *_more: object, **_options: object) -> None:
         """Remember a queue or exchange instead of declaring it at the broker.

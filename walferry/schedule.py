@@ -16,7 +16,10 @@ _MAX_NAME_BYTES: Final = 1000
 
 
 class Schedule(NamedTuple):
-    """The name of a delayed event, and its time in UTC or its delay."""
+    """Names a delayed event, and says when to publish it.
+
+    ``due`` is either a time in UTC or the length of the delay.
+    """
 
     name: str
     due: datetime | timedelta
@@ -25,9 +28,11 @@ class Schedule(NamedTuple):
 def schedule_of(
     default_name: str, *, at: object = None, delay: object = None, name: object = None
 ) -> Schedule | None:
-    """Validate an event's delay options, and return its name and when it is due.
+    """Validate the options for delaying an event, and return the event's schedule.
 
-    Returns None if neither ``at`` nor ``delay`` is given.
+    ``at`` is a time to publish at, and ``delay`` is a time to wait. Returns None if
+    neither is given. ``name`` identifies the delayed event, and falls back to
+    ``default_name``.
     """
     if at is None and delay is None:
         if name is not None:

@@ -44,11 +44,12 @@ _LARGE: Final = ("value", "row", "headers", "partition_key")
 class ParkedEvents:
     """Lists, retries and discards the events that a relay could not deliver.
 
-    A parked event is stored for a later retry; a skipped one is only recorded. The
-    relay may be running meanwhile.
+    The relay either parks such an event, which saves it for a retry, or skips the event
+    and only notes the failure. This class can be used while the relay is running.
 
-    A method's ``names`` are event positions or ids; if empty, all events are selected.
-    Raises SettingsError for an unknown name, and for a sink without a parking store.
+    Several methods take ``names``, which selects events by position or by id. An empty
+    ``names`` selects all events. The methods raise SettingsError if a name is unknown,
+    or if the sink has nowhere to store parked events.
     """
 
     def __init__(self, config: RelayConfig, sink: Sink) -> None:
@@ -146,21 +147,25 @@ class ParkedEvents:
         wait_s: float,
         as_parked: bool = False,
     ) -> dict[str, Any]:
-        """Ask the relay to ``retry`` or ``discard`` parked events.
+        """Ask the relay to retry or discard parked events, and wait for its answer.
 
-        A parked event was either rejected itself, or only waits behind an earlier
-        parked event of its key. A discard without ``names`` keeps the events that only
-        wait.
-
-        If an outbox row was updated after its event was parked, a retry sends the row's
-        current contents. With ``as_parked``, it sends the original event.
+        Args:
+            what: ``retry`` or ``discard``.
+            names: the positions or ids of the events. If empty, a retry covers every
+                parked event. A discard then covers only the rejected events, and spares
+                the events that are merely queued behind them.
+            wait_s: how long to wait for the answer.
+            as_parked: retry each event as it was when it was parked. By default, a
+                retry sends the current contents of the event's outbox row.
 
         Returns:
-            A dictionary. ``done`` lists the positions that were handled, and ``left``
-            gives the reason for each of the others. ``waits`` says why the relay has
-            not answered yet. For a retry, ``corrected`` lists the events whose rows
-            have changed, and ``not_compared`` gives the reason for each row that could
-            not be compared.
+            A dictionary with these keys. The last two appear only for a retry.
+
+            - ``done``: the positions of the events that the relay handled.
+            - ``left``: the reason why each remaining event was not handled.
+            - ``waits``: a message for the user if the relay has not answered yet.
+            - ``corrected``: the events whose outbox rows were edited since parking.
+            - ``not_compared``: why an event's row could not be checked for edits.
 
         """
         result: dict[str, Any] = {"done": [], "left": {}, "waits": ""}
@@ -203,11 +208,14 @@ class ParkedEvents:
     async def _correct(
         self, outcomes: Outcomes, retried: set[str], *, as_parked: bool
     ) -> dict[str, Any]:
-        """Store the outbox rows that were edited since parking, for a retry to use.
+        """Make a retry pick up edits to the outbox rows of parked events.
 
-        ``retried`` holds the events' positions. With ``as_parked``, stored edits are
-        removed instead. Returns the entries ``corrected`` and ``not_compared`` of
-        :meth:`ask`'s result.
+        ``retried`` holds the positions of the events to retry. If an event's row was
+        edited, the new contents are saved for the relay to send. With ``as_parked``,
+        any saved edits are removed instead, so that the relay sends the originals.
+
+        In the result, ``corrected`` lists the positions of the edited events.
+        ``not_compared`` gives a reason for each event whose row could not be checked.
         """
         store, epoch = self._store, outcomes.position.epoch if outcomes.position else 0
         # Keep the corrections of an interrupted retry: they determine the topic in
@@ -238,10 +246,13 @@ class ParkedEvents:
     async def _request(
         self, what: str, positions: list[str], **members: str
     ) -> set[str]:
-        """Ask the relay to park, retry or discard events, through the parking store.
+        """Store a request for the relay to park, retry or discard events.
 
-        A long list of positions is split into several requests. Returns the names under
-        which the requests are stored.
+        ``what`` is the action, and ``positions`` identify the events. ``members`` are
+        extra fields for the request's JSON document.
+
+        A long list of positions is split into several requests. Returns the names of
+        the requests, which the caller needs to look up the relay's answers.
         """
         requests = {
             _request_name(): orjson.dumps(
@@ -266,9 +277,9 @@ class ParkedEvents:
         gives a reason for each unhandled event. After a timeout, the result has only
         ``waits``, a message for the user.
 
-        A retry also delivers other parked events with the same keys, but the answers
-        omit them. ``retried`` holds the positions of all events that the retry may
-        deliver. Any of these that leaves the parking store is added to ``done``.
+        When the relay retries an event, it also sends the other parked events with the
+        same message key. Its answer does not list those events, so the caller passes
+        their positions in ``retried``. Each counts as done once it is no longer parked.
         """
         store, answers = self._store, {}
         done: set[str] = set()

@@ -50,8 +50,8 @@ class Written:
 
     Attributes:
         committed: the events of committed transactions, in commit order.
-        rolled_back: ids of events that must never be seen.
-        is_done: whether it has finished.
+        rolled_back: the ids of rolled-back events, which the relay must never publish.
+        is_done: whether the application has finished writing.
 
     """
 

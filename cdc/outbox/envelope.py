@@ -20,7 +20,7 @@ ROUTE: Final = "{aggregatetype}"
 
 
 class Member(NamedTuple):
-    """One field of a record value that wraps the payload and other columns.
+    """One field of an envelope, a message body built from several outbox columns.
 
     ``read`` extracts the field's value from an outbox row.
     """

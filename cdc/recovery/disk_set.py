@@ -24,9 +24,10 @@ _BUFFERED: Final = 100_000
 
 
 class DiskSet:
-    """Counts how often each tuple was added, in a temporary SQLite database.
+    """A multiset of tuples that is kept on disk, for data too large for memory.
 
-    Use it as a context manager. A full disk raises RequirementMissing.
+    Use it as a context manager, which opens a temporary SQLite database. A full disk
+    raises RequirementMissing.
     """
 
     _database: sqlite3.Connection
@@ -91,9 +92,10 @@ class DiskSet:
         return count > 0
 
     def put(self, member: Member, note: list[Any]) -> None:
-        """Attach a list of JSON values to a member, replacing any previous list.
+        """Store ``note`` under the key ``member``, for :meth:`get` to return.
 
-        This does not add the member to the set.
+        The note must be JSON-serializable, and replaces any previous note. Storing a
+        note does not change the member's count.
         """
         query = "REPLACE INTO notes VALUES (?, ?)"
         self._database.execute(query, (_digest(member), json.dumps(note)))
@@ -113,8 +115,9 @@ def _digest(member: Member) -> bytes:
 def temporary_database(cache_kib: int, needs: str) -> Iterator[sqlite3.Connection]:
     """Open a temporary SQLite database that leaves no file behind, even on SIGKILL.
 
-    If the disk is full, the ``with`` block raises RequirementMissing. ``needs``
-    completes the error's hint, "set SQLITE_TMPDIR to ...".
+    If the disk is full, the ``with`` block raises RequirementMissing. The error advises
+    the user to set SQLITE_TMPDIR to another directory. ``needs`` describes a suitable
+    one, for example "a directory with more space".
     """
     try:
         with contextlib.closing(sqlite3.connect("")) as database:

@@ -30,10 +30,11 @@ _ANSWER: Final = orjson.dumps({"version": VERSION, "answer": {"done": [], "left"
 
 
 class ParkRequests:
-    """Watches for ``cdc parked park --all`` while a recovery is running.
+    """Lets an operator tell a running recovery to set undeliverable events aside.
 
-    That command leaves a request in the parking store, which must be open. A request
-    that is already there may be left from a killed command, so it is ignored.
+    The operator runs ``cdc parked park --all``, which writes a request to ``store``.
+    The store must already be open. Requests that predate this object are ignored,
+    because they may be left over from a killed command.
     """
 
     def __init__(self, store: ParkingStore) -> None:

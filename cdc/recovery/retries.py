@@ -75,15 +75,15 @@ async def with_restarts(
 ) -> T:
     """Run a command's work, and start it over after a transient error.
 
-    This does for a command what the supervisor does for a relay. It covers what cannot
-    be resumed, such as a lost connection to Postgres, which ends the snapshot.
+    Some work cannot be resumed where it failed. For example, a command that loses its
+    Postgres connection also loses the snapshot that it was reading.
 
     Args:
         attempt: does the work, and reports its progress to the given callback.
-        on_progress: is told the progress of each attempt.
-        policy: the backoff.
-        startup_s: how long to retry a server that cannot be reached at the start, when
-            the cause may be a wrong address.
+        on_progress: receives the progress reports of every attempt.
+        policy: sets the pauses between attempts.
+        startup_s: how long to keep retrying if a server is unreachable from the start.
+            This limit is separate because the address may simply be wrong.
 
     """
     backoff, passes, is_reading = Backoff(policy), 0, False

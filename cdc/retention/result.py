@@ -18,23 +18,25 @@ _LIST_HELD: Final = "to list them: cdc parked list, and cdc parked list --skippe
 
 @dataclass(slots=True, kw_only=True)
 class TablePruned:
-    """The result of pruning one table.
+    """The result of deleting old rows from one outbox table.
 
     Attributes:
-        table: its name, as configured.
-        deleted: the rows that were deleted, or would be in a dry run.
+        table: the table's name, as configured.
+        deleted: how many rows were deleted, or would be deleted in a dry run.
         dropped: the names of dropped partitions.
-        unacknowledged: rows that are old enough, but not known to be acknowledged.
-        unproven: rows that are old enough, but may never have been published: they
-            predate the relay, or were skipped.
-        held: rows that are old enough, but kept for parked or skipped events.
-        ageless: rows of unknown age, which are kept.
-        oldest: the time of the oldest remaining row; older events can no longer be
+        unacknowledged: how many old rows were kept because the sink is not yet known to
+            have acknowledged their events.
+        unproven: how many old rows were kept because they may never have been
+            published. Such rows predate the relay, or the relay passed over them.
+        held: how many old rows were kept because their events could not be delivered,
+            and were parked or skipped.
+        ageless: how many rows were kept because their age is unknown.
+        oldest: the time of the oldest remaining row. Older events can no longer be
             recovered from the table.
-        warnings: one line each.
-        awaited: the reason and the remedy, if rows stay because another relay has yet
-            to publish them.
-        worked_s: how long the server was kept busy.
+        warnings: one-line messages for the operator.
+        awaited: set if rows were kept because another relay has yet to publish them. It
+            holds an explanation and a remedy for the operator.
+        worked_s: how long the pruning kept Postgres busy.
 
     """
 
@@ -52,7 +54,7 @@ class TablePruned:
 
     @property
     def kept(self) -> int:
-        """The number of rows that were not deleted, excluding those too young."""
+        """The number of rows that were kept for a reason other than being recent."""
         return self.unacknowledged + self.unproven + self.held + self.ageless
 
     def obstacle(self) -> tuple[str, str]:

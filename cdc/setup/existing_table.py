@@ -110,10 +110,18 @@ def settings_for(
     given: Mapping[str, Any],
     ask: Callable[[str, list[str]], str | None],
 ) -> dict[str, Any]:
-    """Propose the settings that publish an existing table's rows, by variable name.
+    """Propose settings that make the relay publish an existing table's rows.
 
-    Settings in ``given`` keep their values. ``ask`` picks one of a setting's possible
-    values, or returns None; all unanswered questions are raised as one SettingsError.
+    The result maps environment variable names to values.
+
+    Args:
+        table: the table to publish.
+        settings: the current settings, including defaults.
+        given: the settings that the user has set explicitly. Their values are kept.
+        ask: lets the user choose among several possible values for a setting. It
+            returns None if the user gives no answer. A single SettingsError then lists
+            all the unanswered questions.
+
     """
     names, current = dict(_SETTINGS), by_name(settings)
     sink = sink_kinds().get(settings.sink)

@@ -39,7 +39,12 @@ class LastRecord(NamedTuple):
 
 
 class CopyIndex:
-    """Indexes outbox rows by id and key, and a topic's last record of each key."""
+    """An on-disk index for comparing outbox rows with published Kafka records.
+
+    A row that was copied from another row can keep the original's ``txid``, and so look
+    older than it is. Recovery uses this index to judge whether such a row is newer than
+    the last published record with the same message key.
+    """
 
     def __init__(self, known: DiskSet) -> None:
         self._known = known
@@ -70,7 +75,7 @@ class CopyIndex:
             self._known.put(newest, [*map(max, before, sort_keys(row))])
 
     def rows_by_table(self, event_id: str) -> dict[str, Insert]:
-        """Return each table's row with this id."""
+        """Return the indexed outbox rows that have this event id, by table name."""
         return {
             table: Insert._make(self._known.get(("row", key_hash, event_id)))
             for table, key_hash in self._keys_by_table(event_id).items()
@@ -81,11 +86,13 @@ class CopyIndex:
         return self._insert(("row", key_hash, event_id))
 
     def possible_copy(self, table: str, event_id: str, txid: int) -> Insert | None:
-        """Return the row with this id if its ``txid`` may come from an older row.
+        """Look up an outbox row, and return it only if it may be a copy of another.
 
-        A row that was inserted as a copy of an older row can carry the older row's
-        ``txid``. Returns None if transaction ``txid`` is known to have inserted the row
-        itself, or if the row is not in this index.
+        A copy, such as one made by ``INSERT ... SELECT *``, keeps the original row's
+        ``txid``, and so looks older than it is.
+
+        Returns None if no indexed row matches the arguments, or if the matching row is
+        not suspected of being a copy.
         """
         return self._insert(("copy", table, event_id, txid))
 
@@ -95,20 +102,26 @@ class CopyIndex:
         return LastRecord._make(values) if values else None
 
     def newest_published(self, key_hash: int, event: Event) -> SortKeys:
-        """Return where the newest published row with this event's key sorts.
+        """Return the sort keys of the newest published row with this message key.
 
-        A row counts as published if a record with the row's id was found in the event's
-        topic. The result has the format of :func:`sort_keys`. It is an empty list if no
-        row with the event's key is published.
+        The caller compares the result with another row's :func:`sort_keys`, to tell
+        which row is newer. A row counts as published if its id was found in ``event``'s
+        topic. Returns an empty list if no row with the message key was published.
         """
         return self._known.get(("newest", key_hash, event.topic, event.key))
 
     def highest_seq(self, key_hash: int, xid: int) -> int:
-        """Return the highest ``seq`` of a key's rows with this 32-bit xid, or 0."""
+        """Return the highest ``seq`` that a transaction wrote for one message key.
+
+        ``xid`` is the 32-bit transaction id. Returns 0 if no indexed row matches.
+        """
         return self._known.count(("seq", key_hash, xid))
 
     def has_twin(self, row: Insert) -> bool:
-        """Return whether another row has the same key, ``txid`` and ``seq``."""
+        """Return whether another row has the same message key, ``txid`` and ``seq``.
+
+        A match shows that one of the two rows was inserted as a copy.
+        """
         return self._known.count(("twins", row.key_hash, row.xid, row.seq)) > 1
 
     def _keys_by_table(self, event_id: str) -> dict[str, int]:

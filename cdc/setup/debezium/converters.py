@@ -31,9 +31,12 @@ _KINDS: Final = {
 class ConverterUnknown(SettingsError):
     """The connector inherits a converter from its worker.
 
+    The Kafka Connect worker's setting is not known, so the user has to say which format
+    the Debezium connector used.
+
     Attributes:
-        side: ``key`` or ``value``; ``key`` if both are unknown.
-        choices: what the user may answer.
+        side: which converter is unknown, ``key`` or ``value``; ``key`` if both are.
+        choices: the formats that the user can choose from.
 
     """
 
@@ -52,7 +55,10 @@ class ConverterUnknown(SettingsError):
 
 
 def is_class(value: str, java_class: str) -> bool:
-    """Return whether a value names a class, or is one of Connect's aliases for it."""
+    """Return whether a Kafka Connect option's value refers to ``java_class``.
+
+    The value may omit the package name, and then also the suffix ``Connector``.
+    """
     simple = java_class.rpartition(".")[2]
     return value in (java_class, simple, simple.removesuffix("Connector"))
 
@@ -60,11 +66,17 @@ def is_class(value: str, java_class: str) -> bool:
 def translate_converters(
     report: Report, worker: dict[str, str], answers: dict[str, str | None]
 ) -> dict[str, str]:
-    """Translate the key and value converters into settings; return each one's format.
+    """Translate a Debezium connector's key and value converters into settings.
 
-    ``answers`` and the result are keyed by ``key`` and ``value``. An answer is the
-    user's choice for a converter that neither the connector nor its worker names.
-    Raises one ConverterUnknown for all converters that remain unknown.
+    Returns the formats, such as ``{"key": "string", "value": "json"}``. Raises a single
+    ConverterUnknown that lists every converter that could not be determined.
+
+    Args:
+        report: holds the connector's options, and receives the walferry settings.
+        worker: the properties of the Kafka Connect worker.
+        answers: the formats that the user chose for ``key`` and ``value``. A choice
+            applies only if neither the connector nor the worker sets that converter.
+
     """
     kinds, unknown = {}, []
     for side, answer in answers.items():
@@ -112,7 +124,13 @@ def _converter_of(
 def check_header_converter(
     report: Report, worker: dict[str, str], *, accepts_plain: bool
 ) -> None:
-    """Reject a converter that encodes headers, unless the user accepts plain text."""
+    """Report whether walferry can write headers as the Debezium connector did.
+
+    walferry writes header values as plain text. If the connector's ``header.converter``
+    uses another encoding, the report marks that option as unsupported. With
+    ``accepts_plain``, the user has agreed to plain text, so the report only notes the
+    difference.
+    """
     option = _inherit(report, "header.converter", worker)
     name = report.get(option, _SIMPLE)
     if is_class(name, _SIMPLE) or is_class(name, STRING):

@@ -88,7 +88,10 @@ class KafkaReader(RecordReader):
             yield list(filter(None, ids))
 
     async def retained(self, topic: str) -> Retained:
-        """Return what retention and compaction may have removed from any partition."""
+        """Return how far back a topic's records reach, and whether it is compacted.
+
+        If the partitions have expired up to different times, the latest time is used.
+        """
         starts = await self._starts(topic)
         if not starts:
             return Retained(exists=False)
@@ -102,8 +105,8 @@ class KafkaReader(RecordReader):
     async def cleanup(self, topic: str) -> Cleanup:
         """Describe what retention and compaction may have removed from a topic.
 
-        The result has the start of each partition, and the limits that follow from the
-        topic's settings.
+        An audit uses the result to judge whether Kafka itself could have deleted a
+        missing record.
         """
         starts = await self._starts(topic)
         if not starts:
@@ -137,10 +140,11 @@ class KafkaReader(RecordReader):
         ]
 
     async def _first_ms(self, topic: str, partition: int, offset: int) -> int | None:
-        """Return the timestamp of the first event from an offset on.
+        """Return the timestamp of the first walferry record at or after ``offset``.
 
-        Records that no relay wrote are skipped, because their timestamps say nothing
-        about the age of the events before them.
+        The caller uses the timestamp to estimate which events have expired. Records
+        from other producers are skipped, because their timestamps are unrelated to the
+        age of the relay's events. Returns None if there is no walferry record.
         """
         async with aclosing(self._client.tail(topic, partition, offset)) as chunks:
             async for chunk in chunks:
@@ -175,7 +179,10 @@ class KafkaReader(RecordReader):
         return [name for name in names if name not in stores]
 
     async def group_offsets(self, topic: str) -> dict[str, dict[int, int]]:
-        """Return the committed offsets of the groups that we may describe."""
+        """Return a topic's committed offsets, by consumer group and partition.
+
+        Groups that the relay's Kafka user is not authorized to describe are omitted.
+        """
         partitions = await self._client.partitions(topic)
         if not partitions:
             return {}

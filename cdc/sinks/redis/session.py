@@ -31,13 +31,13 @@ _UNUSABLE_KEY: Final = ("WRONGTYPE", "exhausted the last possible ID")
 
 
 class Reply(NamedTuple):
-    """The result of the append script.
+    """The result of the Lua script that writes a batch of events to Redis.
 
     Attributes:
-        serial: the number of this append.
-        done: how many commands have succeeded.
-        failure: the error of the next command; empty if there is none.
-        deleted: the streams that had been deleted before this append.
+        serial: this write's number. The relay's writes are numbered consecutively.
+        done: how many of the batch's Redis commands succeeded.
+        failure: the error of the command that failed; empty if all succeeded.
+        deleted: the names of the streams that the script found to have been deleted.
 
     """
 
@@ -48,17 +48,20 @@ class Reply(NamedTuple):
 
 
 class Session:
-    """Appends events over one connection, skipping those that Redis already has.
+    """Writes events to Redis over one connection, skipping events already written.
 
-    :mod:`cdc.sinks.redis.pipeline` schedules the appends. A *watermark* counts the
-    appends that Redis has acknowledged.
+    :mod:`cdc.sinks.redis.pipeline` decides when to write. The writes are numbered, so
+    that the relay can notice if Redis loses some. A :class:`Watermark` holds the number
+    of the last write that Redis acknowledged.
 
     Args:
-        watermark: the watermark that was stored with the relay's position.
-        on_deleted: called with streams that turn out to have been deleted.
+        barrier: waits for writes to be fsynced and replicated.
+        relay: the relay's name.
+        watermark: the watermark that was saved with the relay's checkpoint.
+        on_deleted: is called with the names of Redis streams found to be deleted.
 
     Attributes:
-        watermark: the current watermark, including appends that are not durable yet.
+        watermark: the current watermark, including writes that are not durable yet.
         durable: the watermark as of the last call to :meth:`make_durable`.
 
     """
@@ -83,13 +86,17 @@ class Session:
         self.watermark = self.durable = watermark
 
     async def claim(self, owner: str, history: str) -> list[str]:
-        """Fence the relay's earlier sessions in Redis, and load how far they got.
+        """Make this session the relay's only writer, and find out where to resume.
 
-        Returns the topics in which Redis has lost events that it had acknowledged.
+        Afterward, Redis refuses writes from the relay's earlier sessions. Returns the
+        topics in which Redis has lost acknowledged events.
 
-        ``owner`` identifies this session. ``history`` is a token that changes whenever
-        event positions may be reused, as after a restore of Postgres. The position
-        stored in Redis is trusted only if it was stored with the same token.
+        Args:
+            owner: a unique name for this session.
+            history: a token that changes when Postgres is restored or fails over.
+                Different events may then reuse old positions. So the last position in
+                Redis is trusted only if it was written with the same token.
+
         """
         self._owner, self._history = owner, history
         count, last_history, position = await self._connection.ask(
@@ -135,14 +142,17 @@ class Session:
         return chunk
 
     async def append(self, chunk: Chunk, token: str, *, after: str) -> Reply | None:
-        """Append a chunk's events with one Lua script call, and return its reply.
-
-        ``token`` identifies this append. To keep chunks in order, pass the token of the
-        preceding append as ``after``. Unless that append was the last to complete,
-        Redis writes nothing and the result is None. An empty ``after`` skips this
-        check.
+        """Write a chunk of encoded events with one Lua script call; return the reply.
 
         Raises OutOfMemory if Redis is full.
+
+        Args:
+            chunk: the result of :meth:`encode`.
+            token: a unique name for this write.
+            after: the token of the write that must come directly before this write. If
+                the last completed write has another token, Redis writes nothing and the
+                result is None. Pass an empty string to skip this order check.
+
         """
         own = self._keys
         keys = [self._state, own.streams, own.tasks, own.deleted, own.last, *chunk.keys]
@@ -155,12 +165,13 @@ class Session:
         return Reply(*details) if outcome == b"done" else None
 
     def record(self, chunk: Chunk, reply: Reply | None) -> None:
-        """Update the session's progress from the reply to an append.
+        """Process Redis's reply to the write of one chunk of events.
 
-        Call it for each chunk in order. ``reply`` is None if the chunk had nothing to
-        append.
+        Call this for every chunk, in the order of writing. Pass None as ``reply`` if
+        the chunk had nothing to write.
 
-        Raises the error of the first event that has failed or is rejected.
+        If a Redis command failed, the error for that command's event is raised.
+        Otherwise, if an event was rejected during encoding, that rejection is raised.
         """
         serial, done, failure, deleted = reply or Reply(
             self.watermark.serial, 0, b"", []
@@ -174,10 +185,11 @@ class Session:
             raise chunk.rejection
 
     async def make_durable(self) -> Watermark:
-        """Wait until the appends so far are fsynced and replicated, where possible.
+        """Wait until this session's writes are fsynced and replicated, where possible.
 
-        Returns how far the appends had got when the wait began. The caller stores this
-        with the relay's position, to notice later if Redis loses writes.
+        Returns a watermark with the number of the last write before the wait. The
+        caller saves the watermark with the relay's checkpoint. If Redis later reports a
+        lower number, Redis has lost writes.
         """
         watermark = self.watermark
         if not self._owner or watermark.serial > self.durable.serial:

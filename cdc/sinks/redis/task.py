@@ -29,12 +29,15 @@ _MAX_PRIORITY: Final = 9
 
 
 class Transport(BaseModel):
-    """kombu's transport options, from a row's ``redis`` object, with its defaults.
+    """The options that say where in Redis a Celery task is delivered.
+
+    The sending application stores the options in the outbox row, in a JSON object named
+    ``redis``. A missing option gets the default of kombu, Celery's messaging library.
 
     Attributes:
-        bindings: the (routing key, pattern, queue) bindings that the sending service
-            would have declared.
-        channel: set for a monitoring event, which is published instead of queued.
+        bindings: the exchange bindings that the application would have declared if it
+            had sent the task directly. Each is a (routing key, pattern, queue) tuple.
+        channel: the Pub/Sub channel for a Celery monitoring event; empty for a task.
 
     """
 
@@ -75,7 +78,7 @@ class Task:
 
     @property
     def is_for_redis(self) -> bool:
-        """Whether the service's broker was Redis when it wrote the row."""
+        """Whether the application that sent the task had Redis as its Celery broker."""
         return self._header.redis is not None
 
     @property
@@ -93,7 +96,8 @@ class Task:
     def commands(self, bindings: Iterable[bytes]) -> list[Command]:
         """Return the Redis commands that deliver the task.
 
-        ``bindings`` are the members of the set at :attr:`bindings_key`.
+        ``bindings`` say which queues are bound to the task's exchange. The caller reads
+        the bindings from the Redis set named by :attr:`bindings_key`.
         """
         header, transport = self._header, self._transport
         if transport.channel:

@@ -100,12 +100,13 @@ class SlotWatch(Watch):
         return view
 
     def _behind_since_s(self, view: View) -> float:
-        """Return the Unix time since which the relay has been behind the server's WAL.
+        """Estimate the Unix time of the oldest WAL that the relay has not yet reached.
 
-        Each call remembers the server's current WAL end, together with the current
-        time. The result is the time of the oldest remembered WAL end that the relay has
-        not reached. If the relay has caught up or is not streaming, the result is the
-        current time.
+        Each call notes where the server's WAL currently ends. For example, suppose that
+        the WAL ended at LSN 100 at 12:00, and at LSN 200 at 12:01. A relay at LSN 150
+        has then been behind since 12:01.
+
+        Returns the current time if the relay has caught up or is not streaming.
         """
         ends, window, now_s = self._wal_ends, self._runtime.window, time.time()
         if window is None:
@@ -121,7 +122,12 @@ class SlotWatch(Watch):
         return ends[0][1] if ends else now_s
 
     async def _search(self, acknowledged: Lsn, *, even_active: bool = False) -> bool:
-        """Continue the search for the oldest unread event; return False if it fails."""
+        """Look in the WAL for the oldest event that is still waiting for the relay.
+
+        ``acknowledged`` is the LSN up to which events are delivered. Each call
+        continues the previous call's search. With ``even_active``, the search runs even
+        if the slot has a consumer. Returns False if an error stopped the search.
+        """
         try:
             await self._unread.search(acknowledged, even_active=even_active)
         except SlotError as exc:

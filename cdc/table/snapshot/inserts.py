@@ -75,18 +75,16 @@ _IN_ZONE: Final = sql.SQL("pg_catalog.timezone({}::text, {}::timestamp)")
 
 
 class Insert(NamedTuple):
-    """What is known about when an outbox row was inserted.
+    """Evidence of when an outbox row was inserted, for ordering a message key's rows.
 
-    It is used to check the order of rows with the same key. The columns ``txid`` and
-    ``seq`` normally give that order. They can mislead if the sequence was restarted, or
-    if the row is a *copy*, which means that it was inserted with another row's
-    ``txid``.
+    The columns ``txid`` and ``seq`` normally give the order. They mislead in two cases:
 
-    If the sequence was restarted, the rows are renumbered in ``txid`` order, and the
-    attribute ``seq`` holds the new number.
+    - The row is a copy of another row, and has kept the original's ``txid``.
+    - The sequence that fills ``seq`` was restarted. The rows are then renumbered in
+      ``txid`` order, and the attribute ``seq`` holds the new number.
 
     Attributes:
-        key_hash: equal for the rows with the same table and key.
+        key_hash: a hash of the row's table and message key.
         xid: the transaction that inserted the row, assuming that the row is not a copy.
         written_by: the row's ``xmin``.
         created_ms: the row's earliest possible creation time; 0 if the time is unknown,
@@ -96,10 +94,11 @@ class Insert(NamedTuple):
         last_own_seq: like ``last_seq``, but ignoring other rows that may be copies.
         has_twin: whether another row has the same ``txid`` and ``seq``, which proves
             that one of the two is a copy.
-        is_in_gap: whether the row's xid or time is in a range that the relay may have
-            missed.
+        is_in_gap: whether the row was written during a period whose events the relay
+            may have missed.
         drawn: the row's original ``seq`` if the rows were renumbered, otherwise 0.
-        is_low: whether a row that is earlier in ``txid`` order has a higher ``drawn``.
+        is_low: whether a row with an earlier ``txid`` has a higher original ``seq``.
+            This suggests that this row was inserted after the sequence restarted.
         is_inherited: whether the row came from an older table or from a dump.
 
     """
@@ -124,11 +123,14 @@ class Insert(NamedTuple):
 async def read_inserts(
     connection: Connection, selection: Selection, mapping: EventMapping
 ) -> AsyncGenerator[Insert, None]:
-    """Yield an :class:`Insert` for each row of the keys that may be sorted wrongly.
+    """Yield insert details for outbox rows whose commit order is in doubt.
 
-    A key's order is in doubt if a ``txid`` may have been copied from another row, or
-    the sequence of ``seq`` was restarted. Only keys with a row in ``selection`` count,
-    but all their rows are yielded.
+    Order matters among rows with the same message key. The order is in doubt if a row's
+    ``txid`` may have been copied from another row, or if the sequence that fills the
+    ``seq`` column was restarted.
+
+    Only message keys that occur in ``selection`` are examined. For each doubtful key,
+    every row is yielded, even a row outside ``selection``.
     """
     for table in selection.tables:
         if not (table.traits.is_sequenced and table.id_column and table.key_column):

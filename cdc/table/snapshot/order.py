@@ -67,13 +67,15 @@ class Traits(NamedTuple):
     """The columns and statistics that help to sort a table's rows in commit order.
 
     Attributes:
-        readable: the columns that our role may select, system columns included.
-        is_sequenced: whether the table has the ordering columns ``txid`` and ``seq``.
-        serial: the name of another column that is filled from a sequence, if any.
+        readable: the columns that the relay may select, system columns included.
+        is_sequenced: whether the table has the columns ``txid`` and ``seq``, which hold
+            the inserting transaction's id and a number from a sequence.
+        serial: a column other than ``seq`` that is filled from a sequence, if any.
         was_updated: whether the server's statistics show an UPDATE of the table.
         created_by: the id of the transaction that created the table in its schema.
         has_restarted: whether the sequence behind ``seq`` was restarted, so that
-            ``seq`` no longer gives the order of the rows. See ``restarted_seq``.
+            ``seq`` no longer gives the order of the rows. The module ``restarted_seq``
+            detects this.
 
     """
 
@@ -115,12 +117,18 @@ def publishing_order(
     all_sequenced: bool = False,
     restored_seq: int = 0,
 ) -> list[sql.Composable]:
-    """Return ORDER BY keys that approximate commit order, the most reliable first.
+    """Return ORDER BY expressions that sort outbox rows roughly in commit order.
 
-    ``all_sequenced`` means that every row has values in ``txid`` and ``seq``. The keys
-    for rows without these values are then omitted, which halves the cost of the sort.
+    Args:
+        traits: says which of the table's columns are usable for sorting.
+        id_column: the event id column, which helps if the ids are UUIDv7.
+        time_column: the column with a row's creation time.
+        tracks_commits: whether the server records commit timestamps.
+        all_sequenced: whether every row has values in ``txid`` and ``seq``. If so, the
+            fallback expressions are omitted, which halves the cost of the sort.
+        restored_seq: rows with a ``seq`` up to this value were restored from another
+            cluster, so their ``txid`` does not refer to a transaction on this server.
 
-    Rows with a ``seq`` up to ``restored_seq`` were restored from another cluster.
     """
     keys: list[sql.Composable] = []
     if traits.is_sequenced:
@@ -191,9 +199,10 @@ def _time_in_id(column: str, *, is_whole: bool) -> sql.Composable:
 
     The key is NULL unless all ids are UUIDv7.
 
-    With ``is_whole``, the rest of the id breaks ties within a millisecond. That order
-    is right only with some UUID generators. Use it if UPDATEs may have overwritten the
-    system columns that would otherwise break the ties.
+    With ``is_whole``, the key is the entire id, so it also orders the rows within a
+    millisecond. Only some UUID generators get that order right, and system columns such
+    as ``xmin`` are normally the better tie-breaker. Pass ``is_whole`` if UPDATEs may
+    have overwritten the system columns.
     """
     return sql.SQL(
         "CASE WHEN pg_catalog.bool_and("

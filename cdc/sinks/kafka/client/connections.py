@@ -189,7 +189,12 @@ class Connections(AIOKafkaClient):  # type: ignore[misc] # aiokafka has no types
     async def send_to_any(
         self, request_to: Callable[[int], Any], *, limit_s: float = REQUEST_TIMEOUT_S
     ) -> Any:
-        """Return the first response of any broker; several may get the request."""
+        """Send a request that any broker can answer, and return the first response.
+
+        If a broker fails or is slow, the next broker is tried, so several brokers may
+        receive the request. ``request_to`` builds the request for a given broker id.
+        ``limit_s`` is the timeout for each broker.
+        """
 
         async def ask(node_id: int) -> tuple[int, Any]:
             await self.wait_out_throttle(node_id)
@@ -311,9 +316,10 @@ class Connections(AIOKafkaClient):  # type: ignore[misc] # aiokafka has no types
         return connection is not None and _DESCRIBE_PRODUCERS in connection._versions  # noqa: SLF001
 
     def produce(self, node_id: int, topics: Topics) -> asyncio.Future[Any]:
-        """Send record batches to a broker that was just checked to be ready.
+        """Send record batches to a broker, and return a future for the response.
 
-        The caller must pass the response's throttle time to :meth:`pause`.
+        The caller must check :meth:`is_ready` just before this call. When the response
+        arrives, the caller must pass its throttle time to :meth:`pause`.
         """
         connection = self._conns[node_id, ConnectionGroup.DEFAULT]
         return send_batches(connection, topics, self._request_timeout_ms / 1000)

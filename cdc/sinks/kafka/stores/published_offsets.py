@@ -43,19 +43,21 @@ class TopicOffsets:
 class PublishedOffsets:
     """The Kafka offsets from which a relay's next run looks for events already sent.
 
-    ``sent`` and ``position`` each identify a Postgres transaction, by the prefix that
-    its events share in their ``cdc.position`` header. These prefixes sort in commit
-    order.
+    After a restart, the relay reads its own recent records to avoid sending them again.
+
+    Here a Postgres transaction is identified by the common prefix of its events'
+    ``cdc.position`` headers. These prefixes sort in commit order.
 
     Attributes:
-        topics: the stored offsets, by topic.
+        topics: the offsets at which to start reading, by topic.
         producer_ids: the latest Kafka producer ids that the relay has used, oldest
             first.
         topic_ids: the Kafka topic id of each topic that the relay has published to.
             These ids are kept under both exactly-once and at-least-once delivery.
         sent: the latest transaction with an event that this run has sent, or has found
             in Kafka.
-        position: the stored position; all transactions before it are delivered.
+        position: the transaction at the relay's checkpoint. All earlier transactions
+            have been delivered.
 
     """
 
@@ -74,7 +76,10 @@ class PublishedOffsets:
         self._sample_sent = b""
 
     def add_producer(self, producer_id: int) -> bool:
-        """Record the current producer id; return whether it is unchanged."""
+        """Remember the Kafka producer id that the relay now uses.
+
+        Returns True if the most recently remembered id was already ``producer_id``.
+        """
         is_same = self.producer_ids[-1:] == [producer_id]
         if not is_same:
             others = [known for known in self.producer_ids if known != producer_id]
@@ -105,9 +110,10 @@ class PublishedOffsets:
         self._sample.pop(topic, None)
 
     def send(self, headers: Iterable[tuple[str, bytes | None]]) -> None:
-        """Advance ``sent`` to the Postgres transaction of an event about to be sent.
+        """Note that the event with these headers is about to be sent to Kafka.
 
-        ``sent`` is left unchanged if it already names a later transaction.
+        This updates ``sent``, the newest Postgres transaction with an event that may be
+        in Kafka.
         """
         self.sent = max(self.sent, transaction_of(headers))
 
@@ -123,13 +129,13 @@ class PublishedOffsets:
 
         Call this when ``position`` is being stored as the relay's checkpoint.
 
-        The next run must find every event after the checkpoint, to avoid sending it
-        twice. Once a topic has gained partitions, such an event can have a lower offset
-        than acknowledged events. So the latest acknowledged offsets are not yet safe.
+        To avoid duplicates, the next run must find every sent event that is newer than
+        the checkpoint. After a topic gains partitions, a search from the latest
+        acknowledged offsets could miss such events.
 
-        Instead, those offsets are copied to ``_sample``. The copy takes effect once the
-        checkpoint has passed every transaction that had been sent or found in Kafka
-        when the copy was made.
+        The offsets therefore advance with a delay. This method notes the acknowledged
+        offsets, and the newest Postgres transaction sent so far. The noted offsets take
+        effect once the checkpoint has passed that transaction.
         """
         self.position = position
         if position > self.sent:

@@ -161,7 +161,10 @@ class StreamSink(BrokerSink):
 
     @property
     def troubles(self) -> Sequence[str]:
-        """The error that broke the connection, if any; no other delay is reported."""
+        """The reasons why delivery is held up.
+
+        This sink reports only the error that broke its connection, if there is one.
+        """
         return [] if self._broken is None else [str(self._broken)]
 
     async def check(self, constant_topics: Sequence[str]) -> list[CheckResult]:
@@ -236,10 +239,11 @@ class StreamSink(BrokerSink):
             raise
 
     async def _open_stream(self) -> None:
-        """Declare the unnamed publisher, and check whether the stream has lost events.
+        """Check that the stream still exists and has not lost confirmed events.
 
-        Declaring the publisher fails if the stream no longer exists. A loss is reported
-        if the stream lacks events that the broker confirmed on an earlier connection.
+        Existence is tested by declaring a publisher, which fails if the stream is gone.
+        A loss is reported if RabbitMQ has forgotten the last message that it confirmed
+        on an earlier connection.
         """
         name, number = self._broker.losses.last_confirm or ("", 0)
         try:
@@ -263,11 +267,14 @@ class StreamSink(BrokerSink):
         await self._store_losses()
 
     async def _number(self, event: Event, *, is_late: bool) -> tuple[int, int]:
-        """Return an event's publisher and publishing id.
+        """Choose the publisher id and the sequence number to send an event with.
 
-        Events that are sent out of order, such as parked ones, and events without a
-        position cannot be deduplicated by id. They use a publisher with an empty name,
-        for which the broker does not deduplicate.
+        RabbitMQ discards a message as a duplicate unless its number exceeds the
+        publisher's previous number. So the number is normally derived from the event's
+        ``cdc.position`` header.
+
+        Some events lack that header, or are sent out of order (``is_late``). Such
+        events go through an unnamed publisher, which RabbitMQ does not deduplicate.
         """
         found = None
         if self.is_leader and not is_late:
@@ -278,11 +285,13 @@ class StreamSink(BrokerSink):
         return await self._publisher(found.part), found.number
 
     async def _publisher(self, part: str) -> int:
-        """Return the id of the publisher for ``part``, declaring it on first use.
+        """Return the id of a RabbitMQ stream publisher, declaring it on first use.
 
-        ``part`` is the high-order part of an event's position, which does not fit in a
-        64-bit publishing id, so each value gets its own publisher. An empty ``part``
-        selects the unnamed publisher, which the broker does not deduplicate.
+        RabbitMQ deduplicates by publisher name and a 64-bit sequence number. An event's
+        ``cdc.position`` needs more than 64 bits, so the position is split. The leading
+        portion, ``part``, selects the publisher, and the rest is the sequence number.
+
+        An empty ``part`` selects the unnamed publisher, which is not deduplicated.
         """
         if part not in self._publishers:
             number, name = len(self._publishers), ""
@@ -368,7 +377,7 @@ class StreamSink(BrokerSink):
         self._connection.write(b"".join(frames))
 
     def _take(self, command: int, content: bytes) -> None:
-        """Handle an unsolicited frame."""
+        """Handle a confirm, publish error or metadata update from RabbitMQ."""
         where = f"stream {self._stream} on RabbitMQ at {self._broker.where}"
         if command == Command.CONFIRM:
             publisher, numbers = confirmed(content)
@@ -396,7 +405,10 @@ class StreamSink(BrokerSink):
         self._connection.abort(error)
 
     def _fail(self, error: CdcError) -> None:
-        """Fail every pending delivery with this connection's first error."""
+        """Mark the connection as broken, and fail every unconfirmed delivery.
+
+        If the connection was already broken, the original error is used, not ``error``.
+        """
         if self._broken is None:
             self._broken = error
         for delivery, _, _ in self._sent.values():

@@ -35,7 +35,14 @@ SELECT step.txid::text::int8, count(*), max(seq), {oid}::int8
 
 
 class Table(Protocol):
-    """An outbox table: its oid, its name in a FROM clause, and a select list."""
+    """The details of an outbox table that are needed to build a polling query.
+
+    Attributes:
+        oid: the table's oid.
+        polled: the SQL that names the table in the FROM clause.
+        selected: the SQL list of the columns to select.
+
+    """
 
     @property
     def oid(self) -> int: ...
@@ -73,20 +80,21 @@ async def list_transactions(
     *,
     write: sql.Composable | None = None,
 ) -> AsyncIterator[list[Part]]:
-    """Yield summaries, by transaction, of the rows committed between two snapshots.
+    """Yield the transactions that committed outbox rows between two snapshots.
 
-    Each list comes from one query of about ``step_rows`` rows. ``write`` is an optional
-    statement that runs as part of each query, and can read its rows from the CTE
-    ``step``.
+    The rows are read in batches of about ``step_rows``. Each yielded list describes one
+    batch, and gives the row count of each transaction in that batch.
+
+    ``write`` is an optional data-modifying SQL statement to run on every batch. The
+    statement finds the batch's rows in a CTE named ``step``.
     """
     also = sql.SQL(", written AS ({})").format(write) if write else sql.SQL("")
     steps = Steps(step_rows or STEP_ROWS)
 
     async def step(table: Table, condition: sql.Composable) -> tuple[list[Part], bool]:
-        """Read one batch of the rows that match ``condition``.
+        """Count the rows that match ``condition``, up to the row limit of one query.
 
-        Returns a summary for each transaction in the batch, and whether more rows may
-        match.
+        Returns the counts by transaction, and True if the query reached the limit.
         """
         read = partial(_read, connection, table, condition, also)
         parts, size = await steps.run(connection, read)
@@ -132,11 +140,13 @@ async def _read(
 
 
 def _ended_between(prev: Visibility, now: Visibility) -> list[Sequence[int]]:
-    """Return the ids of the transactions that ended between two snapshots, in groups.
+    """Return the ids of the transactions that ended between two snapshots.
 
-    The first group lists those that were running in ``prev``; the others are ranges of
-    newer ids. The ranges omit open transactions, which may have millions of invisible
-    rows.
+    The first item is a list of the ended transactions that were running in ``prev``.
+    Each further item is a range of newer ids.
+
+    The ranges skip transactions that are still open, so that a query need not scan
+    their invisible rows, which may number millions.
     """
     still_open = set(now.running)
     ends = sorted(txid for txid in still_open if txid >= prev.xmax)

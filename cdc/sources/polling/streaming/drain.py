@@ -33,7 +33,10 @@ class _PollDrain(Draining, PollSession):
 
 
 async def drain(lease: PollLease, sink: Sink) -> tuple[Position, Poll]:
-    """Publish every committed event; return the position and the last poll."""
+    """Poll the outbox one last time, and publish every event committed so far.
+
+    Returns the relay's resulting checkpoint, and the description of the last poll.
+    """
     state = lease.state
     position, newest = await lease.next_position()
     last = (

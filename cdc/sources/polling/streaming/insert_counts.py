@@ -27,13 +27,15 @@ a reset of the counters has hidden.
 
 
 def committed_inserts(before: WriteCounters, after: WriteCounters) -> int:
-    """Return a lower bound of the inserts that committed between two readings.
+    """Return the minimum number of inserts committed between two statistics readings.
 
-    The readings are of Postgres's table statistics, whose insert count includes
-    rollbacks. ``WriteCounters.committed`` (Postgres's ``n_mod_since_analyze``) excludes
-    rollbacks, but also counts updates and deletes. So all attempted updates and deletes
-    are subtracted from it, even those that rolled back. This can only make the result
-    too low, and so can ANALYZE, which resets that counter.
+    Postgres's insert counter includes rolled-back rows, so it may be too high. The
+    estimate starts instead from ``n_mod_since_analyze``, which counts committed
+    inserts, updates and deletes. Subtracting the updates and deletes leaves the
+    inserts.
+
+    The result may be too low if updates or deletes were rolled back, or if ANALYZE has
+    reset ``n_mod_since_analyze``.
     """
     updated, deleted = after.updated - before.updated, after.deleted - before.deleted
     if after.scope != before.scope or min(updated, deleted) < 0:
@@ -52,11 +54,12 @@ def tallied(
     number of newly lost rows.
 
     Args:
-        tally: the running totals from the previous call.
+        tally: the running totals of polled and inserted rows, from the previous call.
         counters: the table statistics. They must have been read before the latest poll,
             or rows that still await polling could look lost.
         polled: how many rows were polled since the previous call.
-        number: the sequence number that the next polled event will get.
+        number: the number of the next event. The relay numbers events consecutively as
+            it polls them. This value is only saved in the totals.
         now_ms: the current time.
 
     """
@@ -70,12 +73,13 @@ def tallied(
 
 
 def with_copies(tally: Tally, copies: int) -> Tally:
-    """Return ``tally`` with the rows that have a copied ``txid`` counted as polled.
+    """Return ``tally`` adjusted so that copied outbox rows are not reported as lost.
 
-    A row has a copied ``txid`` if it was inserted with an earlier transaction's id, as
-    by ``INSERT ... SELECT *``. The server counts its insert but no poll selects it, so
-    it would look lost. ``copies`` is how many the outbox has now. Only the increase
-    since the last call is added, so that no row counts twice.
+    A row that is copied with ``INSERT ... SELECT *`` keeps the original's old ``txid``,
+    so no poll selects it. Postgres still counts the insert, which makes the row look
+    lost. To compensate, each new copy is counted as a polled row.
+
+    ``copies`` is the total number of copied rows that are now in the outbox.
     """
     return tally._replace(
         credit=tally.credit + max(0, copies - tally.copies), copies=copies

@@ -59,13 +59,14 @@ Kind = TypeVar("Kind", bound="SlotState")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SlotState:
-    """A relay's stored position, and the current state of its server.
+    """Holds what is needed to check that a relay can stream from its slot.
 
     Attributes:
-        connection: an ordinary connection.
+        connection: a connection for SQL queries.
         replication: a replication connection that is not streaming yet.
-        sample: the server's current snapshot and WAL position; None on a standby. It
-            must be taken before the publication is read.
+        stored: the relay's saved checkpoint, if there is one.
+        sample: the server's MVCC snapshot and WAL position; None on a standby. Both
+            must be read before the publication's definition is read.
         refusal: the error to raise if the configured relay name or slot belongs to
             another relay; otherwise None.
 
@@ -105,10 +106,11 @@ class SlotState:
         return position and on_own_timeline(position, self.server)
 
     def first_position(self) -> Position:
-        """Return the position for a first start, which begins at the slot's LSN.
+        """Return the checkpoint for a relay's first start, at the slot's LSN.
 
-        If `cdc adopt` has taken the slot over from another relay, the position keeps
-        that relay's epoch (the counter that precedes the LSN in event positions).
+        Every ``cdc.position`` header begins with a counter called the epoch. If
+        `cdc adopt` took the slot over from another relay, this relay continues with the
+        other relay's epoch.
         """
         source = self.config.source
         first = first_position(
@@ -139,10 +141,13 @@ class SlotState:
         *,
         is_slot_new: bool = False,
     ) -> Position:
-        """Add newly configured outbox tables to ``position``, and return the result.
+        """Return the checkpoint ``position``, extended to newly configured tables.
 
-        The slot does not stream the rows that such a table already contains, so those
-        rows are recorded as unpublished. See the function :func:`cover`.
+        The slot does not stream the rows that a new table already contains. The
+        checkpoint marks those rows as unpublished, so that pruning keeps them.
+
+        ``tables`` maps the outbox tables to their oids. ``is_slot_new`` skips the check
+        for open transactions, because a new slot is certain to capture their rows.
         """
         column = self.config.source.time_column
         return await cover(
@@ -150,11 +155,16 @@ class SlotState:
         )
 
     async def left_out(self, tables: Mapping[TableName, int]) -> str:
-        """Describe the rows that a first start may miss; empty if there are none.
+        """Explain why the slot may omit rows when the relay starts for the first time.
 
-        A slot sends a row only if its table was in the publication when the row was
-        written. Unless `cdc init` created both the slot and the publication, nothing
-        has monitored the publication since the slot was created.
+        Between the slot's creation and the first start, any of these may have happened:
+
+        - Another program read or advanced the slot.
+        - An outbox table was renamed.
+        - The publication changed. A slot sends a row only if the row's table was in the
+          publication when the row was written.
+
+        Returns an empty string if there is no sign that rows are missing.
         """
         first, slot = self.first_position(), self.config.source.slot
         if self._prepared(first) is not first:
@@ -184,11 +194,13 @@ class SlotState:
         )
 
     def _prepared(self, first: Position) -> Position:
-        """Add the table information that :func:`prepare` stored to a first position.
+        """Return the initial checkpoint ``first``, noting which tables had older rows.
 
-        When the slot was created, :func:`prepare` recorded which outbox tables already
-        had rows. Returns ``first`` unchanged if nothing was recorded, or if the server,
-        the slot or the publication has changed since.
+        A slot does not stream rows that predate it. When the slot was created,
+        :func:`prepare` saved which outbox tables had such rows.
+
+        Returns ``first`` unchanged if nothing was saved, or if the server, the slot or
+        the publication has changed since.
         """
         if self.stored is None:
             return first
@@ -319,11 +331,13 @@ async def read_state(
 async def _published(
     positions: PositionStore, known: Position, server: ServerState
 ) -> Lsn | None:
-    """After a failover, return the commit LSN of the newest event in the sink.
+    """After a Postgres failover, return the commit LSN of the newest published event.
 
-    A relay that died with the primary may have published beyond its stored position.
-    Returns None if there was no failover, or the sink has no event with a comparable
-    LSN.
+    The sink is asked, because a relay that died with the primary may have published
+    events beyond its checkpoint, ``known``.
+
+    Returns None if there was no failover, or if the sink reports no event. Also returns
+    None if the event's LSN belongs to a different WAL history than the checkpoint.
     """
     if known.identity.timeline not in server.switches:
         return None
