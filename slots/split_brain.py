@@ -27,9 +27,10 @@ class Host(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Primary:
-    """The identity of a server that accepts writes, valid until it restarts.
+    """A running Postgres server that accepts writes.
 
-    Equality ignores ``host``, because several addresses may lead to one server.
+    Two instances are equal if their system id, timeline and start time match. ``host``
+    is not compared, because several addresses may lead to one server.
     """
 
     host: Host = field(compare=False)
@@ -85,9 +86,10 @@ def listed_hosts(options: Mapping[str, Any]) -> tuple[Host, ...]:
 
 
 def superseded(primaries: Sequence[Primary]) -> dict[Primary, SplitBrain]:
-    """Find the primaries that are on an older timeline than another of their cluster.
+    """Find old primaries that still accept writes after a standby was promoted.
 
-    Each maps to a SplitBrain that pairs it with the cluster's newest primary.
+    A primary is old if another primary with the same system id has a higher timeline.
+    The result maps each old primary to a description of the conflict.
     """
     by_age = sorted(primaries, key=lambda primary: primary.timeline)
     newest = {primary.system_id: primary for primary in by_age}

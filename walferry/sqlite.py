@@ -105,7 +105,10 @@ def upsert_delayed(row: OutboxRow, table: str, schedule: Schedule) -> Steps[UUID
 
 
 def read_delayed(table: str) -> Steps[Rows]:
-    """Return the delayed events with their names and times, the earliest first."""
+    """Return the events scheduled for later, in the order in which they are due.
+
+    Each row ends with the name under which the event was scheduled, and its due time.
+    """
     return (
         yield Query(
             f"SELECT {_COLUMNS}, due_name, CAST(due_at AS text)"
@@ -135,7 +138,7 @@ def move_delayed(table: str, outbox: str, name: str) -> Steps[None]:
 
 
 def take(table: str, consumer: str, ids: Iterable[str]) -> Steps[set[str]]:
-    """Store event ids and return the new ones."""
+    """Record event ids in a consumer's inbox table; return those not seen before."""
     yield from create(inbox_statement(table))
     statement = (
         f"INSERT OR IGNORE INTO {without_schema(table)} (consumer, event_id)"

@@ -149,7 +149,7 @@ def _exact_headers(text: str) -> list[tuple[str, bytes]]:
 
 
 def _folded(name: str) -> str:
-    """Return a header's name as a WSGI server may report it."""
+    """Normalize a header name, since WSGI loses case and confuses ``_`` with ``-``."""
     return name.lower().replace("_", "-")
 
 

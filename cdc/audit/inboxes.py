@@ -68,10 +68,11 @@ class ConsumerState:
 async def consumer_states(
     connection: Connection, event_id: str, places: Sequence[tuple[str, int, int]]
 ) -> list[ConsumerState]:
-    """Return what each consumer with an inbox in this database did with an event.
+    """Report whether each consumer that uses this database has processed an event.
 
-    The event is looked up by its id, and by ``places``: the topic, partition and offset
-    of each of its records.
+    Consumers record their progress in the ``walferry_inbox`` tables, by event id or by
+    offset. ``places`` gives the topic, partition and offset of each copy of the event
+    in the broker.
     """
     schemas = await connection.rows(_SCHEMAS)
     if not schemas:

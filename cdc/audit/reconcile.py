@@ -102,7 +102,11 @@ class Reconciliation:
     async def run(
         self, reader: RecordReader, outcomes: Outcomes, bounds: Bounds
     ) -> None:
-        """Audit the rows inside the bounds."""
+        """Compare the outbox rows with the sink's records, and fill in the report.
+
+        ``reader`` reads the sink, and ``bounds`` selects the rows to audit.
+        ``outcomes`` tells whether the relay has published, parked or skipped each row.
+        """
         ledger = self._ledger
         if outcomes.position:
             self._own_since = transaction_of(*outcomes.position.history_start)
@@ -150,7 +154,11 @@ class Reconciliation:
         self._topics = dict(enumerate(self._ledger.topics))
 
     def _starts(self, outcomes: Outcomes, bounds: Bounds) -> dict[str, int]:
-        """Return the timestamp from which each topic has to be read."""
+        """Return the timestamp at which the audit starts reading each topic.
+
+        The start is somewhat before the topic's oldest audited row, in Unix
+        milliseconds. A value of 0 means that the whole topic is read.
+        """
         oldest, began_ms, margin_ms = self._ledger.oldest_ms, 0, _READ_MARGIN_MS
         if not self._trusts_timestamps:
             return dict.fromkeys(oldest, 0)

@@ -76,20 +76,22 @@ SELECT x::text::int8 FROM pg_catalog.pg_snapshot_xip(pg_catalog.pg_current_snaps
 
 
 class TableRow(NamedTuple):
-    """One outbox row, with what the audit needs to judge it.
+    """An outbox row whose event the audit will look for in the sink.
 
     Attributes:
         event: the event built from the row; None if building it failed.
         xid: the 64-bit id of the transaction that last wrote the row.
-        time_ms: a lower bound on that transaction's commit time; None if unknown.
-        if_absent: the verdict to report if the sink has no record of the row.
-        may_be_updated: whether ``xid`` may belong to an UPDATE of a row whose insertion
-            time is unknown.
-        is_unpolled: the polling source has moved past the row without selecting it.
-        insert_xid: the 32-bit xid used to order the row among rows with the same key.
-            It is None if an UPDATE may have erased the inserting transaction's xid.
-        dating: a ``Dating`` value, which says whether ``time_ms`` refers to the row's
-            INSERT or possibly to a later write.
+        time_ms: the earliest time at which that transaction can have committed; None if
+            unknown.
+        if_absent: what the audit reports if the sink lacks the event, such as "missing"
+            or "pending".
+        may_be_updated: whether the row may be older than ``xid`` suggests, because it
+            may have been updated and its insertion time is unknown.
+        is_unpolled: whether polling has missed the row.
+        insert_xid: the 32-bit xid by which rows with the same key are sorted. It is
+            None if an UPDATE may have overwritten the xid of the INSERT.
+        dating: a ``Dating`` value, which says whether ``time_ms`` is the time of the
+            row's INSERT or may be the time of a later write.
 
     """
 
@@ -214,18 +216,16 @@ class RowReader:
     def _times(
         self, table: OutboxTable, backfills: Collection[str]
     ) -> tuple[sql.Composable, sql.Composable]:
-        """Return two SQL expressions that tell when a row was written.
+        """Return two SQL expressions that tell the audit when a row was written.
 
-        The first expression gives the earliest time known for the row, in Unix
-        milliseconds, or NULL.
+        The first expression gives the earliest time at which the row is known to have
+        been written, in Unix milliseconds, or NULL.
 
-        The second expression is true if the time of the row's INSERT is known. That
-        time comes from the table's time column, or from the commit of the transaction
-        in the ``txid`` column. ``xmin`` cannot provide it, because an UPDATE changes
-        ``xmin``.
+        The second expression is true if the time of the row's INSERT is known. If only
+        the commit time of ``xmin`` is known, the time may be that of a later UPDATE.
 
-        ``backfills`` are the default values that existing rows got when the time column
-        was added. These values are treated as NULL.
+        ``backfills`` lists times to ignore. These are the default values that existing
+        rows received when the time column was added.
         """
         times: list[sql.Composable] = [sql.SQL("'infinity'::timestamptz")]
         tracks_commits = self._selection.tracks_commits
@@ -252,10 +252,11 @@ class RowReader:
 
 
 def _inherited_below(position: Position | None) -> int:
-    """Return the xid below which the slot's previous consumer published the rows.
+    """Return the xid below which rows predate the relay's takeover of the slot.
 
-    Returns 0 unless the relay took the slot over from another publisher, such as
-    Debezium, on this Postgres cluster.
+    A relay can take over the slot of another tool, such as Debezium. The audit does not
+    report rows from before the takeover as missing. Returns 0 if no takeover happened
+    on this Postgres cluster.
     """
     if position is None or (takeover := position.coverage.slot_takeover) is None:
         return 0
@@ -266,11 +267,13 @@ def _inherited_below(position: Position | None) -> int:
 def _gap_conditions(
     table: OutboxTable, gaps: Mapping[int, tuple[Gap, ...]], position: Position | None
 ) -> tuple[sql.Composable, sql.Composable]:
-    """Return two SQL conditions that match rows which the relay may have missed.
+    """Return two SQL conditions that test whether the relay may have missed a row.
 
-    ``gaps`` holds the xid ranges of those rows. The first condition also uses creation
-    times, so it still matches a row after an UPDATE has changed its ``xmin``. The
-    second condition compares transaction ids only.
+    ``gaps`` maps table oids to the xid ranges that the relay may not have published.
+
+    An UPDATE changes a row's ``xmin``, and so can move the row out of such a range. The
+    first condition catches these rows by checking their creation times too. The second
+    condition checks only xids.
     """
     if position is None:
         return sql.SQL("false"), sql.SQL("false")
@@ -286,15 +289,16 @@ def _gap_conditions(
 
 
 def _dated(gap: Gap, table: OutboxTable, position: Position) -> Gap:
-    """Return ``gap`` with an estimated end time, if it has no usable end time.
+    """Return ``gap``, adding an estimate of when it ended if that time is unknown.
 
-    A gap is a range of transactions that the relay may have missed. Its end time is
-    normally the creation time of its newest row. A gap that is still open is returned
-    unchanged.
+    A gap is a range of xids that the relay may not have published. The audit does not
+    report a row as lost if the row may have been inserted during a gap.
 
-    Without an end time, any row with a later ``xmin`` might have been inserted in the
-    gap and updated since. Pruning must keep all such rows. The audit uses an estimate
-    instead, because otherwise it could never report a later row as lost.
+    An UPDATE gives a row a new xid, so only the row's creation time can prove that the
+    row was inserted after the gap. Without an end time to compare with, the audit could
+    never report a later row as lost. Pruning must not rely on this estimate.
+
+    A gap that has not ended is returned unchanged.
     """
     samples, latest, column = position.coverage.samples, gap.latest, table.time_column
     if latest in (UNCHANGED, COPIED):

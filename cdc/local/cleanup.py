@@ -23,7 +23,10 @@ _EXIT_TIMEOUT_S = 15.0
 
 
 class _Watchdog:
-    """A handle to the watchdog process, which is started on first use."""
+    """Controls the helper process that cleans up servers and folders after we exit.
+
+    The helper process is started on first use.
+    """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -43,7 +46,10 @@ class _Watchdog:
                 return
 
     def clear(self) -> None:
-        """Make the watchdog clean up whatever is left, and wait for it."""
+        """Have the watchdog stop our servers and remove our folders now.
+
+        Waits until the watchdog process has exited.
+        """
         with self._lock:
             program, self._process = self._process, None
         if program is not None and program.stdin is not None:

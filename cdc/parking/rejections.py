@@ -14,13 +14,12 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True)
 class Rejections:
-    """The events that the sink rejected, and the size limits learned from its errors.
+    """Remembers the events that the sink rejected, to avoid sending them again.
 
     Attributes:
-        reasons: why each event was rejected. The key is the event's ``cdc.position``,
-            or ``id:...`` for an event without a position.
-        limits: for each topic, the payload size in bytes at which events are known to
-            be too large.
+        reasons: maps each rejected event to the sink's error message. An event is
+            identified by its ``cdc.position`` header, or else by ``id:...``.
+        limits: maps a topic to a payload size, in bytes, that is known to be too large.
 
     """
 

@@ -42,14 +42,16 @@ class _Chunk:
 class PendingChunks:
     """Queues the rows that a recovery has read, for the publishing loop to send.
 
-    Rows are added in chunks, and the loop reads them through the ``Source`` interface.
-    A chunk stays in memory until it and all earlier chunks are acknowledged.
+    The recovery adds rows in chunks. The queue implements ``Source``, so the loop reads
+    it just as it would read a slot. A chunk stays in memory until the sink has
+    acknowledged that chunk and all earlier chunks.
 
     Attributes:
-        window: the batches in flight on the current connection.
+        window: the batches that were sent over the current sink connection and await
+            acknowledgement.
         changed: an ``asyncio.Event`` that is set at each acknowledgement.
-        waiting_since: the monotonic time of the sink's last progress. Adding a chunk to
-            an empty queue also resets this time.
+        waiting_since: the monotonic time since which the queue has been waiting for the
+            sink to make progress.
         has_delivered: whether the sink has acknowledged anything.
 
     """
@@ -69,15 +71,15 @@ class PendingChunks:
 
     @property
     def is_full(self) -> bool:
-        """Whether the oldest chunk must be delivered before another is read."""
+        """Whether the queue has reached its limit, so that reading rows must pause."""
         size_bytes = sum(chunk.batch.size_bytes for chunk in self._chunks)
         return len(self._chunks) >= _MAX_CHUNKS or size_bytes >= self._window_bytes
 
     def add(self, rows: list[Candidate], events: list[Event]) -> None:
-        """Queue a chunk of rows.
+        """Queue ``events`` for sending, and keep ``rows`` until that send succeeds.
 
-        Only ``events`` are sent to the sink. Some of the ``rows`` may have no event in
-        that list.
+        ``rows`` is the chunk of outbox rows that the events came from. It may include
+        rows for which nothing is sent, as in a dry run.
         """
         if not self._chunks:
             self.waiting_since = time.monotonic()
@@ -94,7 +96,10 @@ class PendingChunks:
             yield self._chunks.popleft().rows
 
     def events(self) -> list[Event]:
-        """Return the events that may be undelivered, except for rejected ones."""
+        """Return the queued events that may need resending after a sink failure.
+
+        Events that the sink has rejected are left out.
+        """
         events = []
         for chunk in self._chunks:
             rejected = {id(row.event) for row in chunk.rows if row.reason}
@@ -104,10 +109,10 @@ class PendingChunks:
         return events
 
     def rewind(self, missing: Iterable[Event]) -> None:
-        """Queue the ``missing`` events again, after the sink has reconnected.
+        """Queue the undelivered events again, after the sink has reconnected.
 
-        ``missing`` must be a subset of the events that :meth:`events` has returned. All
-        other events are removed from their chunks, and are not sent again.
+        The caller picks ``missing`` from the result of :meth:`events`. Only these
+        events are resent. All other events are dropped from the queue.
         """
         wanted = set(map(id, missing))
         self.window, self._unsent = Window(self._window_bytes), asyncio.Queue()
@@ -128,7 +133,7 @@ class PendingChunks:
     def on_acknowledged(
         self, _end: Lsn, _last: LastTransaction | None, sent: SentBatch | None
     ) -> None:
-        """Note that a batch, or a part of it, is durable."""
+        """Note that the sink has acknowledged all or part of the batch ``sent``."""
         if sent is not None:
             self._newest_acknowledged = max(self._newest_acknowledged, sent.number)
             self.waiting_since, self.has_delivered = time.monotonic(), True
@@ -140,7 +145,7 @@ class PendingChunks:
         return await self._unsent.get()
 
     def interrupt(self) -> None:
-        """Do nothing: a chunk does not wait for more events."""
+        """Do nothing, because :meth:`next_batch` never holds back queued events."""
 
     def acknowledge(self, position: Lsn) -> None:
         """Do nothing: a table has no position to confirm."""

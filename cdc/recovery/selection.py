@@ -39,9 +39,13 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class SelectedRows:
-    """The outbox rows that a recovery reads: those in ``snapshot`` within ``bounds``.
+    """The outbox rows that a recovery reads in order to publish them.
 
-    ``survey`` has statistics about them, such as their count and oldest timestamp.
+    Attributes:
+        snapshot: the Postgres snapshot in which the rows are read.
+        bounds: the filter that selects the rows, such as a time range.
+        survey: statistics about the rows, such as their count and oldest timestamp.
+
     """
 
     config: RelayConfig
@@ -51,10 +55,10 @@ class SelectedRows:
     run_id: str
 
     def pieces(self) -> AsyncGenerator[Piece, None]:
-        """Read the selected rows, and yield their events in lists.
+        """Read the selected rows, and yield their events in chunks.
 
-        Each list holds events from a single table. If a row cannot be converted to an
-        event, a placeholder takes its place in the list.
+        Each chunk comes from a single table, and has one item per row. The item is a
+        placeholder if the row cannot be converted to an event.
         """
         return self._read(self.snapshot, self.bounds, self.survey)
 
@@ -66,11 +70,15 @@ class SelectedRows:
         skipped: Collection[Entry],
         on_read: Callable[[int], None],
     ) -> PublishedIds:
-        """Return a lookup that tells whether the sink already has a row's event.
+        """Return an object that tells whether the sink already has a row's event.
 
-        The lookup keeps its working data in ``known``, a temporary set on disk.
-        ``skipped`` lists the events that were skipped earlier, and that this recovery
-        tries to publish again.
+        Args:
+            reader: reads the published events back from the sink.
+            known: temporary storage on disk for the returned object.
+            stream: the relay's stored position, and where streaming will resume.
+            skipped: events that the relay gave up on, and that this recovery retries.
+            on_read: a progress callback, which gets the number of records just read.
+
         """
         # An UPDATE or a table rewrite makes old rows look recent.
         latest_ms = self.snapshot.at_ms if stream.since_ms is None else stream.since_ms
@@ -90,19 +98,21 @@ class SelectedRows:
     async def parked_events(
         self, log: ParkedLog, stream: StreamState
     ) -> tuple[set[Entry], set[Entry]]:
-        """Find the parked events whose place among the selected rows is unknown.
+        """Find the parked events that need special care to keep each key in order.
 
-        A parked event normally blocks only the later rows with the same key. That
-        requires knowing which rows are later. Returns two sets of parked events.
+        A parked event was set aside undelivered, and later events with its key must
+        wait behind it. Returns two sets, ``(blocking, unread)``.
 
-        An event in the first set blocks every selected row with the same key. A key's
-        oldest parked event is in this set if the event's own row is not selected. If
-        the order of the rows is only approximate, the set also has every parked event
-        before the relay's stored position.
+        ``blocking`` has the events for which the recovery cannot tell which rows are
+        later. All selected rows with the same key must therefore wait. The set has:
 
-        The second set has the parked events whose rows are not selected, for example
-        because the rows were deleted. An event before the stored position is included
-        only if it is the oldest parked event of its key.
+        - The oldest parked event of a key, if the event's row is not selected.
+        - All parked events before the relay's stored position, if the rows cannot be
+          sorted reliably.
+
+        ``unread`` has parked events whose rows the recovery will not read, such as
+        deleted rows. Only two kinds of event are considered: the oldest parked event of
+        each key, and events that the relay's stored position has not passed.
         """
         heads, outcomes = log.events, Outcomes(stream.position, log)
         parked = [entry for entry in outcomes.entries if entry.position in heads]

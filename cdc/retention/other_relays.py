@@ -72,12 +72,12 @@ _PUBLICATIONS: Final = "SELECT pubname::text FROM pg_catalog.pg_publication"
 
 
 class OtherRelay(NamedTuple):
-    """Another relay that reads a table.
+    """Another relay on the same outbox table, whose unpublished rows must be kept.
 
     Attributes:
-        description: how warnings refer to that relay.
-        horizon: an xid; that relay has published the rows of all older transactions.
-        remedy: how to allow pruning of the rows that are kept for that relay.
+        description: how warnings refer to the other relay.
+        horizon: the xid below which the other relay has published all rows.
+        remedy: what the operator can do if the other relay holds up pruning.
 
     """
 

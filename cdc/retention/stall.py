@@ -37,11 +37,11 @@ class Stall:
         return 0.0 if self.since_s is None else now_s - self.since_s
 
     def is_alarming(self, after_s: float, now_s: float) -> bool:
-        """Return whether pruning has been stalled for at least ``after_s`` seconds.
+        """Return whether pruning has been stalled long enough to warn the operator.
 
-        If pruning is only waiting for this relay's position to advance, the stall must
-        also have lasted 30 minutes. Any long transaction causes such a stall, which
-        ends without intervention.
+        The threshold is normally ``after_s`` seconds. It is at least 30 minutes if
+        pruning only waits for this relay to mark rows as published. Any long
+        transaction causes such a wait, which ends without intervention.
         """
         return self.lasted_s(now_s) >= max(after_s, self._grace_s)
 
@@ -52,10 +52,12 @@ class Stall:
             self.since_s = now_s
 
     def finished(self, done: TablePruned, now_s: float) -> None:
-        """Record a completed pruning round, and decide whether pruning is stalled.
+        """Take note of a completed pruning round, and decide if pruning is stalled.
 
-        It is stalled if nothing was deleted, and old rows either await acknowledgement
-        or keep piling up.
+        A round that deleted nothing counts as a stall in two cases:
+
+        - Rows are old enough to delete, but are not yet known to be delivered.
+        - The number of old rows that must be kept has grown over several rounds.
         """
         before, self._kept = self._kept, done.kept
         has_deleted = bool(done.deleted or done.dropped)

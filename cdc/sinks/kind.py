@@ -26,13 +26,15 @@ class OutboxNaming(NamedTuple):
 
 
 class Location(NamedTuple):
-    """Where a sink is, without credentials.
+    """Where a sink publishes, described without credentials.
+
+    Comparing locations reveals whether two relays with the same name publish to
+    different places.
 
     Attributes:
-        address: how the sink is reached. Two relays may reach the same sink at
-            different addresses.
-        target: the place within the sink, such as an exchange. Relays that share a sink
-            always have the same target.
+        address: how the relay reaches the broker, such as a host and port. One broker
+            may have several addresses.
+        target: the place within the broker, such as a RabbitMQ exchange.
 
     """
 
@@ -42,27 +44,28 @@ class Location(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SinkKind(Generic[GroupT]):
-    """What the relay knows about a built-in sink before it creates one.
+    """Describes one type of built-in sink, such as Kafka, and how it is configured.
 
-    Every command imports the ``kind`` module of every sink, so those modules must not
-    import a broker's client library, which may not be installed.
+    Each sink defines a SinkKind in its ``kind`` module. Every command imports all of
+    these modules. They must therefore not import a broker's client library, which may
+    not be installed.
 
     Attributes:
-        group: the name of the sink's settings group; ``kafka`` gives
-            ``CDC_KAFKA__...``.
-        settings: the model of that group.
-        naming: a function that returns the rules for naming a row's destination.
-        location: a function that returns where the configured sink is. Its result must
-            stay the same across releases, because relays compare their locations.
-        topic_setting: the setting that holds the destination's template.
-        check_topic: raises ValueError for a ``CDC_OUTBOX__TOPIC`` that can never give
-            a legal name.
-        address_setting: the setting that locates the broker, if it is not a secret.
+        group: the prefix of the sink's settings: ``kafka`` for ``CDC_KAFKA__...``.
+        settings: the pydantic model of the sink's settings.
+        naming: a function that returns the rules for building a row's topic name.
+        location: a function that returns where the configured sink publishes. Relays
+            compare these locations, so the result must stay the same across releases.
+        topic_setting: the environment variable that holds the topic name template.
+        check_topic: a function that raises ValueError if the template in
+            ``CDC_OUTBOX__TOPIC`` can never produce a legal name.
+        address_setting: the environment variable with the broker's address. Leave this
+            field empty if the address may contain a secret.
         table_defaults: settings that ``cdc init --table`` proposes for any table.
-        topic_without_type: the topic template that ``cdc init --table`` proposes if the
-            default template needs a type column and the table lacks that column.
-        needs_unique_ids: whether the sink's receivers deduplicate by the event id
-            alone.
+        topic_without_type: a fallback topic template. ``cdc init --table`` proposes it
+            if the table lacks the type column that the default template uses.
+        needs_unique_ids: whether receivers treat any two events with the same id as
+            duplicates.
         sentences: the console message template for each of the sink's log events.
 
     """

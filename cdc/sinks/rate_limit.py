@@ -62,10 +62,11 @@ class Pace:
     def delivered(self, *, was_just_refused: bool) -> None:
         """Adjust the interval between requests after a successful delivery.
 
-        Normally the interval shrinks. ``was_just_refused`` means that the destination
-        was too busy for the same event a moment ago, which suggests a rate limiter. In
-        that case the interval grows if several requests were refused since the last
-        success. More refusals make it grow more.
+        Normally the interval shrinks, so that sending speeds up.
+
+        Pass ``was_just_refused`` if the destination refused this same event a moment
+        ago, which suggests a rate limiter. The interval then grows if at least two
+        requests were refused since the previous delivery.
         """
         if was_just_refused:
             excess = self._refusals - _REFUSALS_PER_DELIVERY
@@ -77,14 +78,13 @@ class Pace:
     def backoff_after(self, previous_s: float, keys: int) -> float:
         """Return how long to wait before resending an event to a busy destination.
 
-        ``previous_s`` is the event's last backoff, or 0. ``keys`` is the number of keys
-        with queued events in the topic.
+        ``previous_s`` is the event's previous wait, or 0. The wait normally doubles
+        each time. It grows more slowly if the destination seems to have a rate limiter,
+        so that an unlucky event does not fall far behind the others.
 
-        The backoff normally doubles. If the destination seems to have a rate limiter,
-        the backoff grows more slowly, so that no key falls far behind the others.
-
-        The maximum backoff is lower when there are few keys. A few keys cause little
-        load, and the destination would be idle if all of them were waiting.
+        ``keys`` is the number of distinct keys among the topic's queued events. Each
+        key backs off separately. With few keys, long waits would leave the destination
+        idle, so the maximum wait is shorter.
         """
         factor = _LIMITED_BACKOFF_FACTOR if self._is_limited and self.interval_s else 2
         # Even if jitter halves it, each key gets a turn at the slowest pace.

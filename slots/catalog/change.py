@@ -65,13 +65,15 @@ async def create_slot(  # noqa: PLR0913 - mirrors the server function's argument
 ) -> Lsn:
     """Create a slot and return its starting LSN.
 
-    Creating a logical slot waits for every open write transaction in the cluster, and
-    the slot already retains WAL during that wait.
+    Creating a logical slot waits for every open write transaction in the cluster. The
+    slot already retains WAL during that wait. After ``timeout_s`` seconds, the call
+    raises SlotNotReady and leaves no slot behind. A timeout of 0 means no limit.
 
-    ``plugin=None`` creates a physical slot that reserves WAL immediately. A failover
-    slot is synchronized to standbys; with ``failover=None``, :func:`failover_flag`
-    decides for a logical slot that is neither temporary nor two-phase. ``timeout_s=0``
-    waits indefinitely. On timeout, raises SlotNotReady and leaves no slot behind.
+    ``plugin=None`` creates a physical slot that reserves WAL immediately.
+
+    ``failover`` says whether Postgres should synchronize the slot to standbys. None
+    means False for physical, temporary and two-phase slots. For other slots, None
+    leaves the choice to :func:`failover_flag`.
     """
     if (plugin and not (temporary or two_phase)) or failover:
         failover = await failover_flag(connection, wanted=failover)

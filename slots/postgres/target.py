@@ -177,9 +177,10 @@ def is_loopback(host: str) -> bool:
 
 
 def secrets(parts: Mapping[str, Any]) -> list[str]:
-    """List the passwords and keys among a DSN's options and defaults, for masking.
+    """Return the strings to mask in error messages about a connection.
 
-    Each appears in every form that an error message could quote, longest first.
+    These are the passwords and keys in the parsed DSN ``parts`` and in libpq's
+    defaults. Their escaped spellings are included. The longest strings come first.
     """
     known = [*parts.items(), *defaults(parts).items()]
     return forms_of(str(value) for name, value in known if name in SECRET_OPTIONS)
@@ -234,7 +235,11 @@ def _unreadable(text: str) -> BadConnectionSettings:
 
 
 def _keywords(text: str) -> Iterator[tuple[str, bool]]:
-    """Yield each keyword of a DSN, and whether it may be part of a secret."""
+    """Yield each option name in a DSN, and whether showing it could leak a secret.
+
+    For example, in ``password=my secret=1``, the apparent option ``secret`` may be the
+    rest of an unquoted password.
+    """
     if text.startswith(_SCHEMES):
         rest = text.partition("://")[2]
         login, at, place = rest.partition("@")
@@ -279,7 +284,11 @@ def _refuse_whole_dsns(parts: Mapping[str, Any]) -> None:
 
 
 def _refuse_reserved(rest: str) -> None:
-    """Reject a URI with an unencoded password, part of which would become the host."""
+    """Reject a URI whose password seems to contain an unescaped ``@`` or ``/``.
+
+    libpq could mistake part of such a password for the host, which error messages show.
+    ``rest`` is the URI without its scheme.
+    """
     authority, _, path = rest.partition("?")[0].partition("/")
     if authority.count("@") > 1 or "@" in path:
         raise BadConnectionSettings(

@@ -95,7 +95,7 @@ def causes(reading: Reading, slot: Slot, trend: Trend) -> tuple[Cause, ...]:
 
 
 def all_causes(found: Diagnosis) -> tuple[Cause, ...]:
-    """Return why a slot retains WAL, and why it holds back VACUUM if it does."""
+    """Return the reasons why a slot retains WAL or holds back VACUUM."""
     reading, slot = found.reading, found.slot
     of_wal = causes(reading, slot, found.trend)
     is_old = (slot.oldest_xmin_age or 0) >= _MIN_REPORTED_XMIN_AGE or any(

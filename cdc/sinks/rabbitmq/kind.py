@@ -24,10 +24,10 @@ _SENTENCES: Final = {
 
 
 def naming_of(settings: RabbitmqSettings) -> Naming:
-    """Return the template and the validation rule for an event's destination name.
+    """Return the rules for building and validating an outbox row's topic name.
 
-    The template is that of the routing key. If the exchange also depends on the row,
-    the exchange's template is put before it.
+    For RabbitMQ, the topic name is normally the routing key. If the exchange varies
+    from row to row, the topic name is the exchange followed by the routing key.
     """
     if settings.own_exchange:
         return Naming(settings.routing_key, check_routing_key)

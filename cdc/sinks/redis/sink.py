@@ -151,7 +151,10 @@ class RedisSink(Sink):
 
     @property
     def appends_once(self) -> bool:
-        """Always true: Redis stores the last appended position with the events."""
+        """True, because Redis stores an event only once even if the relay resends it.
+
+        Redis keeps the position of the last appended event, which reveals duplicates.
+        """
         return True
 
     def has(self, event: Event) -> bool:

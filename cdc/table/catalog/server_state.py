@@ -194,10 +194,13 @@ async def read_server_state(
     config: SourceConfig,
     known: Position | None = None,
 ) -> ServerState:
-    """Read the server's identity, timelines, slot and publication.
+    """Read the facts that decide whether the relay can resume on this server.
 
-    A stored position is validated against these. The replication connection must not be
-    streaming yet.
+    They include the system id, the timeline history, the slot and the publication.
+    ``known`` is the relay's stored position, if any. The tables that it mentions are
+    looked up too.
+
+    The ``replication`` connection must not be streaming yet.
     """
     ((system_id, timeline, position, database),) = await replication.rows(
         "IDENTIFY_SYSTEM"

@@ -29,18 +29,20 @@ async def cover(
     *,
     is_quiet: bool = False,
 ) -> Position:
-    """Add newly configured outbox tables to ``position``, and return the result.
+    """Return ``position`` with a starting point for each newly added outbox table.
 
-    For each new table, the position records the xid at which publishing begins. Older
-    rows are recorded as unpublished, so that pruning keeps them.
+    The starting point is the xid from which the relay publishes the table's rows. Rows
+    that were already in the table count as unpublished, so pruning keeps them.
 
     Args:
         connection: a connection to the source database.
-        position: the stored position.
-        tables: the tables that the source already captures, with their oids.
+        position: the relay's stored position.
+        tables: the outbox tables and their oids. The slot or the polling source must
+            already be set up to read new rows from these tables.
         time_column: the column with a row's creation time.
-        is_quiet: skips the check for open transactions that write to a table. Pass True
-            if the source is certain to capture their rows, as a new slot is.
+        is_quiet: True if the relay is certain to receive the rows of transactions that
+            are still open, as it is with a new slot. The search for such transactions
+            is then skipped.
 
     """
     # This comes first: a table that is empty now may receive a loaded partition.
@@ -70,11 +72,11 @@ async def cover(
 async def take_over(
     connection: Connection, first: Position, tables: Collection[int]
 ) -> Position:
-    """Return the first position for a slot taken over from another consumer.
+    """Return the initial position for a relay that takes over another tool's slot.
 
-    The position treats every row of ``tables`` as accounted for. The previous consumer
-    has delivered the rows that committed before the slot's LSN, and the slot will
-    stream all later rows.
+    The result is a copy of ``first`` that marks no existing row of ``tables`` as
+    missed. The other tool, such as Debezium, has delivered the rows that committed
+    before the slot's LSN. The relay will receive all later rows from the slot.
     """
     end = await next_transaction(connection)
     return covering(first, tables, whole=tables, next_xid=end).with_coverage(

@@ -48,12 +48,14 @@ class Batch(NamedTuple):
 
 
 def unaborted_records(data: bytes, start: int) -> tuple[list[Any], int] | None:
-    """Decode fetched data; return its records from ``start`` and the next offset.
+    """Decode one partition's data from a fetch response, faster than aiokafka does.
 
-    The response must list no aborted transactions, since none are filtered out.
+    Use this function only if the response lists no aborted transactions, because the
+    function does not filter out aborted records.
 
-    This fast path avoids creating a ConsumerRecord per record. It returns None for
-    unusual data, which the caller then passes to aiokafka.
+    Returns the records at or after offset ``start``, and the offset to fetch next.
+    Returns None for unusual data, such as a batch with a wrong checksum. The caller
+    then lets aiokafka decode the data.
     """
     batches, records, following = MemoryRecords(data), [], start
     while (batch := batches.next_batch()) is not None:

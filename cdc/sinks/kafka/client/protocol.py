@@ -134,10 +134,11 @@ def id_of(topic: tuple[Any, ...]) -> str:
 
 
 def may_write(topic: tuple[Any, ...]) -> bool:
-    """Return whether a topic in the response is writable, or True if unknown.
+    """Return whether the ACLs let the relay write to a topic; True if unknown.
 
-    A visible topic always allows Describe. If that bit is not set, the broker has not
-    reported the authorized operations.
+    ``topic`` is an entry of a metadata response, with a bit mask of the allowed
+    operations. Describe is allowed on any visible topic, so a mask without Describe
+    means that the broker does not report permissions.
     """
     operations = topic[-2] if len(topic) == len(_TOPIC) else 0
     return not operations & _DESCRIBE or bool(operations & _WRITE)

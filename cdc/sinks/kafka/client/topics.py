@@ -55,17 +55,19 @@ _WITHOUT_PARTITIONS: Final = (
 
 @dataclass(slots=True)
 class Topic:
-    """An existing Kafka topic. A field is 0 or empty if its setting cannot be read.
+    """What the relay needs to know about a Kafka topic in order to write to it.
+
+    A field is 0 or empty if the corresponding topic setting cannot be read.
 
     Attributes:
         partitions: the number of partitions, including those without a leader.
         limit_bytes: ``max.message.bytes``.
-        age_limit_ms: the maximum age of the timestamp on a record that we send. Kafka
-            measures both retention and producer id expiration from that timestamp. With
-            too old a timestamp, the broker could delete the record early, or stop
-            deduplicating our retries. The limit is half of the shorter of the two
-            periods.
-        topic_id: changes when the topic is recreated; empty before Kafka 2.8.
+        age_limit_ms: how old the timestamp of an outgoing record may be. An old
+            timestamp could make Kafka delete the record early, or stop deduplicating
+            retries. The limit is half the retention time or half the producer id
+            expiration time, whichever is less.
+        topic_id: Kafka's id for the topic, which changes when the topic is recreated.
+            It is empty before Kafka 2.8.
         min_in_sync: ``min.insync.replicas``.
         compression: ``compression.type``.
         unkeyed: yields partition numbers round-robin, for events without a key.
@@ -175,11 +177,14 @@ class TopicDirectory:
         return [self._topics[name] for name in usable if name in self._topics]
 
     async def find(self, names: Collection[str]) -> None:
-        """Look up topics, treating them as missing while no broker answers.
+        """Look up and cache topics, tolerating a short Kafka outage.
 
-        Raises IllegalTopic for an invalid name. Raises SinkUnavailable once no broker
-        has answered for ``delivery_timeout_s``. The brokers may have moved, and the
-        error makes the relay reconnect through the bootstrap servers.
+        If no broker answers, the lookup is skipped and the caller can try again later.
+        Raises SinkUnavailable once the outage has lasted ``delivery_timeout_s``. The
+        relay then reconnects through the bootstrap servers, in case the brokers have
+        moved.
+
+        Raises IllegalTopic for an invalid name.
         """
         if not names:
             return
@@ -240,9 +245,11 @@ class TopicDirectory:
         return found
 
     def _judge(self, name: str, error: Any, topic: tuple[Any, ...]) -> bool | None:
-        """Return whether a topic is usable, or None if it is missing.
+        """Interpret a topic's entry in a metadata response.
 
-        Also records in ``reasons`` why it cannot be used.
+        Returns True if the topic is writable, and False if the ACLs forbid writing.
+        Returns None if the topic does not exist or the broker reports another error.
+        Also updates the topic's status message in ``reasons``.
         """
         if error is InvalidTopicError:
             raise IllegalTopic(name, "reported by the broker")
@@ -265,7 +272,10 @@ class TopicDirectory:
         self.denied.pop(name, None)
 
     def _deny(self, name: str, *operations: str) -> bool:
-        """Record the missing ACL operations, and return False."""
+        """Note that the ACLs forbid ``operations`` on topic ``name``.
+
+        Always returns False, which the caller passes on to mean "not writable".
+        """
         self.denied[name] = operations
         self.reasons[name] = missing_acls(self._settings, name, *operations)
         return False
@@ -320,7 +330,12 @@ class TopicDirectory:
     async def _configs(
         self, resources_at: Callable[[int], list[Any]], *, is_retry: bool = False
     ) -> dict[str, dict[str, str]]:
-        """Send DescribeConfigs; return nothing if the service does not support it."""
+        """Fetch the settings of topics or brokers with a DescribeConfigs request.
+
+        ``resources_at`` takes the id of the broker being asked, and returns the
+        resources to ask about. The result maps each resource's name to its settings. It
+        is empty if the broker does not support the request.
+        """
         try:
             answer = await self._client.ask(
                 lambda node_id: DescribeConfigsRequest(resources_at(node_id))

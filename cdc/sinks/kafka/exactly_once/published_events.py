@@ -32,24 +32,23 @@ stored position from advancing.
 class PublishedEvents:
     """Remembers which events are already in Kafka, so that they are not sent again.
 
-    An event is looked up by its Postgres transaction and its index in that transaction.
-    A transaction is identified by its position and its commit time, because a restore
-    can give another transaction the same position.
+    The relay fills this object by reading its own records back from Kafka. Events are
+    grouped by Postgres transaction, for at most ``limit`` transactions. A restore can
+    reuse a transaction's LSN, so commit times are compared too.
 
-    Each event is stored as a four-byte checksum, so a million events take 4 MB. The
-    checksum covers the event id, because an index can refer to another event after the
-    set of published tables has changed. Unless the id is a UUID, the checksum also
-    covers key and value, since each table may have a row with id 1.
+    Only a four-byte checksum is kept per event, so a million events take 4 MB. The
+    event's index in its transaction would not suffice, because adding an outbox table
+    can shift the indexes. The checksum covers the event id. If the id is not a UUID,
+    the checksum also covers key and value, since two tables may use the same id.
 
     Attributes:
-        last: the latest transaction found in Kafka, given as the prefix that its
-            ``cdc.position`` headers share.
-        forgotten: the earliest transaction that did not fit within ``limit``; empty if
-            all transactions fit. Events from this transaction on are treated as
-            unpublished, so that resent events stay in order.
+        last: the prefix of the ``cdc.position`` header that identifies the latest
+            transaction found in Kafka.
+        forgotten: the earliest transaction that was dropped because of ``limit``, or
+            empty. This transaction and all later ones are resent, to preserve order.
         incomplete: the topics from which Kafka removed records before the relay could
-            read those records back.
-        compacted: the incomplete topics that lost records to compaction.
+            read them back.
+        compacted: the topics in ``incomplete`` that lost records to compaction.
 
     """
 
@@ -93,10 +92,11 @@ class PublishedEvents:
             self._newest[stream] = dict(record.headers)["cdc.position"] or b""
 
     def add_late(self, events: Iterable[Event]) -> None:
-        """Note the events that were set aside (parked) and are now sent out of order.
+        """Note that ``events`` were set aside (parked) and are now being retried.
 
-        Kafka may already hold a later event with the same key. For a parked event,
-        :meth:`must_send` must not take that as proof of delivery.
+        :meth:`must_send` skips an event on a compacted topic if Kafka holds a later
+        event with the same key. Parked events are exempt from that rule, because later
+        events may have overtaken them.
         """
         if self and self.incomplete:
             self._late.update(position_of(event.headers) for event in events)
@@ -104,17 +104,17 @@ class PublishedEvents:
     def must_send(
         self, event: Event, partitions: int = 1, partitioner: Partitioner = partition_of
     ) -> bool:
-        """Return whether to send an event. Call it once per event, in order.
+        """Return whether to send an event. Call this once per event, in order.
 
-        Normally an event is sent unless it was found in Kafka. But if Kafka has removed
-        records from the topic, resending an old event could leave its key with a stale
-        value. Two more rules prevent that.
+        Normally an event is sent unless it was found in Kafka. However, Kafka may have
+        removed an event that was delivered. Resending only that event would make an old
+        value the newest value of its key. Two rules prevent this:
 
-        If compaction has replaced an event with a later event, the old event is not
-        resent.
+        - If compaction has replaced the event with a later one, it is not resent.
+        - If retention may have deleted the event, it is resent, and so are all later
+          events with the same key.
 
-        If retention may have deleted an event, the event is resent. All later events of
-        its key are then resent too.
+        ``partitions`` is the number of partitions in the event's topic.
         """
         if (
             event.topic not in self.incomplete
@@ -160,7 +160,10 @@ class PublishedEvents:
 
 
 class Published(Protocol):
-    """The fields that an event and its Kafka record have in common."""
+    """Either an event to be sent or a record that was read from Kafka.
+
+    The relay compares these fields to tell whether Kafka already has an event.
+    """
 
     @property
     def key(self) -> bytes | None: ...
@@ -173,10 +176,13 @@ class Published(Protocol):
 
 
 def _place(event: Published) -> tuple[bytes, int, int]:
-    """Return an event's transaction, its index in that transaction, and a checksum.
+    """Return the three values by which an event is recognized in Kafka.
 
-    Returns ``(b"", 0, 0)`` for an event without a ``cdc.position`` header. All other
-    events have a nonzero checksum.
+    - The position and commit time of the event's Postgres transaction, as bytes.
+    - The event's index within that transaction.
+    - A checksum of the event, which is never 0.
+
+    Returns ``(b"", 0, 0)`` for an event without a ``cdc.position`` header.
     """
     known = dict(event.headers)
     position = known.get("cdc.position")
@@ -192,6 +198,6 @@ def _place(event: Published) -> tuple[bytes, int, int]:
 
 
 def _stream_of(topic: str, partition: int, key: bytes) -> bytes:
-    """Return a fixed-size hash of a topic, partition and key."""
+    """Return a short hash that identifies a record key within one topic partition."""
     whole = b"%b %d %b" % (topic.encode(), partition, key)
     return hashlib.blake2b(whole, digest_size=16).digest()

@@ -57,22 +57,23 @@ REQUEUED: Final = Visibility(REQUEUED_TXID + 1, REQUEUED_TXID + 1)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Poll:
-    """The batch of outbox rows that committed between two snapshots.
+    """Describes the outbox rows that one round of polling found.
 
-    Each poll is stored as one row of the poll table. Events are numbered consecutively
-    across polls, and these numbers take the place of LSNs.
+    These are the rows that committed between the Postgres snapshots ``prev`` and
+    ``now``. The relay stores each Poll in a bookkeeping table. Polling has no LSNs, so
+    the relay tracks progress by numbering the events consecutively across polls.
 
     Attributes:
-        first: the number of the poll's first event.
-        events: how many rows are visible in snapshot ``now`` but not in ``prev``.
+        first: the number given to the poll's first event.
+        events: how many rows the poll found.
         tables: maps the name of each polled outbox table to its oid.
-        max_seq: the highest ``seq`` in this poll or an earlier one.
-        timeline: the server's timeline; 0 if the server hides it.
+        max_seq: the highest value of the outbox column ``seq`` polled so far.
+        timeline: the server's timeline; 0 if it cannot be read.
         at_us: when the poll was stored, in microseconds since 1970.
-        confirmed: the sink has acknowledged all events below this number. The value is
-            0 until an event of this poll is acknowledged.
-        is_restored: this row of the poll table came from a dump or through logical
-            replication, so its transaction ids may be another cluster's.
+        confirmed: the event number below which the sink has acknowledged everything.
+            The value is 0 until an event of this poll is acknowledged.
+        is_restored: whether the stored poll was copied here by a dump or by logical
+            replication. If so, its xids may belong to another cluster.
 
     """
 
@@ -94,19 +95,20 @@ class Poll:
 
     @property
     def end(self) -> Lsn:
-        """The event number just past this poll's last event.
+        """The number of this poll's last event, plus one.
 
-        Events are numbered consecutively across polls. Three events starting at 10 give
-        an end of 13. An empty poll counts as one event.
+        The polling source has no LSNs, so it tracks progress by numbering its events. A
+        poll with events 10, 11 and 12 ends at 13. An empty poll uses up one number.
         """
         return Lsn(self.first + max(self.events, 1))
 
     @property
     def sample(self) -> TransactionSample:
-        """The poll's snapshot and :attr:`end`, in the form that a position stores.
+        """The poll's Postgres snapshot, from which the relay learns what is published.
 
-        Once the sink has acknowledged all events up to the end of this poll, every
-        transaction that is visible in the snapshot has been published.
+        The relay saves this value with its position. Once the sink has acknowledged
+        every event up to the end of this poll, all transactions that are visible in the
+        snapshot count as published.
         """
         return TransactionSample(
             self.now.xmin, self.now.xmax, self.end, self.at_us // 1000, self.now.running
@@ -114,11 +116,12 @@ class Poll:
 
     @property
     def is_settled(self) -> bool:
-        """Whether every row polled so far has a txid below this poll's snapshot xmin.
+        """Whether the polled rows can be pruned without waiting for another poll.
 
-        Retention deletes only rows below that xmin. If this property is False, some
-        polled rows may not be deletable until a later poll raises the xmin. An empty
-        poll is enough for that.
+        Pruning deletes a row only if its txid is below the xmin of a poll's snapshot.
+        An open transaction can keep that xmin lower than the txids of the rows just
+        polled. After the transaction has ended, the relay stores another poll to raise
+        the xmin, even if there are no new rows.
         """
         return not self.events or not self.now.running
 
@@ -127,10 +130,11 @@ class Poll:
         return name in self.tables or oid in self.tables.values()
 
     def next_number(self, timeline: int) -> int:
-        """Return the number of the next poll's first event.
+        """Return the number to give to the first event of the next poll.
 
-        On a new Postgres timeline the number jumps ahead, to avoid numbers that the old
-        primary may have used.
+        Polled events are normally numbered consecutively. If the server's ``timeline``
+        has changed, as in a failover, the numbering jumps ahead. The jump avoids
+        numbers that the old primary may have used.
         """
         if timeline == self.timeline or not self.timeline:
             return int(self.end)

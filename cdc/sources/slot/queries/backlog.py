@@ -81,7 +81,11 @@ async def pending_inserts(
     info: SourceInfo,
     position: Position | None,
 ) -> AsyncGenerator[tuple[Begin, RowMapper, Insert], None]:
-    """Yield each outbox insert still waiting in the slot, with its Begin and mapper."""
+    """Yield each outbox INSERT that the slot has yet to deliver.
+
+    Each item holds the transaction's Begin message, the mapper that converts the
+    table's rows to events, and the Insert message.
+    """
     former = await read_former_tables(connection, config, position)
     by_oid = {oid: table for table, oid in info.tables.items()}
     by_name = dict(former.replaced) | {

@@ -74,11 +74,12 @@ async def deletes_rows(
 async def is_foreign_deletion(state: SlotState, planned: Position) -> bool:
     """Return whether something other than walferry deleted the last published row.
 
-    Call this once :func:`deletes_rows` has found the row missing. The result is False
-    if retention may have pruned the row, or a restore or failover may have lost it.
+    Call this only after :func:`deletes_rows` has found that the row is gone. Returns
+    False if the relay may have pruned the row, or if a restore or failover may have
+    lost the row.
 
-    ``planned`` is the position that the recovery starts from. If its ``epoch`` differs
-    from the stored position's, such a restore or failover is assumed.
+    ``planned`` is the position from which the recovery will start. It is compared with
+    the stored position to detect a restore or failover.
     """
     known = state.position()
     if known is None or known.epoch != planned.epoch:
@@ -89,10 +90,11 @@ async def is_foreign_deletion(state: SlotState, planned: Position) -> bool:
 
 
 def first_concurrent_xid(position: Position) -> int:
-    """Return the lowest xid that may have overlapped with an unpublished transaction.
+    """Return the xid from which to search the outbox for signs of deleted rows.
 
-    Every transaction with a lower xid had ended before the first unpublished
-    transaction began. Returns 0 if the position gives no such bound.
+    The search must cover the unpublished transactions, and all transactions that ran at
+    the same time as those. Every transaction below the returned xid had ended before
+    any unpublished transaction began. Returns 0 if no such xid is known.
     """
     horizon = position.coverage.horizon or 0
     ended = (
@@ -102,14 +104,14 @@ def first_concurrent_xid(position: Position) -> int:
 
 
 async def tables_in_doubt(connection: Connection, full: FullSurvey) -> list[int]:
-    """Return the oids of the tables that may have lost rows while there was no slot.
+    """Return the oids of tables from which unpublished rows may have been deleted.
 
-    A deleted row leaves a hole in the table's ``seq`` values. So every table is
-    returned unless its recent ``seq`` values are known to be consecutive.
+    A deleted row leaves a hole in the outbox table's ``seq`` column. A table is ruled
+    out only if its recent ``seq`` values are known to be consecutive.
 
-    Call this in the snapshot from which the recovery publishes. ``full`` summarizes the
-    tables' rows. The caller must build that summary with ``recent_xid`` set to the
-    result of :func:`first_concurrent_xid`.
+    ``connection`` must use the snapshot from which the recovery reads its rows.
+    ``full`` has statistics about each table's rows. Collect them with ``recent_xid``
+    set to the result of :func:`first_concurrent_xid`.
     """
     return [
         oid

@@ -44,12 +44,12 @@ class CutoffAfter:
         self._until = Lsn(commit_lsn + 1)
 
     async def choose(self, lease: Lease) -> None:
-        """Do nothing, because the cutoff is fixed."""
+        """Do nothing: the LSN at which to stop was already given to the constructor."""
 
     def filter_for(
         self, lease: Lease, position: Position, info: SourceInfo
     ) -> UntilFilter:
-        """Return a filter that passes the transactions up to and at ``commit_lsn``."""
+        """Return a filter that drops transactions committed after ``commit_lsn``."""
         self.filter = UntilFilter(
             position,
             self._until,
@@ -62,11 +62,13 @@ class CutoffAfter:
 async def last_older_commit(
     run: RowPublisher, connection: Connection, info: SourceInfo, position: Position
 ) -> Lsn | None:
-    """Return how far the slot must be streamed before missed rows are replayed.
+    """Return the LSN up to which the slot must be streamed before a replay starts.
 
-    To keep each key in order, an event that is waiting in the slot must be published
-    before any newer row with the same key is replayed. Returns the commit LSN of the
-    last such event, or None if there is none.
+    A replay reads rows that the relay missed from the outbox table. The slot may still
+    hold older events with the same keys, and those events must be published first.
+
+    The result is the commit LSN of the last such event. None means that the replay can
+    start at once.
     """
     gaps = await unpublished_in(connection, position, info.tables.values())
     if not gaps:
@@ -109,13 +111,15 @@ async def _note_newest_rows(
     gaps: Mapping[int, tuple[Gap, ...]],
     known: DiskSet,
 ) -> set[str]:
-    """Find the newest xid among the rows to be replayed, for each key and topic.
+    """Record the xid of the newest row to be replayed, for each key and topic.
 
-    ``known`` is both input and output. The caller fills it with the rows that the slot
-    has yet to deliver, and this function ignores those rows. The xids that are found
-    are stored in ``known`` under ``("newest", key)``.
+    The caller uses these xids to find older events that are still in the slot. ``gaps``
+    has the xid ranges to be replayed, by table oid.
 
-    Returns the topics for which an xid was stored.
+    On entry, ``known`` must list the rows that are waiting in the slot. Those rows are
+    ignored. On return, ``known`` maps ``("newest", key)`` to ``(topic, xid)`` pairs.
+
+    Returns the topics that occur in those pairs.
     """
     topics = set()
     ranges = set().union(*gaps.values())

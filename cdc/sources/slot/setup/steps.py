@@ -77,7 +77,12 @@ class ReplicationSetup:
     async def check_position(
         self, results: list[CheckResult], positions: PositionStore | None
     ) -> list[CheckResult]:
-        """Compare the slot with the stored position."""
+        """Check that the relay can resume from its stored position with this slot.
+
+        Returns the ``results`` of the earlier checks, updated with the outcome. If a
+        position is stored, no remedy suggests simply creating a new slot, because a new
+        slot would skip events.
+        """
         config = self._config
         failures = [result for result in results if result.status is Status.FAILURE]
         if positions is None or any(result.name != SLOT_EXISTS for result in failures):
@@ -104,9 +109,12 @@ class ReplicationSetup:
     async def init(self, positions: PositionStore, approved: Plan | None) -> list[str]:
         """Create the outbox tables, publication and slot; return what was done.
 
-        Raises SlotGone if the slot is missing while a position is stored: a new one
-        would skip events. If the existing rows are to be published first, ``cdc run``
-        creates the slot instead, because it needs the slot's snapshot.
+        If the relay is configured to publish the tables' existing rows first, creating
+        the slot is left to ``cdc run``. That command reads the rows from the snapshot
+        that Postgres exports when the slot is created.
+
+        Raises SlotGone if the relay has run before but its slot is missing, because a
+        new slot would skip events.
         """
         config = self._config
         source = config.source
@@ -145,7 +153,11 @@ class ReplicationSetup:
         return done
 
     async def plan(self, catalog: Catalog | None, role: str, *, upgrade: bool) -> Plan:
-        """Return the steps for the tables, publication, slot and privilege."""
+        """Plan the SQL with which ``cdc init`` sets up a relay that reads a slot.
+
+        The plan creates the outbox tables, the publication and the slot. It also gives
+        ``role`` the replication privilege.
+        """
         source = self._config.source
         steps = await plan(catalog, source, upgrade=upgrade)
         if self._config.first_snapshot:
@@ -235,7 +247,7 @@ def _slot_gone(config: RelayConfig, known: Position) -> SlotGone | WrongSource:
 async def _check_stored_position(
     config: RelayConfig, positions: PositionStore
 ) -> CheckResult:
-    """Compare the server with the stored position, as the next start will."""
+    """Check that the relay can resume from its stored position on this server."""
     name = "position.agreement"
     try:
         async with inspect(config, positions) as state:
@@ -260,7 +272,11 @@ async def _check_stored_position(
 
 
 async def _first_start(state: SlotState, name: str) -> CheckResult:
-    """Check that a first start will see every row written since slot creation."""
+    """Warn if a relay that has never run may miss rows on its first start.
+
+    The slot omits rows that were written while their table was not in the publication.
+    ``name`` is the name of the check in the result.
+    """
     if state.server.slot_at is not None:
         tables = (await require(state.connection, state.config.source)).tables
         if left_out := await state.left_out(tables):

@@ -50,13 +50,15 @@ _log = structlog.get_logger("cdc.relay")
 
 
 class PublicationMonitor:
-    """Detects changes to the publication since the relay last recorded its state.
+    """Watches for publication changes that could make the relay miss outbox rows.
 
-    ``info`` describes the source at the start of the session. Tables and columns are
-    checked about every ``interval_s``.
+    ``info`` describes the tables and columns as they were when streaming began. The
+    monitor checks them again about every ``interval_s`` seconds.
 
-    The monitor also notices when a CLI command asks for the relay's leader lock. It
-    signals such a request by setting ``wanted``, an ``asyncio.Event``.
+    Attributes:
+        wanted: an ``asyncio.Event`` that is set when a CLI command asks the running
+            relay to hand over its leader lock.
+
     """
 
     def __init__(
@@ -83,10 +85,11 @@ class PublicationMonitor:
     async def check(
         self, connection: Connection, only: TableName | None = None
     ) -> Publication:
-        """Read and verify the publication, for all tables or ``only`` one.
+        """Verify that the publication has not changed in a way that could lose rows.
 
-        Raises SourceMismatch if it has changed since the relay last recorded its state,
-        so that rows may be missing from the stream.
+        Returns the current publication, or raises SourceMismatch. The comparison is
+        with the publication as recorded in the relay's stored position. Pass ``only``
+        to check a single outbox table.
         """
         source = replace(self._source, tables=(only,)) if only else self._source
         now = await read_publication(connection, source)
@@ -102,15 +105,17 @@ class PublicationMonitor:
     async def poll(self, stream: ReplicationStream, walsender: Walsender) -> None:
         """Check the publication at regular intervals, until cancelled.
 
-        Each round also takes a snapshot of the server's transactions. The relay uses
-        these snapshots to work out which rows count as published.
+        Each round also records which transactions have ended on the server. The relay
+        needs this information to tell from a row's xid whether the row is published.
 
-        If a query fails, the error is logged once and the check is retried. ``stream``
+        A failed query is retried, and repeats of its error are not logged. ``stream``
         is notified if the server is unreachable or the walsender has exited.
 
-        Raises RequirementMissing if the publication no longer includes all required
-        rows and columns. Raises OperatorNeeded if the stream may already have omitted
-        data.
+        Raises:
+            RequirementMissing: the publication now omits rows or columns that the relay
+                needs.
+            OperatorNeeded: the relay may already have missed data.
+
         """
         logged, answered_at = "", time.monotonic()
         try:

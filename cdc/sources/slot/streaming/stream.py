@@ -275,13 +275,13 @@ class ReplicationStream:
     def note_unresponsive(self, seconds: float, *, is_stopping: bool) -> None:
         """End the stream if the server has been unresponsive for too long.
 
-        ``seconds`` is how long the server has failed to answer on a separate
-        connection. Normally the stream ends only if the replication connection has been
-        silent too.
+        The caller probes the server over a second connection. ``seconds`` is how long
+        those probes have been failing. ``is_stopping`` says that the server seems to be
+        shutting down.
 
-        While the sink is stalled, the replication connection is not read, so
-        ``seconds`` alone decides. Otherwise a server that is shutting down would wait
-        for the relay forever.
+        The stream stays open as long as replication data is still being read. A stalled
+        sink stops that reading, so in that case the failed probes alone end the stream.
+        Otherwise the relay could block a server shutdown forever.
         """
         if not self._is_watched:
             why = "this connection is not read because the sink is stalled"
@@ -359,7 +359,7 @@ class ReplicationStream:
             self.ended.set()
 
     def _sleep_s(self) -> float:
-        """Return the time until the next status update, or the next timed read."""
+        """Return the seconds until a status update or a read of the socket is due."""
         now = time.monotonic()
         due_s = min(self._schedule.wait_s(now=now), self._read_at - now)
         # uvloop would round less than a tick down to no wait at all.
@@ -436,10 +436,10 @@ class ReplicationStream:
     def _account_for(
         self, new: list[Frame], size_bytes: int, *, is_large: bool
     ) -> bool:
-        """Add newly read frames to the counts that decide how often the socket is read.
+        """Count the ``new`` frames, and return whether to hand them over immediately.
 
-        Returns True if the relay should get the frames now: after a large read, or if
-        they include a commit.
+        Frames are urgent if they include a commit, or if ``is_large`` says that a lot
+        of data has arrived. The counts are used to adapt how often the socket is read.
         """
         if is_large:
             self._count_idle_read(is_idle=False)
