@@ -42,11 +42,14 @@ _LAST: Final[dict[str, Any]] = (
 
 
 def upgrade_outbox(op: Any, *tables: str) -> None:
-    """Add ``txid``, ``seq`` and their index to outbox tables, without a rewrite.
+    """Add the columns ``txid`` and ``seq``, and an index on them, to outbox tables.
 
-    Commits the migration's transaction, because the index is built concurrently: give
-    it a revision of its own. It also calls :func:`index_outbox`, except with ``--sql``,
-    when it cannot tell whether the table has ``created_at``.
+    The tables are not rewritten, and the index is built concurrently. This commits the
+    migration's transaction, so call this function in a separate Alembic revision.
+
+    The ``created_at`` column is indexed too, using :func:`index_outbox`. Alembic's
+    offline mode (``--sql``) skips that step, because it cannot check that the column
+    exists.
 
     Args:
         op: ``alembic.op``.
@@ -71,15 +74,19 @@ def upgrade_outbox(op: Any, *tables: str) -> None:
 
 
 def index_outbox(op: Any, *tables: str, column: str = AGE_COLUMN) -> None:
-    """Index the time column of outbox tables, without blocking writers.
+    """Index the outbox's creation time column, so that old rows are found quickly.
 
-    Like :func:`upgrade_outbox`, it commits, and needs a revision of its own. With
-    ``--sql`` it assumes unpartitioned tables that lack the index.
+    The index is built concurrently, so writers are not blocked. This commits the
+    migration's transaction, so call this function in a separate Alembic revision.
+
+    In Alembic's offline mode (``--sql``), the tables are assumed to be unpartitioned
+    and to lack the index.
 
     Args:
         op: ``alembic.op``.
-        tables: ``public.outbox`` by default.
-        column: the relay's ``CDC_RETENTION__AGE_COLUMN``.
+        tables: the names of the outbox tables; ``public.outbox`` by default.
+        column: the column to index. Use the value of the relay's setting
+            ``CDC_RETENTION__AGE_COLUMN``.
 
     """
     tables = tables or (TABLE,)

@@ -76,7 +76,11 @@ def outbox_row(
 
 
 def raw_payload(payload: bytes, *, is_bytea: bool) -> str | bytes | None:
-    """Validate a bytes payload, and convert it for the payload column's type."""
+    """Validate a payload given as bytes, and return the value to insert.
+
+    If the payload column is ``bytea``, the bytes are returned unchanged. Otherwise,
+    they must be JSON and are returned as text.
+    """
     if is_bytea:
         check_size(len(payload), "the payload")
         return payload
@@ -120,7 +124,11 @@ def _name(value: object, what: str) -> str:
 
 
 def json_text(value: object, what: str) -> str | None:
-    """Serialize a value as JSON. Bytes count as JSON text, and None means SQL NULL."""
+    """Serialize a value as JSON, or raise UsageError.
+
+    Bytes are assumed to be JSON already, and are only decoded. None is returned
+    unchanged, to be stored as SQL NULL. ``what`` names the value in error messages.
+    """
     if value is None:
         return None
     try:

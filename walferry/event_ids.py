@@ -14,7 +14,11 @@ _UUID_VERSION: Final = 7
 
 
 class _History:
-    """Records the order in which this process writes event ids, in tests only."""
+    """Remembers the order in which this process wrote events.
+
+    Test helpers use the order to ignore events from before a given point in a test run.
+    Nothing is recorded outside tests.
+    """
 
     def __init__(self) -> None:
         self.is_kept = False
@@ -38,7 +42,12 @@ class Moment:
         self._tick, self._at_s = next(_history.ticks), time.time()
 
     def precedes(self, event_id: str, created_at_s: float | None = None) -> bool:
-        """Return whether an event is later than this moment; True if unknown."""
+        """Return whether an event was written after this moment.
+
+        If another process wrote the event, its time is ``created_at_s``, or else the
+        time in its UUIDv7 id. An event whose time is unknown counts as written
+        afterwards.
+        """
         if event_id in _history.used_at:
             return _history.used_at[event_id] > self._tick
         at_s = _time_of(event_id) if created_at_s is None else created_at_s

@@ -23,13 +23,13 @@ timestamp.
 
 
 class Absent(NamedTuple):
-    """An outbox event for which the sink has no record.
+    """An event that an audit found in the outbox table, but not in the sink.
 
     Attributes:
-        xid: the transaction that inserted the event's row; None if unknown. Without an
-            xid, any record with the same key may be newer than the event.
-        time_ms: a lower bound on the row's commit time; 0 if unknown.
-        column_ms: the value of the row's timestamp column, if such a column is mapped.
+        xid: the transaction that inserted the event's row; None if unknown.
+        time_ms: the earliest time at which the row can have committed; 0 if unknown.
+        column_ms: the value of the column that supplies event timestamps; None if no
+            such column is configured.
 
     """
 
@@ -51,11 +51,12 @@ class LastOfKey(NamedTuple):
 
 
 class Explanation(NamedTuple):
-    """Why the sink has no record of an event.
+    """An audit's conclusion about why an event is not in the sink.
 
-    ``is_in_doubt`` means that the verdict assumes the row's last write to be an UPDATE
-    of an old row. If that write was in fact the INSERT, the event is too recent to have
-    expired or been compacted, and so it is lost.
+    ``is_in_doubt`` means that the event may be lost, although ``verdict`` says expired
+    or compacted. This happens when the audit cannot tell whether the event's row was
+    recently inserted or recently updated. Only an updated row can be old enough for the
+    verdict to be right.
     """
 
     verdict: Verdict
@@ -64,13 +65,13 @@ class Explanation(NamedTuple):
 
 @dataclass(slots=True)
 class Retention:
-    """What the sink may have removed from one topic.
+    """Decides whether a topic's retention or compaction explains a missing event.
 
     Attributes:
-        has_column_times: record timestamps come from a column, so they may not increase
-            with the offset.
-        skew_ms: the largest amount by which a row's time was ahead of its record's
-            timestamp.
+        has_column_times: whether the records' timestamps come from an outbox column.
+            Such timestamps need not increase with the offset.
+        skew_ms: the allowance for clock skew. It is the most by which a row's time in
+            Postgres was seen to be ahead of the same event's timestamp in the sink.
 
     """
 
@@ -95,14 +96,19 @@ class Retention:
         xid: int,
         earliest_ms: Callable[[int], int],
     ) -> Explanation:
-        """Classify an event that the sink lacks, when its row may have been updated.
+        """Explain why an event is not in the sink, if its row may have been updated.
 
-        Transaction ``xid`` last wrote the row. If that write was an UPDATE, the event
-        may be much older than the row's time suggests.
+        An UPDATE makes a row look newer than its event. So an event that seems too new
+        to be expired or compacted is judged again, assuming the earliest possible
+        insert time. If that changes the verdict, the result is marked as in doubt.
 
-        The row's time is tried first. If neither retention nor compaction explains the
-        absence, the earliest possible insert time is tried, using ``earliest_ms``. A
-        verdict that needs this earlier time is marked as in doubt.
+        Args:
+            event: the event that was not found.
+            lasts: each partition's last record with the event's key; None if the event
+                has no key.
+            xid: the transaction that last wrote the row.
+            earliest_ms: returns the earliest possible commit time of an xid.
+
         """
         own = None if event.xid == xid else event.xid
         newest = self.explain(event._replace(xid=own or xid), lasts)
@@ -139,7 +145,10 @@ class Retention:
         return min(event.column_ms, time_ms) if event.time_ms else event.column_ms
 
     def _precedes(self, start: PartitionStart, time_ms: int) -> bool:
-        """Return whether a partition still has an event from before a time."""
+        """Return whether a partition certainly retains a record from before a time.
+
+        ``start`` describes the partition's first remaining record.
+        """
         first_ms = math.inf if start.first_ms is None else start.first_ms
         return first_ms < time_ms and not self.has_column_times
 
@@ -170,9 +179,11 @@ class Retention:
 class Timeline:
     """Estimates commit times from xids, for rows that have no timestamp.
 
-    ``marks`` holds ``(xid, time)`` pairs. For example, a mark for xid 100 at noon means
-    that no transaction from 100 on committed before noon. ``newest`` is a 64-bit xid at
-    or above all others, and is used to resolve wraparound.
+    ``marks`` holds known ``(xid, time)`` pairs. The pair (100, noon) means that no
+    transaction with an xid of 100 or more committed before noon.
+
+    ``newest`` is a recent 64-bit xid, which is needed to order 32-bit xids across a
+    wraparound. No xid passed to this class may be newer.
     """
 
     def __init__(self, marks: Iterable[tuple[int, int]], newest: int) -> None:

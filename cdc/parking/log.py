@@ -83,7 +83,7 @@ It distinguishes a store that was emptied on purpose from one that was lost.
 
 
 class Row(NamedTuple):
-    """A row that cannot be mapped to an event, with its values from the WAL."""
+    """The raw contents of an outbox row that could not be converted to an event."""
 
     table: TableName
     columns: tuple[Column, ...]
@@ -92,14 +92,17 @@ class Row(NamedTuple):
 
 
 class RejectedEvent(Event):
-    """A placeholder in a batch, for an event that must not be sent to the sink.
+    """Takes the place of an undeliverable event in a batch.
 
-    It is recognized by its empty topic, which no real event can have.
+    The relay does not send this placeholder to the sink. It either parks the event,
+    which stores it for a later retry, or skips it. A placeholder is recognized by its
+    empty topic.
 
     Attributes:
-        reason: why the event is withheld; empty if the event was parked earlier.
-        event: the original event; None for a row that cannot be mapped.
-        row: the original row if it cannot be mapped; otherwise None.
+        reason: why the event is not sent. It is empty if the event is already parked.
+        event: the original event; None if the outbox row could not be converted to an
+            event.
+        row: the outbox row, if that conversion failed; otherwise None.
         is_behind: whether the event is withheld only because an earlier event with the
             same key is parked.
         is_skipped: whether the event is skipped rather than parked.
@@ -114,14 +117,14 @@ class RejectedEvent(Event):
 
     @property
     def wanted_topic(self) -> str | None:
-        """The original topic; None for a row that cannot be mapped."""
+        """The topic that the event was meant for; None if no event could be built."""
         return None if self.event is None else self.event.topic
 
     def head(self, scope: Scope) -> ParkedHead:
-        """Return the facts that decide which later events this parked event blocks.
+        """Return this event's key and ordering group, which determine what it blocks.
 
-        A parked event blocks later events with the same key in the same scope. The
-        function ``scope`` returns an event's scope, which is usually its topic.
+        While an event is parked for a retry, later events with the same key and group
+        must wait. The function ``scope`` returns the group, usually the topic.
         """
         topic = self.wanted_topic
         return ParkedHead(
@@ -148,7 +151,11 @@ class RejectedEvent(Event):
 
 
 def reject(event: Event, reason: str, *, is_behind: bool = False) -> RejectedEvent:
-    """Return a placeholder for an event that must not be delivered."""
+    """Return a placeholder that makes the relay park or skip an event.
+
+    Pass ``is_behind`` if the event only has to wait for an earlier event with the same
+    key.
+    """
     rejected = RejectedEvent(*event._replace(topic=""))
     rejected.event, rejected.reason, rejected.is_behind = event, reason, is_behind
     return rejected
@@ -161,9 +168,10 @@ def refuse_row(
     timestamp_ms: int,
     reason: str,
 ) -> RejectedEvent:
-    """Return a placeholder for a row that cannot be mapped to an event.
+    """Return a placeholder for an outbox row that cannot be converted to an event.
 
-    ``ours`` holds the relay's own ``cdc.*`` headers.
+    The placeholder keeps the row's ``values``, so that the row can be stored for a
+    later retry. ``ours`` holds the ``cdc.*`` headers that the relay adds to an event.
     """
     event_id, key = mapper.id_and_key(values)
     size_bytes = sum(len(value) for value in values if isinstance(value, bytes))
@@ -178,26 +186,34 @@ def refuse_row(
 
 @dataclass(slots=True)
 class ParkedLog:
-    """One relay's state in the parking store, built by applying its records in order.
+    """An in-memory view of one relay's parked (dead-lettered) events.
+
+    The view is built by reading the records of the parking store in order. The store
+    also holds operators' requests, for example to retry an event. Below, an event's
+    position is its ``cdc.position`` header.
 
     Args:
         relay: the relay's name.
-        detailed: the maximum number of parked events with details in ``entries``.
-        scope: a function that returns the group, usually the topic, within which the
-            sink keeps a key's events in order.
+        detailed: the maximum size of ``entries``, which limits memory use.
+        scope: a function that returns an event's ordering group, usually its topic.
+            Events with the same group and key must stay in order.
 
     Attributes:
-        events: the parked events by position, in order.
-        ids: event ids by position, for parked events that the stream may redeliver.
+        events: the key and ordering group of every parked event, by position.
+        ids: the ids of the parked events that Postgres may send again, by position.
         requests: operator requests that the relay has not answered yet, by name.
         answers: operator requests that the relay has answered, by name.
-        began_ms: when the current retry began, in Unix time; None if there is no retry.
+        began_ms: the Unix time at which the running retry of parked events began; None
+            if no retry is running.
+        entries: details of parked events, such as why they were parked, by position.
         unlisted: the xid range of the parked events that did not fit in ``entries``.
-        skipped: the skipped events, by position.
-        settled: the formerly parked events that were discarded, or published from a
-            corrected row.
+        skipped: the undeliverable events that were skipped instead of parked, by
+            position.
+        settled: the events that are no longer parked, because they were discarded or a
+            corrected version was published.
         held: the xid range of all parked and skipped events; None if there are none.
-        corrections: corrected JSON documents that replace parked events, by position.
+        corrections: new versions of parked events whose rows an operator has updated,
+            as JSON, by position.
         failures: why the latest retry of a parked event failed, by position.
         unreadable: an error message for each record in an unsupported format, by name.
         forgotten: the xid range of old discarded events whose individual records have
@@ -227,11 +243,15 @@ class ParkedLog:
     _heads: dict[ParkedHead, ParkedHead] = field(default_factory=dict)
 
     def key_of(self, name: str) -> str:
-        """Return the store's key for an event's position, or for a request's name."""
+        """Return a record's key in the parking store, in the form ``relay#name``.
+
+        The prefix lets several relays share the store. For a parked event, ``name`` is
+        the event's ``cdc.position``.
+        """
         return f"{self.relay}{_SEPARATOR}{name}"
 
     def name_of(self, key: str) -> str | None:
-        """Reverse :meth:`key_of`; return None if the key belongs to another relay."""
+        """Return ``name`` from a key ``relay#name``; None for another relay's key."""
         relay, _, name = key.rpartition(_SEPARATOR)
         return name if relay == self.relay else None
 
@@ -256,25 +276,27 @@ class ParkedLog:
             self.held = None
 
     def take_commands(self, records: Iterable[tuple[str, bytes | None]]) -> None:
-        """Apply the parking store's records that a ``cdc`` command may have written.
+        """Update this object with the changes that operators made through the CLI.
 
-        These are operators' requests, corrections of parked events, and records of an
-        event's final outcome. All other records are ignored.
+        ``records`` come from the parking store. Only these kinds are applied:
+
+        - requests, for example to retry an event
+        - corrected versions of parked events
+        - final outcomes, for example that an event was discarded
         """
         for key, document in records:
             if (self.name_of(key) or "").startswith((REQUEST, SETTLED, CORRECTION)):
                 self.take(key, document)
 
     def accounts_for(self, position: str) -> bool:
-        """Return False if the parking store has lost the event at ``position``.
+        """Check that the parking store has not lost the event at ``position``.
 
-        An event is not lost if the store lists it as parked or skipped. If the store
-        has a marker of a deliberate removal, an absent event is not considered lost
-        either.
+        Returns True if the store lists the event as parked or skipped. Also returns
+        True if anything was ever removed from the store on purpose, since that may
+        explain the event's absence.
 
-        ``position`` is empty if walferry 0.1 wrote the relay's checkpoint. That version
-        recorded neither the event's position nor removal markers. So in that case, any
-        parked event or tombstone in the store also makes the result True.
+        walferry 0.1 did not save which event to look for, so ``position`` may be empty.
+        In that case, any parked event or trace of a removal passes the check.
         """
         if not position:
             return bool(self.events) or self._has_tombstones or self.has_removed
@@ -359,7 +381,7 @@ class ParkedLog:
                 known.pop(name, None)
 
     def wanted(self, ask: str) -> dict[str, set[str]]:
-        """Return the event positions that operators have asked for, by request name.
+        """Map each pending operator request to the positions of the events it affects.
 
         ``ask`` selects the kind of request: ``retry``, ``discard`` or ``park``.
         """
@@ -379,9 +401,10 @@ class ParkedLog:
         earlier event is retried once nothing blocks it.
 
         Args:
-            left: the positions of events that must stay parked. Each of these events
-                blocks later events with the same key.
-            parks_key: whether the events of a key stay in order.
+            left: the positions of events that must not be retried now. Later events
+                with the same key are not retried either.
+            parks_key: whether a parked event blocks later events with the same key. If
+                False, each event is considered separately.
 
         """
         wanted = set().union(*self.wanted("retry").values())
@@ -432,10 +455,14 @@ def document_of(rejected: RejectedEvent) -> bytes:
 
 
 def moved_document(document: bytes, position: str, run_id: bytes | None) -> bytes:
-    """Return a parked event's JSON document with the position that recovery assigned.
+    """Return a parked event's JSON, updated with a new ``cdc.position``.
 
-    If the epoch (the first part of ``cdc.position``) changes, the ``cdc.xid`` header is
-    removed, because the old xid could be mistaken for an xid of the current server.
+    A recovery assigns a new position when it reads the event's row again. ``run_id``
+    identifies the recovery, and becomes the ``cdc.replay`` header.
+
+    A position begins with an epoch number, which changes after a restore, for example.
+    If the epoch has changed, the ``cdc.xid`` header is removed, because the same xid
+    may now belong to a different transaction.
     """
     members = orjson.loads(document)
     replaced = {"cdc.position", "cdc.replay"}
@@ -451,9 +478,10 @@ def moved_document(document: bytes, position: str, run_id: bytes | None) -> byte
 
 
 def _without_value(document: bytes) -> Any:
-    """Parse a parked event's JSON, but not the payload of a large one.
+    """Parse a parked event's JSON, omitting the payload if the JSON exceeds 1 MiB.
 
-    The payload (the field ``value`` or ``row``) becomes null; later fields are cut off.
+    In that case, the payload field (``value`` or ``row``) is None in the result, and
+    all fields after it are missing.
     """
     found = _BEFORE_VALUE.search(document) if len(document) > _LARGE_BYTES else None
     return orjson.loads(document[: found.end()] + b"null}" if found else document)
@@ -465,12 +493,12 @@ def headers_in(members: dict[str, Any]) -> list[tuple[str, bytes | None]]:
 
 
 def event_in(document: bytes, mapping: EventMapping, *, now_ms: int) -> Event:
-    """Rebuild a parked event for a retry.
+    """Rebuild a parked (dead-lettered) event from its stored JSON, for a retry.
 
-    A row is mapped again, since the settings may have been fixed. The timestamp is
-    ``now_ms``, as for every event that is published late.
+    If the JSON holds a row that could not be converted to an event, the conversion is
+    tried again with ``mapping``. Raises MappingError if it still fails.
 
-    Raises MappingError if the row still cannot be mapped.
+    The event's timestamp is ``now_ms``, unless a timestamp column is configured.
     """
     members = orjson.loads(document)
     headers = headers_in(members)

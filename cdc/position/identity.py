@@ -28,12 +28,16 @@ OLDER_TIMELINE_REMEDY: Final = (
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Catalog:
-    """The current identity of the database and its outbox tables.
+    """The oids and names that the database and its outbox tables have right now.
+
+    The relay compares these values with the values that it saved with its position.
+    This reveals, for example, that a table was dropped and recreated.
 
     Attributes:
-        database_oid: 0 if unknown.
-        tables: the configured tables; one that does not exist has oid 0.
-        names: the current name of each recorded table that still exists, by oid.
+        database_oid: the oid of the database; 0 if unknown.
+        tables: the outbox tables named in the settings. A missing table has oid 0.
+        names: maps each table oid in the saved position to that table's current name.
+            Dropped tables are left out.
 
     """
 
@@ -115,12 +119,13 @@ def compare(
 
 
 def older_timeline(position: Position, *, system_id: str, timeline: int) -> str:
-    """Return an error message if the server's timeline is older than the position's.
+    """Return an error message if the server is on an older timeline than the relay.
 
-    Otherwise, return an empty string.
+    Such a server is a former primary or a restored backup. The result is empty if the
+    timeline is not older, or if the timelines cannot be compared:
 
-    Timelines of different clusters are not comparable: ``pg_upgrade`` starts at 1. A
-    value that a managed service hides is empty or 0.
+    - The server belongs to another cluster, as after ``pg_upgrade``.
+    - A managed service hides the values, so ``system_id`` is empty or ``timeline`` 0.
     """
     known = position.identity
     if not (system_id and system_id == known.system_id):
@@ -167,7 +172,10 @@ def compare_tables(recorded: Sequence[TableIdentity], catalog: Catalog) -> Compa
 
 
 def identified(position: Position, catalog: Catalog) -> Position:
-    """Return a position that records this database and its configured tables."""
+    """Return a copy of ``position`` with the current database oid and outbox tables.
+
+    A later start uses these values to detect that the database or a table was replaced.
+    """
     known, former = position.identity, position.identity.former_tables
     tables = tuple(table for table in catalog.tables if table.oid)
     found = compare_tables(recorded_tables(position), catalog)

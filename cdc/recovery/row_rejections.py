@@ -20,11 +20,12 @@ if TYPE_CHECKING:
 
 
 class RowRejections:
-    """Handles the rows that a ``Sender``, such as the HTTP sink, rejects in a recovery.
+    """Lets a recovery continue when the destination rejects individual events.
 
-    Inside a ``with`` block, this object is the sender's ``RejectionHandler``. A
-    recovery sends rows in chunks. A rejected row is only marked at first, and is parked
-    or skipped once the rest of its chunk is delivered.
+    A recovery publishes missed rows from the outbox table, in chunks. Inside this
+    object's ``with`` block, ``sender`` reports each rejected event here, and the
+    event's row is marked. Once the rest of the chunk is delivered, the recovery
+    dead-letters or skips the marked rows.
     """
 
     def __init__(self, sender: Sender, triage: Triage) -> None:
@@ -57,13 +58,16 @@ class RowRejections:
             del self._rows[id(row.event)]
 
     async def park_waiting_if_asked(self) -> None:
-        """On an operator's request, park the rows that the sender keeps retrying."""
+        """Dead-letter the events that keep failing, if an operator has asked to."""
         if self._sender.troubles and await self._requests.poll():
             self._triage.park_from_now_on()
             self._sender.reject_waiting()
 
     def accepts(self, event: Event) -> bool:
-        """Return whether the recovery may continue without this event."""
+        """Return whether the settings allow a rejected event to be parked or skipped.
+
+        If they do not, a rejection stops the recovery.
+        """
         del event
         return self._triage.settings.policy != "stop"
 

@@ -43,15 +43,16 @@ MIN_LAST_WRITE_S: Final = 0.5
 
 
 class Relay:
-    """Publishes events and stores checkpoints, until a stop or a failure.
+    """Publishes events from a source to a sink, and saves its progress.
 
     Args:
-        source: provides the batches, and is told each stored position.
-        sink: already open.
-        checkpointer: stores a position before the source confirms it.
-        runtime: reports on the window of events in flight.
-        window_bytes: the limit on data in flight, which one batch may exceed.
-        parking: handles rejected events; None if nothing is or can be parked.
+        source: provides batches of events from Postgres.
+        sink: the destination, which must already be connected.
+        checkpointer: saves the relay's position, and then confirms it to the source.
+        runtime: the relay's live status, which shows how much data is unacknowledged.
+        window_bytes: the limit on unacknowledged data. A single batch may be larger.
+        parking: sets aside (parks) undeliverable events. It is None if no events are
+            parked and none may be parked.
 
     """
 
@@ -119,13 +120,15 @@ class Relay:
     async def run(self, *, grace_s: float) -> None:
         """Publish until :meth:`stop` is called or something fails.
 
-        Either way, events in flight get ``grace_s`` to be acknowledged, and the server
-        is told the final position.
+        In both cases, the relay waits up to ``grace_s`` seconds for the sink to
+        acknowledge the events in flight. It then reports its final position to
+        Postgres.
 
         Raises:
-            CdcError: what ended the session.
+            CdcError: publishing failed, or this error was passed to :meth:`stop`.
             Undelivered: events were still unacknowledged after the grace period.
-            TableAltered: only if every event is acknowledged and the position stored.
+            TableAltered: an outbox table was altered. StreamLost is raised instead if
+                events remain unacknowledged, or if the final position was not stored.
 
         """
         reason: Exception | None = None
@@ -161,7 +164,7 @@ class Relay:
             raise reason
 
     def _leave_time_for_write(self) -> None:
-        """At shutdown, move the deadline so that a slow store can finish its write."""
+        """Extend the shutdown deadline if too little time is left to save progress."""
         limit = self._limit
         if self._is_stopping and limit is not None and not limit.expired():
             due_at = asyncio.get_running_loop().time() + self._checkpointer.write_s
@@ -182,10 +185,11 @@ class Relay:
     async def _store_last(
         self, reason: Exception | None, limit_s: float
     ) -> Exception | None:
-        """Store the acknowledged position; return the error that ends the session.
+        """Store the relay's final position, and return the error to report, if any.
 
-        An earlier error takes precedence over a failed write, which only causes
-        duplicates.
+        ``reason`` is the error that stopped publishing, or None. An error from storing
+        the position is returned only if there is no ``reason``, because an outdated
+        position merely causes duplicates.
         """
         try:
             async with asyncio.timeout(limit_s):

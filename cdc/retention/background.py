@@ -61,7 +61,11 @@ class Pruning:
         self._stalls = {table: Stall() for table in tables}
 
     def stalled_s(self) -> float:
-        """Return how long the pruning of any table has been stalled; 0 if none is."""
+        """Return for how many seconds deleting old rows has been failing or blocked.
+
+        With several tables, the longest time is returned. 0 means that nothing is
+        stuck.
+        """
         return max(stall.lasted_s(time.monotonic()) for stall in self._stalls.values())
 
     def alarm(self) -> Finding | None:

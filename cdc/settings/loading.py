@@ -177,7 +177,7 @@ def _warnings(
 
 
 class _Variables(EnvSettingsSource):
-    """Nests flat variables from any source, as pydantic does for the environment."""
+    """Makes pydantic parse a dict of ``CDC_*`` variables like the real environment."""
 
     def __init__(self, variables: Mapping[str, str]) -> None:
         self._variables = variables

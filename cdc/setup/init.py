@@ -31,7 +31,11 @@ if TYPE_CHECKING:
 async def create_missing_objects(
     settings: Settings, queues: Sequence[str] = (), approved: Plan | None = None
 ) -> list[str]:
-    """Create the objects that the sink and source lack; return a line for each."""
+    """Create whatever the relay still needs in Postgres and the sink.
+
+    Returns a line of output for each step taken. ``queues`` names additional queues to
+    create. ``approved`` holds the SQL statements that the user has confirmed, if any.
+    """
     config, sink = relay_of(settings), sink_of(settings)
     positions = sink.positions
     has_queues = with_queues(sink) if queues else None

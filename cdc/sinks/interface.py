@@ -58,14 +58,12 @@ Raises:
 
 
 class Withdrawn(SinkUncertain):
-    """The sink gave up a batch although it was not asked to stop.
+    """The sink abandoned a batch before its delivery was confirmed.
 
-    A sink raises this when it abandons a batch. That is expected during shutdown, after
-    the relay has called :meth:`Sink.wind_down`. The relay's position then stays before
-    the batch, and the next run resends the batch.
+    This is expected during shutdown, when a sink may lack the time to finish a batch.
+    The relay sends the batch again after its next start.
 
-    At any other time it is a failure, and the first line of this docstring is reported
-    as the error message.
+    At any other time, the relay reports this exception as a failure.
     """
 
 
@@ -140,7 +138,10 @@ class RejectionHandler(Protocol):
 
 
 class Connectable(Protocol):
-    """Connected while its ``async with`` block runs; may be entered again later."""
+    """A client that connects when ``async with`` begins, and disconnects when it ends.
+
+    The same object can be used again to reconnect.
+    """
 
     async def __aenter__(self) -> Self:
         """Connect, raising SinkUnavailable or SinkDenied on failure."""
@@ -163,12 +164,14 @@ class Naming(NamedTuple):
     The rules are available before the sink is created.
 
     Attributes:
-        template: filled in from the row; the result is the event's ``topic``.
-        rule: returns what is wrong with a name, or None.
-        no_finished: the reason why this sink does not support rows that hold a prebuilt
-            AMQP message, such as a Celery task. It is empty if the sink supports them.
-        prefix: the template of a second name that is prepended to the topic, such as a
-            RabbitMQ exchange.
+        template: the pattern for an event's topic, such as ``orders.{tenant}``. The
+            placeholders are filled in from the row.
+        rule: a function that returns an error message if a name is invalid, or else
+            None.
+        no_finished: a message that explains why the sink cannot send ready-made AMQP
+            messages, such as Celery tasks. It is empty if the sink can send them.
+        prefix: an optional pattern for a name that precedes the topic, separated by a
+            slash. RabbitMQ uses it for the exchange, as in ``shop/orders``.
 
     """
 
@@ -179,10 +182,10 @@ class Naming(NamedTuple):
 
     @property
     def topic(self) -> Template:
-        """The template that turns a row into a topic name, ready to be filled in.
+        """The parsed template from which each row's topic name is generated.
 
-        It is ``template``, such as ``orders.{tenant}``, preceded by ``prefix`` if there
-        is one. It uses ``rule`` to reject names that the sink does not allow.
+        For example, the ``prefix`` ``shop`` and the ``template`` ``orders.{tenant}``
+        combine into ``shop/orders.{tenant}``. ``rule`` validates the generated names.
         """
         topic = Template.parse(self.template, self.rule)
         return topic.prefixed(Template.parse(self.prefix)) if self.prefix else topic
@@ -198,43 +201,48 @@ NO_TASKS: Final = (
 class Sink(ABC):
     """A destination for events. A subclass needs to implement only :meth:`publish`.
 
-    The relay may read ``troubles``, ``appends_once`` and ``taken`` at any time, even
-    outside the sink's ``async with`` block. The stores and readers below are separate
-    context managers, which are opened independently of the sink.
+    The relay may read ``troubles``, ``appends_once`` and ``taken`` even while the sink
+    is disconnected. The first four attributes below are context managers, which are
+    opened independently of the sink.
 
     Attributes:
         positions: stores the relay's position. If a custom sink does not set this, a
             table in the source database is used.
         parking: stores parked (dead-lettered) events. For a custom sink, this too
             defaults to a table in the source database.
-        published_ids: lets recovery omit events that the sink already holds.
-        record_reader: reads records back for ``cdc audit`` and ``cdc trace``. Without
-            one, the sink's contents are unknown, so no event is reported as missing.
-        naming_rule: a static method that returns what is wrong with a topic, or None.
-        max_event_bytes: a payload larger than this is rejected, which ``cdc check``
-            reports in advance. None if there is no known limit.
-        orders_across_topics: whether the sink preserves order across topics, and so
-            needs whole batches. If False, the relay splits batches by topic while the
-            sink reports ``troubles``, so that one blocked topic does not delay others.
-        has_queues: whether it implements ``make_queue`` and ``check_queue``, for
-            ``--queue``.
-        taken: acknowledged events by topic, for the status page.
+        published_ids: lists the ids of the events in the destination, so that a
+            recovery does not publish those events again.
+        record_reader: reads published events for ``cdc audit`` and ``cdc trace``. If
+            the sink has no reader, these commands report no event as missing.
+        naming_rule: a static method that returns an error message if a topic name is
+            invalid, or else None.
+        max_event_bytes: the size of the largest payload that the destination accepts,
+            for ``cdc check``. It is None if there is no known limit.
+        orders_across_topics: whether events stay in order even across topics. If False,
+            the relay splits batches by topic while delivery is delayed, so that one
+            blocked topic does not delay the others.
+        has_queues: whether the sink supports the ``--queue`` option, by implementing
+            ``make_queue`` and ``check_queue``.
+        taken: the number of acknowledged events in each topic, for the status page.
         durability: the broker's storage guarantee for an acknowledged event, shown in
             ``/status``. Set it if the guarantee depends on the broker's configuration.
         lost_topics: topics that were deleted, recreated or truncated after events were
             published to them, with the Unix time of the discovery in milliseconds.
-        before_send: set by the relay. A sink that buffers events calls it right before
-            it sends them. It raises StreamLost if another relay may have taken over.
-        is_leader: set before the sink is entered if this relay is the active instance,
-            which holds the lock and so may fence earlier runs. The sink must reset it
-            on exit.
-        history: an opaque id that the relay sets together with ``is_leader``. Event
-            positions are unique as long as this id stays the same. It changes whenever
-            positions could be reused, for example after a restore or a failover.
+        before_send: a callback that the relay sets. It raises StreamLost if another
+            relay may have taken over. A sink that buffers events calls it right before
+            sending them.
+        is_leader: whether this relay holds the leader lock, which allows the sink to
+            fence earlier runs. The relay sets the flag before it connects the sink. The
+            sink must reset the flag when it disconnects.
+        history: an opaque id that the relay sets together with ``is_leader``. While the
+            id stays the same, no two events have the same ``cdc.position`` header. The
+            id changes whenever positions could repeat, as after a restore or a
+            failover.
         rejection_handler: takes the events that the sink rejects. The relay sets it
             while streaming, if such events may be parked or skipped.
-        preferred_batch_bytes: the size at which a streamed batch is full. The relay's
-            position advances one batch at a time, so set this for smaller steps.
+        preferred_batch_bytes: the target size of a batch from the replication stream.
+            The relay saves its progress in whole batches, so a lower value makes it
+            advance in smaller steps.
 
     """
 
@@ -367,7 +375,7 @@ class Sink(ABC):
         raise NotImplementedError
 
     async def check_queue(self, name: str) -> CheckResult:
-        """Check whether a queue may lose events."""
+        """Check that a queue exists and is configured safely, for ``--queue``."""
         raise NotImplementedError
 
 
@@ -489,13 +497,18 @@ class PositionStore(Connectable, Protocol):
 
 
 class ParkingPlace(Connectable, Protocol):
-    """Stores parked (undeliverable) events in a log shared by relays and commands.
+    """A dead-letter store, in which undeliverable events are parked for a later retry.
 
-    The latest document for a key wins, and None is a tombstone. Every call has a time
-    limit and raises SinkUnavailable, SinkUncertain or SinkDenied on failure.
+    Relays and ``cdc`` commands both append (key, document) pairs to the store. As in a
+    compacted Kafka topic, a document replaces earlier documents with the same key, and
+    None deletes the key.
+
+    Every call has a time limit and raises SinkUnavailable, SinkUncertain or SinkDenied
+    on failure.
 
     Attributes:
-        before_send: see :class:`Sink`. Set when the writer is a relay.
+        before_send: a callback to call right before writing. It raises StreamLost if
+            another relay may have taken over. Only a relay sets this callback.
 
     """
 

@@ -55,12 +55,13 @@ SELECT pg_catalog.max(at), pg_catalog.max(ends)::int8 FROM finished GROUP BY sli
 
 @dataclass(frozen=True, slots=True)
 class WalDirectory:
-    """What is known about the server's WAL directory.
+    """When the server wrote its WAL segments, and where it stores them.
 
     Attributes:
-        written: when segments were completed, oldest first. Holds the first and last
-            segment of every ten seconds; empty without pg_monitor.
-        path: the data directory, or None if the server is on another machine.
+        written: the completion time and end LSN of WAL segments, oldest first. Only the
+            first and last segment of each ten-second interval are listed. The tuple is
+            empty if the database role lacks ``pg_monitor``.
+        path: the server's data directory; None if it is unknown or on another machine.
 
     """
 

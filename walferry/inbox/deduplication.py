@@ -71,11 +71,13 @@ def take_one(
 def take(
     tables: Tables, consumer: str, arrivals: Sequence[Arrival], *, by_key: bool
 ) -> Steps[set[str]]:
-    """Insert the messages' ids into the inbox table, and return the ids that are new.
+    """Deduplicate messages by inserting their ids into the inbox table.
+
+    Returns the ids of the messages that ``consumer`` should process now.
 
     A message that keeps failing is parked, which means set aside for a later retry.
-    With ``by_key``, later messages with the same key are parked too. Their ids are
-    neither inserted nor returned.
+    With ``by_key``, a message is also parked if an earlier message with the same key is
+    parked. Its id is then neither inserted nor returned.
     """
     ids = [arrival.event_id for arrival in arrivals]
     if (yield from is_sqlite()):

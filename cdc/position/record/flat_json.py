@@ -29,9 +29,10 @@ _GROUPS: Final = (
 
 
 def members_of(record: Any) -> dict[str, Any]:
-    """Return a dataclass as the members of a JSON object.
+    """Convert a dataclass to a flat dict that can be written as JSON.
 
-    The fields of a nested group, such as ``Position.identity``, go to the top level.
+    Nested dataclasses that are listed in ``_GROUPS`` are flattened. For example,
+    ``position.identity.slot`` is stored under the top-level key ``slot``.
     """
     members = {}
     for member in fields(record):
@@ -60,7 +61,10 @@ _hints: Final = cache(get_type_hints)
 
 
 def record_of(kind: Any, found: dict[str, Any]) -> Any:
-    """Build a dataclass from JSON members; missing ones take their defaults."""
+    """Build an instance of the dataclass ``kind`` from the JSON object ``found``.
+
+    Fields that are missing from the JSON object get their default values.
+    """
     values = {}
     for name, hint in _hints(kind).items():
         if hint in _GROUPS:
@@ -71,7 +75,10 @@ def record_of(kind: Any, found: dict[str, Any]) -> Any:
 
 
 def _completed(kind: Any, members: list[Any]) -> list[Any]:
-    """Append the defaults of the fields that a stored tuple may lack."""
+    """Pad a JSON array with defaults, so that it can be loaded as the type ``kind``.
+
+    Named tuples are stored as arrays, and a stored array may lack the last fields.
+    """
     if kind is TransactionSample:
         return [*members, [], [0, []]]
     if kind is Attachment or kind is Tally:

@@ -18,25 +18,29 @@ class TableIdentity(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Identity:
-    """The server, tables, slot and publication that a position describes.
+    """Records which server, tables and slot the relay was reading from.
+
+    These values are saved with the relay's position, so that a later start can check
+    whether the position still applies.
 
     Attributes:
         system_id: the cluster's system identifier.
         timeline: the cluster's timeline.
         database: the database's name.
-        database_oid: the database's oid; 0 in a position from before 0.3.0.
-        tables: the outbox tables; empty in a position from before 0.3.0.
+        database_oid: the database's oid; 0 if saved by walferry before 0.3.0.
+        tables: the outbox tables; empty if saved by walferry before 0.3.0.
         former_tables: earlier outbox tables that were replaced, or removed from the
             relay's configuration. The slot may still hold rows of these tables.
-        may_move: whether an operator has allowed the relay to switch to other tables,
-            even if none of the new tables is in ``tables``.
+        may_move: whether an operator has allowed the relay to switch to an entirely
+            different set of outbox tables.
         slot: the slot's name.
         plugin: the slot's output plugin.
-        fingerprint: the version of each catalog entry that decides which rows are
-            streamed; see :mod:`cdc.position.publication_changes`.
+        fingerprint: the versions of the Postgres catalog entries that decide which rows
+            are streamed. They reveal whether the publication has been altered; see
+            :mod:`cdc.position.publication_changes`.
         server_started_us: the postmaster's start time, in microseconds since 1970. It
-            is stored once the relay has verified the server's WAL history, and is 0
-            before the first verification.
+            is saved after the relay has verified that the server's WAL continues the
+            WAL read earlier. It is 0 before the first verification.
 
     """
 

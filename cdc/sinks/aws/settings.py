@@ -67,13 +67,14 @@ class AwsSettings(Group):
     @property
     @abstractmethod
     def route(self) -> Route:
-        """Where each outbox topic's events go."""
+        """The rule that maps an event's topic to an SQS queue or an SNS topic."""
 
     @property
     def endpoint(self) -> str | None:
-        """The endpoint URL to pass to botocore; None for its default.
+        """The endpoint URL to pass to botocore; None for botocore's default.
 
-        It is ``endpoint_url``, or else the server of a queue URL outside AWS.
+        The setting ``endpoint_url`` takes precedence. Without it, a queue URL outside
+        AWS supplies the endpoint, such as ``http://localhost:4566`` for an emulator.
         """
         example = self.route.example()
         return self.endpoint_url or ("" if example.region else example.origin) or None

@@ -39,25 +39,27 @@ _NEAR_NOW_MS: Final = 1000
 
 @dataclass(slots=True)
 class LearnedLimits:
-    """What failed record batches have revealed about topics. Kept across reconnects.
+    """Remembers why writes to Kafka failed, so that retries can avoid the cause.
+
+    This object is kept across reconnects.
 
     Attributes:
         batch_limits: by topic, the size limit of a batch with several records. It is
             halved whenever the broker finds such a batch too large, so in the worst
             case each record is sent alone.
-        clock_limits: by topic, how many milliseconds a timestamp may differ from now
-            before it is replaced with the time of publishing.
+        clock_limits: by topic, how many milliseconds an event's timestamp may differ
+            from the current time. Beyond this limit, the current time is sent instead.
         denied: topics whose writes were denied. Their next events are tried with a
             separate producer.
         stalled: topics that timed out while others made progress, with the reason. Like
             denied topics, they get a separate producer; otherwise they would make the
             main producer fail after every reconnect.
-        unexplained: partitions that returned only UNKNOWN_SERVER_ERROR until the
-            timeout. If that happens again, the batch is treated as rejected.
-        unverified: partitions whose last batch failed with AppendUnverified, so
-            the broker may not have appended it. That happens once when a topic is
-            recreated; twice in a row means that producer fencing does not work on this
-            cluster.
+        unexplained: partitions for which a batch timed out after UNKNOWN_SERVER_ERROR.
+            After a second such timeout, the batch is treated as rejected.
+        unverified: partitions for which the broker's last response showed an unexpected
+            offset or sequence number, so the batch may not have been written. One such
+            response is normal after a topic is recreated. Two in a row mean that
+            producer fencing does not work on this cluster.
         fence_faults: the error messages which showed that fencing does not work.
 
     """
@@ -71,7 +73,10 @@ class LearnedLimits:
     fence_faults: list[str] = field(default_factory=list)
 
     def require_working_fence(self) -> None:
-        """Raise FenceUnsupported if responses have shown that fencing does not work."""
+        """Raise FenceUnsupported if Kafka's producer fencing has proved unreliable.
+
+        Exactly-once delivery relies on fencing to block writes from earlier runs.
+        """
         if self.fence_faults:
             raise FenceUnsupported(
                 "this cluster keeps the sequence numbers of a fenced producer"
@@ -92,10 +97,12 @@ class LearnedLimits:
         self.stalled.pop(topic, None)
 
     def stall(self, batch: RecordBatch, message: BaseException | None) -> None:
-        """Mark a topic as stalled: its batch timed out while others succeeded.
+        """Remember that a batch's topic timed out while other topics kept working.
 
-        ``message`` is the broker's last error. If the error is UNKNOWN_SERVER_ERROR,
-        the topic is not marked. :meth:`silence` tracks that error separately.
+        The topic then gets a separate producer, so that it cannot disrupt the others.
+
+        ``message`` is the broker's last error, if any. This method does nothing for
+        UNKNOWN_SERVER_ERROR, which :meth:`silence` handles.
         """
         if not isinstance(message, kafka_errors.UnknownError):
             last = "no answer" if message is None else one_line(message)

@@ -135,7 +135,7 @@ class KafkaSink(Sink):
         return await self._session.publish(batch)
 
     def wind_down(self, limit_s: float) -> None:
-        """Keep a quota from delaying the shutdown beyond ``limit_s``."""
+        """Keep Kafka's throttling from delaying shutdown beyond ``limit_s`` seconds."""
         if self._session is not None:
             self._session.sender.in_flight.wind_down(limit_s)
         if producer := self.positions.connected:
@@ -143,16 +143,19 @@ class KafkaSink(Sink):
 
     @property
     def appends_once(self) -> bool:
-        """Whether resent events are deduplicated.
+        """Whether delivery is exactly-once, even if events are resent after a failure.
 
-        While the sink is disconnected, this is the value from its last session.
+        A disconnected sink reports the value that it had while it was last connected.
         """
         session = self._session
         return self._appended_once if session is None else session.appends_once
 
     @property
     def troubles(self) -> Sequence[str]:
-        """A line for each delay: a waiting topic, a silent broker or a quota."""
+        """The reasons why publishing is delayed, for the relay's status.
+
+        A topic may not be ready, or a broker may be unresponsive or enforcing a quota.
+        """
         return [] if self._session is None else self._session.troubles()
 
     @property
@@ -201,7 +204,10 @@ class KafkaSink(Sink):
     async def _check_replicas(
         self, constant_topics: Sequence[str]
     ) -> list[CheckResult]:
-        """Check the replication factor of the relay's state and event topics."""
+        """Check the replication factor of the topics that the relay writes to.
+
+        This includes the topics that store the relay's position and parked events.
+        """
         settings, client_id = self._settings, self._client_id
         names = {settings.state_topic, settings.parked_topic}
         names |= {name for name in constant_topics if check_topic(name) is None}

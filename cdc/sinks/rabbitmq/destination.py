@@ -14,15 +14,16 @@ from cdc.sinks.rabbitmq.names import check_exchange, check_routing_key
 
 
 def destination(exchange: str, routing_key: str, own: str) -> str:
-    """Combine an exchange and a routing key into one string, called a route.
+    """Combine an exchange and a routing key into one string, such as ``shop/paid``.
 
-    The form is ``exchange/routing key``. The relay's configured exchange is left out,
-    unless the routing key contains a slash.
+    If ``shop`` is the exchange in the relay's settings, the result is just ``paid``.
+    This short form is not used if the routing key contains a slash.
 
     Args:
         exchange: the exchange's name; empty for the default exchange.
-        routing_key: with the default exchange, this is the name of a queue.
-        own: the relay's configured exchange; empty if each row names its own.
+        routing_key: the routing key, which the default exchange treats as a queue name.
+        own: the exchange in the relay's settings; empty if the exchange depends on the
+            row.
 
     """
     if exchange == own and own and SEPARATOR not in routing_key:

@@ -60,11 +60,15 @@ _Kept = TypeVar("_Kept")
 
 
 class _IsPrebuilt(Exception):
-    """The row holds a prebuilt message."""
+    """The row holds a prebuilt message.
+
+    Such a row describes a complete AMQP message, for example a Celery task. The encoder
+    raises and catches this exception to leave its normal encoding path.
+    """
 
 
 class MessageEncoder:
-    """Encodes messages for one connection.
+    """Encodes events as AMQP messages, within the limits of one RabbitMQ connection.
 
     Args:
         exchange: the exchange for all messages; empty if each row names its exchange.
@@ -73,8 +77,8 @@ class MessageEncoder:
         max_message_bytes: the largest body that the encoder accepts. Sending a larger
             body would make the broker close the channel, and all events in flight would
             be redelivered.
-        scope_of: given an event's topic and headers, returns the part of the routing
-            key that all events of its aggregate share.
+        scope_of: a function that returns an event's ordering group, given its topic and
+            headers. Events with the same group and key must stay in order.
         virtual_host: the connection's virtual host. A row can hold a ready-made AMQP
             message, such as a Celery task. Such a message is rejected if it is meant
             for a different virtual host.
@@ -264,7 +268,10 @@ class MessageEncoder:
         return b"".join(parts)
 
     def _name(self, name: str, event: Event) -> bytes:
-        """Return the encoded name and type tag of a text header."""
+        """Encode the start of an AMQP header: its name, and the type code for a string.
+
+        ``event`` is used only for the error if the name is too long.
+        """
         if name == PREBUILT_HEADER:
             # This name is never cached, so every prebuilt message reaches this check
             # and ordinary messages do not pay for it.

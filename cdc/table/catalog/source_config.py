@@ -23,19 +23,21 @@ class SourceConfig:
 
     Attributes:
         slot: the name of the replication slot.
-        plugin: ``pgoutput`` or ``wal2json``; the latter needs no publication.
+        plugin: ``pgoutput`` or ``wal2json``. Only pgoutput needs a publication.
         publication: the name of the publication.
         tables: the outbox tables, at least one.
-        required_columns: the accepted names of each column that every table needs. A
-            renamed column has several names while its old name is still in the WAL.
+        required_columns: the columns that every outbox table needs. Each entry lists
+            the alternative names of one column, because the WAL may still hold the old
+            name of a renamed column.
         column_settings: maps each required column to the setting that configures it.
-        time_column: the column with a row's creation time, if a table has it. It must
-            never be updated.
+        time_column: the name of the optional column that holds a row's creation time.
+            The column's values must never be updated.
         time_zone: the time zone of ``time_column`` if its type has no time zone; empty
             if unknown.
-        is_takeover: whether the relay takes the slot over from another consumer, which
-            has delivered every row before the slot's LSN.
-        moves_delayed: the relay moves delayed events into the outbox tables.
+        is_takeover: whether the slot was previously used by another consumer. That
+            consumer is assumed to have delivered every row before the slot's LSN.
+        moves_delayed: whether the relay moves scheduled events into the outbox tables
+            when they become due.
 
     """
 
@@ -58,15 +60,16 @@ class SourceConfig:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SourceInfo:
-    """The state of the source when the relay connected.
+    """What the relay read about its slot and tables when it connected to Postgres.
 
     Attributes:
         slot: the slot's row in ``pg_replication_slots``.
-        tables: the oid of each outbox table, or of its root if it is partitioned.
+        tables: the oid of each outbox table. A partitioned table has the oid of its
+            root table.
         partitioned: the tables that are partitioned.
-        base_types: maps each domain's oid to its base type's oid.
-        wal_sender_timeout_s: the server disconnects after this long without a status
-            update; 0 disables the timeout.
+        base_types: maps the oid of each domain type to the oid of its underlying type.
+        wal_sender_timeout_s: Postgres disconnects the relay if the relay sends no
+            status update for this long; 0 disables the timeout.
 
     """
 

@@ -35,7 +35,7 @@ class PartitionMissing(RecordRefused):
 
 
 class RecordBatch(Records):
-    """The records for one partition, from the first append until the response.
+    """A batch of Kafka records for one partition, and the state of its delivery.
 
     Args:
         topic: the destination topic.
@@ -44,18 +44,20 @@ class RecordBatch(Records):
         compression: the codec's number in the batch header, 0 for none.
 
     Attributes:
-        place: topic and partition.
+        place: the topic and partition, as a ``TopicPartition``.
         first_id: the id of the first event, for error messages.
         first_ms: the timestamp of the first event.
         size_bytes: the uncompressed size; set by :meth:`close`.
         max_message_bytes: the topic's size limit, 0 if unknown.
-        age_limit_ms: see :class:`Topic`; 0 if unknown.
-        was_followed: a later batch was already in flight when this one failed.
+        age_limit_ms: how old a record's timestamp may be when the record is sent to
+            this topic; 0 if unknown.
+        was_followed: whether a later batch was already in flight when this batch
+            failed.
         data: the batch in wire format; set by :meth:`close`.
-        tries: how many attempts to send it have failed and been retried.
-        outcome: a future that completes when the broker responds. It fails without a
-            response if the sink fails first.
-        waits_since: the loop time from which its delivery timeout counts.
+        tries: how many times sending the batch has failed and been retried.
+        outcome: a future that completes when the broker responds, or fails earlier if
+            the sink fails.
+        waits_since: when the batch's delivery timeout began, on the event loop's clock.
 
     """
 
@@ -111,10 +113,11 @@ class RecordBatch(Records):
         return None if event_id is None else event_id.decode(errors="replace")
 
     def position(self, index: int | None) -> str:
-        """Return the ``cdc.position`` or id that names a record; empty if unknown.
+        """Identify the event at ``index``, so that an error can refer to it.
 
-        See :func:`reference_of` for the format. ``index`` may be None if the batch has
-        only one record.
+        Returns the event's ``cdc.position`` header, or ``id:<event id>`` if that header
+        is missing. An ``index`` of None selects the batch's only record. The result is
+        empty if the record cannot be determined.
         """
         if index is None and self.count > 1:
             return ""
@@ -122,7 +125,11 @@ class RecordBatch(Records):
         return reference_of(headers) if headers else ""
 
     def positions(self, indexes: Collection[int]) -> list[str]:
-        """Return the ``cdc.position`` or id that names each record at these indexes."""
+        """Identify the events at ``indexes``, so that an error can refer to them.
+
+        Each result is the event's ``cdc.position`` header, or ``id:<event id>`` if that
+        header is missing.
+        """
         records = enumerate(MemoryRecords(bytes(self.data)).next_batch() or ())
         return [
             reference_of(record.headers)
@@ -139,16 +146,17 @@ class RecordBatch(Records):
 
 
 class KafkaDelivery:
-    """An awaitable that completes when all its record batches are acknowledged.
+    """An awaitable that completes when Kafka has acknowledged a batch of events.
 
-    It needs no timeout of its own. The sink fails an overdue batch whether or not it is
-    awaited, and waiting for a topic is reported as a delay, not as a failure.
+    No timeout is needed here, because the sink fails overdue record batches itself.
+    Events whose topic is not ready wait without failing, and the sink reports the
+    delay.
 
     Attributes:
-        waiting: one future for each group of events that waits for its topic to become
-            usable. It completes when the group is handed to the producer.
-        sent: the outcomes of the record batches, including those of events that first
-            had to wait for their topic.
+        waiting: one future for each group of events whose topic was not ready. The
+            future completes when the group is handed to the producer.
+        sent: one future for each record batch that was handed to the producer. The
+            future completes when the broker responds.
 
     """
 
@@ -224,11 +232,14 @@ def pack(  # noqa: PLR0913 - the limits are keywords
 
 
 def _accepted(event: Event, batch: RecordBatch, topic: Topic, max_bytes: int) -> Event:
-    """Validate the first event of a batch, before its payload is copied.
+    """Check that an event can begin a new batch, and return the event to send.
 
-    Returns the event to send. Headers from an auto-detected headers column are dropped
-    if that makes an oversized event fit. Raises RecordRefused if it is too large or
-    names a missing partition.
+    Raises RecordRefused if the event exceeds ``max_bytes``, or if its partition does
+    not exist.
+
+    An oversized event may fit without the headers from its row's headers column. In
+    that case the event is returned without those headers, unless the user configured
+    that column explicitly.
     """
     if batch.partition >= topic.partitions:
         raise PartitionMissing(
@@ -271,7 +282,11 @@ def now_ms() -> int:
 def too_large(
     batch: RecordBatch, limit: str, limit_bytes: int, position: str
 ) -> RecordTooLarge:
-    """Return the error for a single-record batch that exceeds a size limit."""
+    """Return the error for an event that is too large even when it is sent alone.
+
+    ``batch`` holds only that event, and ``position`` identifies the event. ``limit``
+    describes the exceeded limit in words, for the error message.
+    """
     return RecordTooLarge(
         f"event {batch.first_id} is too large for topic {batch.topic}:"
         f" {batch.size_bytes} bytes, {limit}",

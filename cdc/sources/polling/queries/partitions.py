@@ -57,12 +57,15 @@ def partitions_digest(tables: Iterable[PolledTable]) -> sql.Composable:
 async def selections(
     connection: Connection, tables: Sequence[PolledTable], poll: Poll
 ) -> AsyncGenerator[Sequence[PolledTable], None]:
-    """Yield candidates for the partitions that ``tables`` had when ``poll`` ran.
+    """Yield guesses at which partitions existed when ``poll`` ran.
 
-    A poll does not record which partitions it saw. The first candidate is ``tables``
-    with all current partitions. Later candidates omit partitions that may have been
-    attached after the poll. The catalog is read again for each candidate, because more
-    partitions may have been attached meanwhile.
+    Rereading a poll's rows requires the same partitions, but a poll does not save them.
+    The first guess is ``tables`` itself, with all current partitions. Each further
+    guess is a copy that excludes partitions which may have been attached after the
+    poll.
+
+    The catalog is read again for each guess, in case another partition was just
+    attached.
     """
     tried: list[Sequence[PolledTable]] = []
     untried = [tables]
@@ -80,15 +83,14 @@ async def selections(
 async def as_counted(
     connection: Connection, tables: Sequence[PolledTable], poll: Poll
 ) -> tuple[Sequence[PolledTable], int]:
-    """Return the tables as ``poll`` saw them, and the number of the poll's rows.
+    """Work out which partitions an earlier poll read, by counting its rows again.
 
-    A poll records how many rows committed between two snapshots. A partition that is
-    attached later can add rows to that range, but the poll does not record which
-    partitions existed. So the rows are counted again for each candidate set of
-    partitions from :func:`selections`. The first set that matches the recorded count is
-    returned.
+    A partition that was attached after the poll can hold rows that seem to belong to
+    the poll. The poll saved its row count, but no list of partitions. So likely sets of
+    partitions are tried until one set gives the saved count.
 
-    If no set matches, ``tables`` is returned unchanged, with its current count.
+    Returns ``tables`` limited to that set, and the row count. If no set matches,
+    returns ``tables`` unchanged, and the count over all current partitions.
     """
     counts = []
     async with aclosing(selections(connection, tables, poll)) as candidates:
@@ -103,10 +105,11 @@ async def as_counted(
 async def _without_later_partitions(
     connection: Connection, tables: Sequence[PolledTable], poll: Poll
 ) -> list[Sequence[PolledTable]]:
-    """Return two variants of ``tables`` without partitions attached after a poll.
+    """Return two guesses at which partitions existed when ``poll`` ran.
 
-    The first omits the partitions that were certainly attached later. The second also
-    omits those that may have been.
+    Each guess is a copy of ``tables`` that excludes some partitions. The first guess
+    excludes the partitions that were certainly attached after the poll. The second also
+    excludes the doubtful cases. The result is empty if no table is partitioned.
     """
     if not (roots := _roots(tables)):
         return []

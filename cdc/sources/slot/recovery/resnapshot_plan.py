@@ -46,21 +46,21 @@ _log = structlog.get_logger("cdc.recovery")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
-    """The inputs of a resnapshot, which publishes missed rows and replaces the slot.
+    """A plan to replace the slot and publish missed rows, called a resnapshot.
 
     Attributes:
-        position: the position to resume from. Its leadership term is already
-            incremented.
-        bounds: the rows to scan.
-        bounds_given: the requested options from which ``bounds`` was derived, such as
+        position: the position from which the relay resumes. Its fencing token,
+            ``term``, is already incremented.
+        bounds: a filter that selects the outbox rows to scan.
+        bounds_given: the command-line options that select the rows, such as
             ``--since``.
         read_back_from_ms: the time from which to search the sink for events that are
             already published. If None, the time is derived from the rows' timestamps.
-        lost_from: the last LSN that the relay reached on the old slot. It is None if
-            the server has a different WAL history or a table was replaced. If it is
-            None, the resnapshot cannot rule out that events were lost.
-        left_at_ms: the Unix time at which the old slot's last position was stored. It
-            is 0 for a first start and for a resumed resnapshot.
+        lost_from: the last LSN that the relay reached on the old slot. It is None if a
+            table was replaced, or if the server's WAL may have diverged, as after a
+            restore. None means that the resnapshot cannot rule out lost events.
+        left_at_ms: the Unix time at which the relay last saved its progress on the old
+            slot. It is 0 on a first start, and when an interrupted resnapshot resumes.
         tables: the oids of the outbox tables.
         is_automatic: whether the relay started the resnapshot without an operator.
 
@@ -77,7 +77,7 @@ class Plan:
 
     @property
     def command(self) -> str:
-        """The equivalent command line, with the requested bounds."""
+        """The command line with which an operator can carry out this plan."""
         if STORED in self.bounds_given or self.is_automatic:
             return "cdc recover --yes"
         words = ["cdc", "resnapshot"]
@@ -89,12 +89,12 @@ class Plan:
         return shell_command(*words, "--yes")
 
     def with_lower_horizon(self, position: Position) -> Plan:
-        """Return a plan that uses ``position``, and scans older rows if necessary.
+        """Return a plan that also scans the rows of lost dead-lettered events.
 
-        A position's horizon is the lowest xid whose rows may be unpublished. If the
-        store of parked events was lost, the caller passes a position with a lower
-        horizon. The scan is extended back to that xid, so that the parked events are
-        read from the table again.
+        If the dead-letter store is lost, its events must be read from the outbox table
+        again. The caller passes a ``position`` whose horizon, the lowest xid that may
+        have unpublished rows, was lowered to include those events. The new plan uses
+        that position, and scans back to that xid.
         """
         horizon = self.bounds.horizon
         if (
@@ -130,15 +130,18 @@ async def plan_resnapshot(
 ) -> Plan:
     """Decide which rows to publish when replacing the slot, and where to resume.
 
-    With ``is_automatic``, the check of the server is stricter. It requires proof that
-    the server's WAL continues the WAL that the relay has read.
+    ``bounds_given`` holds the options with which an operator selected rows, such as
+    ``--since``. Without such options, the relay's stored position decides.
+
+    ``is_automatic`` means that no operator is involved. The stored position is then
+    trusted only with proof that the server's WAL continues the WAL read earlier.
 
     Raises:
-        SourceMismatch: the stored position may come from a different WAL history, and
-            ``bounds_given`` does not say which rows to publish.
-        RequirementMissing: no position is stored and no bounds were given. Also raised
-            if a table is missing from the publication, or if the server is not set up
-            for a logical slot.
+        SourceMismatch: no rows were selected, and the stored position may be invalid on
+            this server, as after a restore.
+        RequirementMissing: no rows were selected, and no position is stored. Also
+            raised if a table is missing from the publication, or if the server is not
+            set up for a logical slot.
 
     """
     server = await read_server(state.connection)
@@ -187,11 +190,11 @@ async def plan_resnapshot(
 async def with_published_rows(
     state: SlotState, known: Position, fresh: Position
 ) -> tuple[Position, Bounds]:
-    """Work out which rows on a new server were published from the old server.
+    """Work out which rows still need publishing after a move to another server.
 
-    ``known`` is the position stored for the old server, and ``fresh`` is the initial
-    position for the new server. Returns an updated ``fresh``, and a filter for the rows
-    that may be unpublished.
+    ``known`` is the relay's last position on the old server, and ``fresh`` is its
+    initial position on the new server. Returns ``fresh`` with the earlier progress
+    carried over, and a filter that selects the rows that may be unpublished.
 
     Raises OperatorNeeded if ``known`` does not show which rows were published.
     """
@@ -211,10 +214,11 @@ async def with_published_rows(
 def _on_another_history(
     state: SlotState, known: Position, bounds_given: Mapping[str, str], doubt: str
 ) -> Position:
-    """Return a fresh position for a server whose WAL history is not the stored one.
+    """Return a new starting position when the stored one, ``known``, may be invalid.
 
-    Raises SourceMismatch if ``bounds_given`` is empty, because only an operator may
-    move the relay to such a server.
+    This happens after a restore, for example. An operator must then select the rows to
+    publish, with options such as ``--since`` in ``bounds_given``. Without any option,
+    SourceMismatch is raised with ``doubt`` as its message.
     """
     if not bounds_given:
         is_elsewhere = state.server.compared_with(known).is_elsewhere

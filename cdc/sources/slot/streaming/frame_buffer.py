@@ -49,14 +49,14 @@ class FrameBuffer:
 
     Args:
         pgconn: a connection in COPY mode.
-        note_keepalive: called with each frame that may be a keepalive. The callback
-            must return the frame.
+        note_keepalive: a callback that lets the caller react to keepalives as they
+            arrive. It may receive other frames too, and must return its argument.
 
     Attributes:
         frames: the buffered frames, in order of arrival.
         size_bytes: the size of those frames on the wire.
-        has_leftover: libpq's own buffer may hold more frames, even if the socket is not
-            readable.
+        has_leftover: whether reading stopped because this buffer was full. If so, libpq
+            may hold more frames even though the socket is not readable.
         failure: an error that the caller sets to end the stream. :meth:`fill` raises
             this error.
 
@@ -87,17 +87,21 @@ class FrameBuffer:
         return taken
 
     def mark_gap(self) -> None:
-        """Discard all frames from now on, because the server has skipped rows."""
+        """Discard all replication messages that arrive from now on.
+
+        Call this when Postgres warns that it is ignoring the publication. Rows may then
+        be missing from the stream, and the relay must not advance past them.
+        """
         if self._gap_at is None:
             self._gap_at = len(self.frames)
 
     def skim_keepalives(self) -> bool:
-        """Skip the keepalives that request no reply, without parsing them.
+        """Cheaply consume the server's keepalive messages that need no reply.
 
-        The last skipped keepalive is saved for the next :meth:`fill`.
+        Only the newest of these keepalives is kept, for :meth:`fill` to parse later.
 
-        Returns True if at least one such keepalive arrived, and nothing else. If the
-        result is False, the caller must call :meth:`fill` immediately.
+        Returns True if such keepalives arrived and there is nothing else to handle.
+        Otherwise, the caller must call :meth:`fill` immediately.
         """
         pgconn, latest = self._pgconn, None
         # OpenSSL returns one record per read, and each keepalive is a record.
@@ -121,7 +125,11 @@ class FrameBuffer:
         return latest is not None and not (size or self.failure)
 
     def fill(self) -> bool:
-        """Read frames; return True if the socket has little or no data left."""
+        """Read the replication messages that have arrived into this buffer.
+
+        Returns True if reading has caught up: libpq holds no more messages, and less
+        than 8 KiB is waiting in the socket.
+        """
         silent_reads, uses_tls = 0, self._pgconn.ssl_in_use
         self.has_leftover = self._take_frames()
         while not self.has_leftover and silent_reads < _READS_PER_WAKEUP:

@@ -97,21 +97,23 @@ class _CheckedStream(ReplicationStream):
 
 
 class RefusalMemory:
-    """Remembers across sessions that another relay was streaming from the slot.
+    """Keeps this relay from taking another relay's slot while that relay restarts.
 
-    While the other relay restarts, the slot is inactive and looks free. The other
-    relay's stored position would show who owns the slot, but we may be unable to read
-    that position.
+    During the restart, the slot is inactive and looks free. This relay may be unable to
+    look up the slot's owner in the position store. So this object remembers, across
+    reconnects, that another relay was seen using the slot.
     """
 
     _refusal: SlotTaken | None = None
 
     def check(self, lease: Lease) -> None:
-        """Raise NameTaken if an earlier session saw another relay use the slot.
+        """Raise NameTaken if the slot looks free, but another relay used it earlier.
 
-        The conflict is forgotten once the slot is dropped, or this relay has a stored
-        position. It is also forgotten once the other relay's stored position can be
-        read, because that position shows who owns the slot.
+        The earlier use is forgotten in any of these cases:
+
+        - The slot has been dropped.
+        - This relay has a stored position.
+        - The position store names the slot's owner, so nothing needs remembering.
         """
         if isinstance(lease.refusal, SlotTaken):
             self._refusal = None if lease.refusal.owner else lease.refusal
@@ -122,7 +124,11 @@ class RefusalMemory:
 
 
 class Session(Attempt):
-    """One attempt to stream from the slot, up to ``cutoff`` if that is set."""
+    """Publishes events from the replication slot until a stop or an error.
+
+    If ``cutoff`` is set, only the transactions before that point in the WAL are
+    published.
+    """
 
     cutoff: Cutoff | None = None
     refusals: RefusalMemory | None = None
@@ -142,7 +148,12 @@ class Session(Attempt):
 
     @property
     def trusted_position(self) -> Position | None:
-        """The relay's position; None until the server's WAL history is verified."""
+        """The relay's position, if it is known to be valid on this server.
+
+        The value is None until the relay has verified that the server's WAL continues
+        the WAL that the relay read earlier. A restore or a failover can break that
+        continuity.
+        """
         if self._relay is None or not self._assembler.is_on_our_history:
             return None
         return self._relay.position
@@ -154,7 +165,10 @@ class Session(Attempt):
 
     @property
     def standby_notice(self) -> str:
-        """The server's notice while it holds back the stream for a standby."""
+        """The notice in which Postgres says that replication is waiting for a standby.
+
+        The string is empty if replication is not waiting.
+        """
         return self.stream.standby_notice if self.stream else ""
 
     async def run(self) -> None:
@@ -192,10 +206,10 @@ class Session(Attempt):
                 await self._stream(leader, position, info)
 
     def _check_held(self) -> None:
-        """Raise StreamLost if another relay may have the slot by now.
+        """Raise StreamLost if another relay may have taken over the slot.
 
-        The check does nothing until the replication stream has started. The sink is
-        already open at that stage, but has no events to send.
+        The sink calls this method before it sends events. No check is needed before
+        replication has started, because there are no events to send yet.
         """
         if self.stream is not None:
             self.stream.check_held()
@@ -281,7 +295,12 @@ class Session(Attempt):
     async def _carry(
         self, lease: Lease, relay: Relay, polling: Coroutine[Any, Any, None]
     ) -> None:
-        """Run the relay; on failure, store what the next start or an operator needs."""
+        """Run the relay, and save the details of a failure that will need recovery.
+
+        For example, the LSN of an undeliverable transaction is saved so that an
+        operator can skip the transaction. ``polling`` runs alongside the relay, and
+        watches for changes to the publication.
+        """
         try:
             await self._run_with_monitors(relay, polling)
         except (DecodeError, DecodingFailed, MappingError, RecordRefused) as exc:

@@ -37,7 +37,11 @@ def coverage(
     server_version: int,
     existing: Collection[TableName] = (),
 ) -> Iterator[CheckResult]:
-    """Check that the tables are usable, and that their rows reach the stream."""
+    """Check that the outbox tables have the required columns and are replicated.
+
+    ``existing`` lists the database's tables. It is used to suggest a similar name if an
+    outbox table is missing.
+    """
     yield from table_requirements(tables, config, existing)
     yield from replication_coverage(tables, config, server_version)
 
