@@ -237,11 +237,14 @@ def unproven_between(position: Position, first: int, last: int) -> Position:
 def republished(
     position: Position, left_out: Mapping[int, LeftOut], *, next_xid: int
 ) -> Position:
-    """Return the position to store after rows were published directly from the tables.
+    """Return the position to store after a resnapshot has republished outbox rows.
 
-    The scan may have omitted older rows, for example because of ``--since``.
-    ``left_out`` describes the omitted rows by table oid. Only those rows can still
-    count as possibly unpublished.
+    A resnapshot scans the outbox tables to make up for a lost part of the replication
+    stream. The position tracks which rows may never have been published, and the
+    returned copy no longer counts the scanned rows among them.
+
+    ``left_out`` maps each table's oid to the older rows that the scan skipped, for
+    example because of ``--since``. Only those can still count as possibly unpublished.
     """
     covered = _covered(interrupted(position), left_out, next_xid)
     if not any(table.gaps for table in covered):

@@ -141,20 +141,22 @@ def after_lossy_failover(position: Position, server: ServerState) -> Position:
 class ResumeFilter:
     """Drops the already published transactions that a slot resends after a restart.
 
-    If the slot starts before the last acknowledged transaction, it must resend that
-    transaction. Otherwise the server's WAL history has diverged, and the filter raises
-    SourceMismatch.
+    It also drops transactions that an operator has skipped, or that a recovery has
+    already published from the outbox table.
 
-    The filter also drops transactions that an operator has skipped, or that a recovery
-    has already published from the outbox table.
+    The filter raises SourceMismatch on either sign that the server's WAL history has
+    diverged, as it can after a restore from backup:
+
+    - The stream passes the LSN of the last acknowledged transaction, but that
+      transaction is not there.
+    - The stream has events before ``end_lsn`` that the relay has never seen.
 
     Args:
         position: the relay's stored position.
         start: the LSN at which the slot begins to stream.
         end_lsn: the LSN up to which the relay has already processed this server's WAL.
         has_new_tables: whether outbox tables were added to the configuration. If so,
-            rows before ``end_lsn`` that the relay has never seen are published instead
-            of raising SourceMismatch.
+            unseen events before ``end_lsn`` are expected, and are published.
 
     Attributes:
         is_open: whether filtering has ended, because every further transaction is new.

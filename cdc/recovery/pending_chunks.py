@@ -87,7 +87,11 @@ class PendingChunks:
         self._queue(self._chunks[-1])
 
     def pop_delivered(self) -> Iterator[list[Candidate]]:
-        """Remove and yield the delivered chunks, in the order in which they came."""
+        """Remove and yield each chunk of outbox rows that the sink has acknowledged.
+
+        Start with the oldest chunk, and stop at the first unacknowledged one. A chunk
+        with nothing to send counts as acknowledged.
+        """
         while self._chunks:
             oldest = self.window.oldest
             delivered = oldest.number - 1 if oldest else self._newest_acknowledged

@@ -134,14 +134,14 @@ class Checkpointer:
     def add_sample(
         self, sample: TransactionSample, fingerprint: Mapping[str, str]
     ) -> None:
-        """Include a Postgres snapshot and the publication in the next checkpoint.
+        """Record a Postgres snapshot and a publication fingerprint, to be stored later.
 
-        The relay uses the snapshot, ``sample``, to work out which xids are published.
-        ``fingerprint`` summarizes the publication's definition, so that later changes
-        can be detected.
+        Each checkpoint stores an xid below which all transactions have reached the
+        sink. The snapshot, ``sample``, is used to advance that xid. ``fingerprint``
+        summarizes the Postgres publication's definition, to detect changes to it.
 
-        An extra checkpoint is written only if the snapshot allows the most recent event
-        to be marked as published.
+        Both normally wait for the next checkpoint. If the outbox is idle, an extra one
+        is written only if it can record the last event's transaction as delivered.
         """
         self._stored = sampled(self._stored, sample).with_identity(
             fingerprint=fingerprint

@@ -18,10 +18,10 @@ class Busy(SinkUnavailable):
 
 
 class Throttled(SinkUnavailable):
-    """The destination asks for no requests for ``seconds``.
+    """The destination is rate limiting the relay.
 
-    The relay pauses all deliveries. With ``topic_only``, it pauses only the deliveries
-    to the refused event's topic.
+    The relay pauses all deliveries for ``seconds``. With ``topic_only``, it pauses only
+    the deliveries to the refused event's topic.
     """
 
     def __init__(

@@ -152,7 +152,11 @@ def defaults(parts: Mapping[str, Any]) -> dict[str, str]:
 
 
 def _options(parts: Mapping[str, Any]) -> list[ConninfoOption]:
-    """Return libpq's options with their defaults."""
+    """Return all of libpq's connection options, with their default values.
+
+    ``parts`` is a parsed DSN. If it names a service, that service's settings in
+    ``pg_service.conf`` count as defaults.
+    """
     before, service = os.environ.get("PGSERVICE"), parts.get("service")
     if not service:
         return psycopg.pq.Conninfo.get_defaults()

@@ -55,9 +55,10 @@ class LostTopic(NamedTuple):
     """A topic that was deleted, recreated or truncated after it had received events.
 
     Attributes:
-        topic: the topic's name. Sinks that ``cdc audit`` does not support use a phrase
-            instead, such as ``stream outbox``. Any value that contains a space is
-            treated as such a phrase.
+        topic: the topic's name, or a description such as ``stream outbox`` if
+            ``cdc audit`` does not support the sink. A value that contains a space
+            counts as a description, and :attr:`remedy` then recommends ``cdc replay``
+            instead of ``cdc audit``.
         at_ms: when the relay noticed the loss, in Unix milliseconds.
 
     """

@@ -99,13 +99,17 @@ def _require(
 
 
 def _set_schema(report: Report, side: str, schemas: set[str]) -> None:
-    """Add the setting that holds the Kafka Connect schema of record keys or values.
+    """Add ``CDC_RECORD__KEY_SCHEMA`` or ``CDC_RECORD__VALUE_SCHEMA`` to the report.
 
-    ``side`` is "key" or "value". The relay needs the setting because the WAL has no
-    column nullability or defaults.
+    The setting holds a Kafka Connect schema. The relay cannot derive that schema from
+    the WAL, which omits the columns' nullability and defaults.
 
-    ``schemas`` has each table's schema, with an empty string for an unknown schema. The
-    connector's configuration is rejected unless all tables have the same, known schema.
+    Args:
+        report: the result of importing a Debezium connector. It gets a rejection
+            instead of the setting if the tables' schemas differ or are unknown.
+        side: "key" or "value".
+        schemas: the outbox tables' Connect schemas; an empty string means unknown.
+
     """
     option, setting = f"{side} schema", f"CDC_RECORD__{side.upper()}_SCHEMA"
     if len(schemas) > 1:

@@ -98,7 +98,11 @@ class Barrier:
 
     @property
     def is_replica_away(self) -> bool:
-        """Whether a replica has disconnected so recently that writes still await it."""
+        """Whether the relay is still waiting for a disconnected replica to return.
+
+        The disconnect may mean that a failover is under way, so new writes do not yet
+        count as durable. The relay gives up on the replica after ``timeout_s``.
+        """
         return self._online < self._replicas
 
     def with_replicas(self, watermark: Watermark) -> Watermark:

@@ -75,10 +75,13 @@ class Zones(NamedTuple):
 async def read_zones(
     connection: Connection, table: Table, column: str, configured: str
 ) -> Zones:
-    """Return the time zones that a ``timestamp`` or ``date`` column may be in.
+    """Work out which time zone a ``timestamp`` or ``date`` column was written in.
 
-    ``configured`` is the zone that the user has set, if any. Raises SettingsError if it
-    is not the name of a time zone.
+    Postgres stores no zone for these types. Use ``configured``, the user's setting, or
+    else the zone named in the column's default. With neither, return several candidate
+    zones. For a column of any other type, return an empty ``Zones``.
+
+    Raises SettingsError if ``configured`` is used but is not the name of a time zone.
     """
     found = table.columns.get(column)
     if found is None or found.type not in _LOCAL_TYPES:

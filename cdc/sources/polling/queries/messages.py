@@ -125,13 +125,15 @@ class Rows(NamedTuple):
 
 
 class Framer:
-    """Makes a batch of polled rows look like the stream from a replication slot.
+    """Makes the rows of one poll look like the stream from a replication slot.
 
-    It wraps each transaction's rows in pgoutput Begin and Commit messages.
+    It wraps each transaction's rows in pgoutput Begin and Commit messages. A retried
+    query may return the same rows again, so rows that were already handled are skipped.
 
     Attributes:
-        done: how many rows at the start of the batch to drop if they are read again.
-            These rows were already passed on, or acknowledged by the sink.
+        done: how many of the poll's rows have been handled, counting from the first.
+            A row is handled once :meth:`frames` has returned it or the sink has
+            acknowledged it.
 
     """
 

@@ -109,7 +109,11 @@ class DeletionWatch:
         return cls(tally, newest.end - tally.number, position.losses.deleted_rows)
 
     def note_poll(self, poll: Poll) -> None:
-        """Add a poll's rows to the total that is compared with Postgres's inserts."""
+        """Add the number of rows in ``poll`` to the count of polled rows.
+
+        :meth:`compare` checks this count against Postgres's insert counter, to detect
+        rows that were deleted before a poll saw them.
+        """
         self._polled += poll.events
 
     def note_copies(self, rows: int) -> None:
