@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 import re
 import select
+import sys
 import time
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -218,20 +219,19 @@ def refusal_codes(conninfo: str, text: str, *, limit_s: float) -> list[str]:
 
 
 def _ask(conninfo: str, *, limit_s: float) -> list[str]:
-    try:
-        # Keep the trace in memory, because it may contain a password.
-        trace = os.memfd_create("trace")
-    except (AttributeError, OSError):
+    if not sys.platform.startswith("linux"):
         return []
+    # Keep the trace in memory, because it may contain a password. Some builds of Python
+    # lack memfd_create(), so use a pipe, which drops what does not fit.
     try:
-        is_connected = _try(conninfo, trace, deadline=time.monotonic() + limit_s)
-        os.lseek(trace, 0, os.SEEK_SET)
-        with open(trace, "rb", closefd=False) as written:
-            codes = [code.decode() for code in _CODE.findall(written.read())]
-    except psycopg.Error:
+        reader, writer = os.pipe()
+        with os.fdopen(reader, "rb") as trace, os.fdopen(writer, "wb"):
+            os.set_blocking(reader, False)
+            os.set_blocking(writer, False)
+            is_connected = _try(conninfo, writer, deadline=time.monotonic() + limit_s)
+            codes = [code.decode() for code in _CODE.findall(trace.read() or b"")]
+    except (OSError, psycopg.Error):
         return []
-    finally:
-        os.close(trace)
     return [*codes, CONNECTED] if is_connected else codes
 
 
