@@ -8,6 +8,7 @@ from __future__ import annotations
 import errno
 import fcntl
 import marshal
+import sys
 import tempfile
 from collections import defaultdict
 from contextlib import suppress
@@ -19,6 +20,9 @@ if TYPE_CHECKING:
 
 BUFFER_BYTES: Final = 2 << 20
 """How much all open transactions together keep in memory."""
+
+_F_GET_SEALS: Final = 1034
+"""From linux/fcntl.h. The ``fcntl`` module of conda's Python lacks it."""
 
 TMPFS_BYTES: Final = 64 << 20
 """The limit on files in a tmpfs, which counts against a container's memory limit.
@@ -106,8 +110,10 @@ def _is_in_memory(file: IO[bytes]) -> bool:
 
     The test is ``F_GET_SEALS``, which fails for a file on a disk.
     """
+    if not sys.platform.startswith("linux"):
+        return False
     try:
-        fcntl.fcntl(file, fcntl.F_GET_SEALS)
-    except (OSError, AttributeError):
+        fcntl.fcntl(file, _F_GET_SEALS)
+    except OSError:
         return False
     return True
