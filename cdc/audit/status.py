@@ -191,7 +191,8 @@ async def read_status(
     if status.is_recovering:
         alarms = [alarm for alarm in alarms if alarm.kind not in SLOT_GONE]
     elif status.parked is not None and status.state not in (*_LEADING, UNKNOWN):
-        if copy := await _copy_problem(sink, limit_s):
+        # With two primaries, a leader on the other one is no sign of a copy.
+        if not split_brains and (copy := await _copy_problem(sink, limit_s)):
             status.problems = [copy]  # the usual remedies would all be refused
             return status
         async with reporting("Postgres or the sink", obstacles, limit_s):

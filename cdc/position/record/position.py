@@ -77,6 +77,14 @@ class LastStop(NamedTuple):
 
     def is_at_row(self, table: str, event_id: str) -> bool:
         """Return whether the relay has stopped at this row's event."""
+        if not self.process:  # an earlier release named the event only in the reason
+            endings = {
+                "mapping": (f" of {table},", f" of {table}:"),
+                "record_refused": (" ", ":"),
+            }.get(self.kind, ())
+            return self.reason.startswith(
+                tuple(f"event {event_id}{end}" for end in endings)
+            )
         return "" != self.event_id == event_id and self.event_table in ("", table)
 
     def because(self, cause: str, process: str) -> "LastStop":

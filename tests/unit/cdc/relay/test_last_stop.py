@@ -41,6 +41,19 @@ def test_stored_stop_knows_its_row_whatever_the_reason_says():
     assert not summarized(stop).is_at_row("a", "")
 
 
+@pytest.mark.parametrize(
+    "error", [MappingError("event 71 of a: no"), RecordRefused("event 71 is too large")]
+)
+def test_stop_of_an_earlier_release_still_names_its_row(error):
+    members = json.loads(stored_position(5, last_stop=stop_of(error, 1)).document())
+    del members["last_stop_details"]
+
+    stop = parse(json.dumps(members).encode()).last_stop
+
+    assert stop.is_at_row("a", "71")
+    assert not stop.is_at_row("a", "7")
+
+
 def test_stop_is_shared_with_earlier_releases():
     stop = stop_of(RecordRefused("no (413)", hint="cdc parked park 0-1"), term=1)
     members = json.loads(stored_position(5, last_stop=stop).document())
