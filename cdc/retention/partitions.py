@@ -64,17 +64,22 @@ async def may_be_dropped(connection: Connection, rows: Rows) -> bool:
     return True
 
 
-async def drop_partition(connection: Connection, rows: Rows) -> str | None:
-    """Drop ``rows.partition``, provided that all its rows are published.
-
-    Returns None on success, or the reason why the partition was kept. The caller must
-    have set the connection's ``lock_timeout`` to :data:`LOCK_LIMIT_S`.
-    """
+def ownership_problem(rows: Rows) -> str | None:
+    """Return a message with the remedy if our role may not drop ``rows.partition``."""
     partition = rows.partition
     if not partition.may_drop:
         role = sql.Identifier(partition.role)
         owner = statement("ALTER TABLE {} OWNER TO {}", partition.table_name, role)
         return f"role {partition.role} may not drop it: {owner}"
+    return None
+
+
+async def drop_partition(connection: Connection, rows: Rows) -> str | None:
+    """Drop ``rows.partition``, provided that all its rows are published.
+
+    Returns None on success, or the reason why the partition was kept. The caller must
+    own the partition, and have set ``lock_timeout`` to :data:`LOCK_LIMIT_S`.
+    """
     for attempt in range(_ATTEMPTS):
         if attempt:
             await asyncio.sleep(_BETWEEN_ATTEMPTS_S)

@@ -22,7 +22,12 @@ from cdc.errors import OperatorNeeded, RequirementMissing
 from cdc.retention.blocks import count_blocks, in_blocks, scan
 from cdc.retention.null_ids import changed_in, may_be_one_of, warning_for
 from cdc.retention.other_relays import OtherRelay, other_relays
-from cdc.retention.partitions import LOCK_LIMIT_S, drop_partition, may_be_dropped
+from cdc.retention.partitions import (
+    LOCK_LIMIT_S,
+    drop_partition,
+    may_be_dropped,
+    ownership_problem,
+)
 from cdc.retention.prunable_rows import (
     COUNT_ALL,
     COUNT_BY_INDEX,
@@ -304,14 +309,13 @@ class _TablePruner:
         # Check without a lock first: most partitions stay, and then need none.
         if not await may_be_dropped(self._connection, rows):
             return False
-        if not dry_run:
+        reason = ownership_problem(rows)
+        if not (reason or dry_run):
             reason = await drop_partition(self._connection, rows)
-            if reason:
-                name = rows.partition.table_name
-                self._done.warn(
-                    f"{name} is not dropped, its rows are deleted: {reason}"
-                )
-                return False
+        if reason:
+            name = rows.partition.table_name
+            self._done.warn(f"{name} is not dropped, its rows are deleted: {reason}")
+            return False
         self._done.dropped.append(rows.partition.name)
         return True
 

@@ -289,8 +289,10 @@ async def test_role_without_ownership_deletes_the_rows_and_warns(
             )
         position = await certain(partitioned)
         dsn = make_conninfo(partitioned.dsn, user=role)
+        plan = await pruned(partitioned, position, dsn=dsn, dry_run=True)
         done = await pruned(partitioned, position, dsn=dsn)
-        assert (done.dropped, done.deleted) == ([], 20)
+        assert (plan.dropped, plan.deleted) == (done.dropped, done.deleted) == ([], 20)
+        assert plan.warnings == done.warnings
         (warning,) = done.warnings
         remedy = warning.partition("drop it: ")[2]
         await partitioned.execute(remedy)
