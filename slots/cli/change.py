@@ -68,6 +68,14 @@ def _create(
 ) -> None:
     """Create a slot, waiting for open write transactions to end."""
     timeout_s = read_seconds(timeout, "--timeout")
+    logical_flags = {
+        "--plugin": plugin != "pgoutput",
+        "--failover": failover,
+        "--two-phase": two_phase,
+    }
+    for flag, is_given in logical_flags.items():
+        if physical and is_given:
+            echo(f"{flag} is ignored: it applies only to logical slots", err=True)
     kind = "physical slot" if physical else f"logical slot for {plugin}"
     _confirm(
         f"Create {kind} {name} at {address(target)}? It retains WAL from then on, even"

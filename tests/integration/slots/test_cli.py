@@ -268,6 +268,14 @@ async def test_create_lists_blockers_and_times_out(
     assert await catalog.get_slot(stage.admin, "new") is None
 
 
+@pytest.mark.parametrize("flag", ["--failover", "--two-phase", "--plugin=wal2json"])
+async def test_create_names_a_flag_that_a_physical_slot_ignores(stage, slots, flag):
+    assert await slots(stage.target, "create", "phys", "--physical", flag, "--yes") == 0
+
+    assert not (await stage.slot("phys")).is_logical
+    assert re.findall(r"--[\w-]+", slots.err) == [flag.partition("=")[0]]
+
+
 async def test_create_supports_every_slot_type(stage: Stage, slots: Command) -> None:
     assert await slots(stage.target, "create", "two", "--two-phase", "--yes") == 0
     assert (await stage.slot("two")).two_phase is True
