@@ -2,12 +2,13 @@
 
 import asyncio
 import json
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, closing
 
 import pytest
+from psycopg.conninfo import make_conninfo
 
 from cdc.sinks.redis.ownership import StateInUse
-from tests.servers.postgres_copies import base_backup
+from tests.servers.postgres_copies import base_backup, promote, standby_of
 from tests.servers.redis import redis_server
 
 pytestmark = [pytest.mark.postgres, pytest.mark.redis, pytest.mark.timeout(240)]
@@ -73,6 +74,32 @@ async def test_commands_on_a_copy_advise_its_own_redis_and_no_recovery(
     assert (code, plan) == (4, "")
     assert StateInUse.hint in error
     assert await is_undisturbed(shop, relay)
+
+
+async def test_status_does_not_mistake_a_new_primary_for_a_copy(
+    shop_on, private_postgres
+):
+    """The relay knows only the old primary's address, and still streams from it."""
+    old = private_postgres()
+    shop = await shop_on(postgres=old)
+    await shop.output("init", "--upgrade", "--yes")
+    async with shop.process() as relay:
+        await relay.streaming()
+        with closing(await asyncio.to_thread(standby_of, old)) as new:
+            await asyncio.to_thread(new.start)
+            await asyncio.to_thread(promote, new)
+            both = make_conninfo(
+                shop.source.dsn,
+                host="127.0.0.1,127.0.0.1",
+                port=f"{old.port},{new.port}",
+                target_session_attrs="read-write",
+            )
+
+            out = await shop.output("status", "--json", code=8, CDC_POSTGRES__DSN=both)
+
+    remedies = [problem["remedy"] for problem in json.loads(out)["problems"]]
+    assert StateInUse.hint not in remedies
+    assert any(str(old.port) in remedy for remedy in remedies)
 
 
 @slow
