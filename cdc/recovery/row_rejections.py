@@ -25,7 +25,7 @@ class RowRejections:
     A recovery publishes missed rows from the outbox table, in chunks. Inside this
     object's ``with`` block, ``sender`` reports each rejected event here, and the
     event's row is marked. Once the rest of the chunk is delivered, the recovery
-    dead-letters or skips the marked rows.
+    parks or skips the marked rows.
     """
 
     def __init__(self, sender: Sender, triage: Triage) -> None:
@@ -58,7 +58,7 @@ class RowRejections:
             del self._rows[id(row.event)]
 
     async def park_waiting_if_asked(self) -> None:
-        """Dead-letter the events that keep failing, if an operator has asked to."""
+        """Park the events that keep failing, if an operator has asked to."""
         if self._sender.troubles and await self._requests.poll():
             self._triage.park_from_now_on()
             self._sender.reject_waiting()

@@ -264,6 +264,25 @@ async def lose_slot(system):
     system.may_stop = system.source == "slot"
 
 
+@step("fault", 6, sink=("http",), source=("slot",), rejected=("park", "stop"))
+async def stalled_recovery(system):
+    """One row gets a 503 until the operator tells the recovery to park it."""
+    await system.unblock()
+    await lose_slot(system)
+    system.broker.rejection = 503
+    await system.application.emit("orders-0g", is_oversized=True)
+    system.has_rejected_event = True
+    recovering = asyncio.create_task(system.settle())
+    try:
+        while not recovering.done():
+            await system.cdc("parked", "park", "--all", "--wait", "5s", codes=(0, 2))
+            await asyncio.wait([recovering], timeout=5)
+        await recovering
+    finally:
+        recovering.cancel()
+        system.broker.rejection = 413
+
+
 async def _fail_over(system, *, keeps_slot, wal_end=None):
     await system.database.fail_over(wal_end=wal_end, keeps_slot=keeps_slot)
     system.is_just_promoted = not keeps_slot

@@ -89,9 +89,9 @@ class Plan:
         return shell_command(*words, "--yes")
 
     def with_lower_horizon(self, position: Position) -> Plan:
-        """Return a plan that also scans the rows of lost dead-lettered events.
+        """Return a plan that also scans the rows of lost parked events.
 
-        If the dead-letter store is lost, its events must be read from the outbox table
+        If the parking store is lost, its events must be read from the outbox table
         again. The caller passes a ``position`` whose horizon, the lowest xid that may
         have unpublished rows, was lowered to include those events. The new plan uses
         that position, and scans back to that xid.
