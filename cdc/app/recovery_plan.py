@@ -119,7 +119,7 @@ def _unknown(plan: RecoveryPlan) -> Iterator[str]:
     if not found.diagnosis.slot_has_all:
         yield "whether unpublished rows were deleted from the outbox in the meantime"
     if found.diagnosis.cause in (MismatchCause.CLUSTER, MismatchCause.DATABASE):
-        yield "whether this is a copy for another relay, which needs its own CDC_NAME"
+        yield "whether this is a staging copy, which needs its own CDC_NAME and broker"
     if found.diagnosis.cause is MismatchCause.MOVED and not plan.skips:
         yield "whether another program still needs this slot"
 

@@ -19,6 +19,10 @@ if TYPE_CHECKING:
 
     from cdc.position.record import Position
 
+OWN_NAME_REMEDY: Final = (
+    "for a staging copy, set CDC_NAME and use a separate broker, or production's"
+    " consumers receive its events; for another shard, set only CDC_NAME"
+)
 TO_OLDER_TIMELINE: Final = "cdc recover --accept-older-timeline"
 OLDER_TIMELINE_REMEDY: Final = (
     "if this is the old primary, shut it down, and let the relay reach the current one;"

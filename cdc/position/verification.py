@@ -13,6 +13,7 @@ from cdc.errors import OperatorNeeded
 from cdc.position.diagnosis import MismatchCause, RecoveryDiagnosis, steps_for
 from cdc.position.identity import (
     OLDER_TIMELINE_REMEDY,
+    OWN_NAME_REMEDY,
     TO_OLDER_TIMELINE,
     Catalog,
     Change,
@@ -47,8 +48,7 @@ _MB = 1 << 20
 _MAX_SLOT_NAME = 63
 _SKIP = "cdc recover --skip-missing"
 _IF_SHARED = "if another relay or program needs this slot"
-_IF_OTHER = "if this is another relay (a copy for staging, another shard)"
-_OWN_NAME = {"CDC_NAME=...": f"{_IF_OTHER}: give it its own name and slot"}
+_OWN_NAME = {"CDC_NAME=...": f"{OWN_NAME_REMEDY}; each also needs its own slot"}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -259,7 +259,7 @@ class SourceMismatch(OperatorNeeded):
         if self.is_same_history and self.cause is MismatchCause.MOVED:
             return f"{_IF_SHARED}: {on_own_slot(self.position)}; otherwise: cdc recover"
         if self.cause in (MismatchCause.CLUSTER, MismatchCause.DATABASE):
-            return f"{_IF_OTHER}, set CDC_NAME; otherwise: cdc recover"
+            return f"{OWN_NAME_REMEDY}; otherwise: cdc recover"
         if self.diagnosis.is_repeated:
             return (
                 "the relay has recovered from this once already, so fix the cause;"

@@ -17,7 +17,12 @@ from cdc.errors import (
     SinkUncertain,
 )
 from cdc.position import SourceMismatch
-from cdc.position.identity import Change, compare_tables, recorded_tables
+from cdc.position.identity import (
+    OWN_NAME_REMEDY,
+    Change,
+    compare_tables,
+    recorded_tables,
+)
 from cdc.relay.leadership import stored_position
 from cdc.relay.lock import lock_holder
 from cdc.table.catalog.identity import read_catalog
@@ -219,7 +224,7 @@ async def require_stopped(
                 f"relay {known.name} is running on another server or database"
                 f" (database {now.identity.database}, cluster"
                 f" {now.identity.system_id or 'unknown'})",
-                hint="give this relay its own CDC_NAME and run `cdc init`; to move that"
+                hint=f"{OWN_NAME_REMEDY}; either then needs `cdc init`; to move that"
                 " relay here, stop it first",
             )
 

@@ -7,10 +7,17 @@ from typing import TYPE_CHECKING, Final
 
 from cdc.check_result import Status, failure, warning
 from cdc.delayed.setup import check_delayed
-from cdc.errors import CdcError, ColumnMissing, MappingError, RecordRefused
+from cdc.errors import (
+    CdcError,
+    ColumnMissing,
+    MappingError,
+    OperatorNeeded,
+    RecordRefused,
+)
 from cdc.parking.store import ParkingStore, required_parking_place
 from cdc.relay.leadership import stored_position
 from cdc.relay.lock import lock_holder
+from cdc.relay.ownership import require_original
 from cdc.relay.standby import handover_from
 from cdc.setup.init import with_queues
 from cdc.setup.row_checks import RowChecks
@@ -55,6 +62,11 @@ async def check_all(
         with suppress(CdcError, SlotError):  # reported by check_position
             async with sink.positions:
                 position = await stored_position(sink.positions, config.name)
+    split_brains = await find_split_brains(config.target) if is_connected else []
+    # With two primaries, a leader on the other one is no sign of a copy.
+    if position and not split_brains and (copy := await _check_original(sink)):
+        # The other checks would advise a recovery, which is wrong for a copy.
+        return [*(one for one in results + of_sink if one.status is Status.OK), copy]
     results = await source.check_position(
         results + of_sink, sink.positions if is_well else None
     )
@@ -63,7 +75,7 @@ async def check_all(
     if is_connected:
         results += [
             warning("postgres.split_brain", split.text, split.remedy)
-            for split in await find_split_brains(config.target)
+            for split in split_brains
         ]
         results += await _check_rows(settings, sink, position, with_topics=is_well)
         results += await check_delayed(config)
@@ -74,6 +86,16 @@ async def check_all(
 
 def _passed(results: Iterable[CheckResult]) -> bool:
     return all(result.status is not Status.FAILURE for result in results)
+
+
+async def _check_original(sink: Sink) -> CheckResult | None:
+    """Return a failure if this database is a copy whose original uses the same sink."""
+    with suppress(CdcError, SlotError):  # the other checks report an outage
+        try:
+            await require_original(sink)
+        except OperatorNeeded as exc:
+            return failure("relay.copy", str(exc), exc.hint)
+    return None
 
 
 async def _check_leader(config: RelayConfig, sink: Sink) -> list[CheckResult]:

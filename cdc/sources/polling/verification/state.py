@@ -12,6 +12,7 @@ from cdc.errors import PollMismatch, RequirementMissing, RowsLeftBehind
 from cdc.position import Identity, Position
 from cdc.position.identity import (
     OLDER_TIMELINE_REMEDY,
+    OWN_NAME_REMEDY,
     Catalog,
     Change,
     Comparison,
@@ -72,10 +73,7 @@ LOST_HISTORY: Final = (
     " from an older state, or is another database. Consumers may have events that it"
     " never committed"
 )
-_OWN_NAME: Final = (
-    "if this is another relay (a copy for staging, another shard), set CDC_NAME and run"
-    " `cdc init`; otherwise, "
-)
+_OWN_NAME: Final = f"{OWN_NAME_REMEDY}; either then needs `cdc init`; otherwise, "
 # The remedy for unpublished rows in a replaced table: insert them into the new table,
 # and advance its sequence past their seq.
 _COPY: Final = (

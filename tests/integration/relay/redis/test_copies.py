@@ -5,10 +5,17 @@ import json
 from contextlib import AsyncExitStack, closing
 
 import pytest
-from psycopg.conninfo import make_conninfo
+from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
+from cdc.position.identity import OWN_NAME_REMEDY
 from cdc.sinks.redis.ownership import StateInUse
-from tests.servers.postgres_copies import base_backup, promote, standby_of
+from tests.servers.postgres_copies import (
+    base_backup,
+    dump,
+    promote,
+    restore,
+    standby_of,
+)
 from tests.servers.redis import redis_server
 
 pytestmark = [pytest.mark.postgres, pytest.mark.redis, pytest.mark.timeout(240)]
@@ -67,13 +74,41 @@ async def test_commands_on_a_copy_advise_its_own_redis_and_no_recovery(
     shop, relay, copy = original_and_copy
 
     status = json.loads(await copy.output("status", "--json", code=8))
+    checks = json.loads(await copy.output("check", "--json", code=3))
     code, plan, error = await copy.cdc("recover", "--dry-run")
 
     assert (await copy.stops(CDC_ON_SLOT_LOSS="stop"))[1] == StateInUse.hint
     assert [problem["remedy"] for problem in status["problems"]] == [StateInUse.hint]
+    assert [check["remedy"] for check in checks if check["remedy"]] == [StateInUse.hint]
     assert (code, plan) == (4, "")
     assert StateInUse.hint in error
     assert await is_undisturbed(shop, relay)
+
+
+async def test_restored_dump_runs_with_its_own_name_and_broker_as_init_advises(
+    shop_on, private_postgres
+):
+    shop = await shop_on(postgres=private_postgres())
+    await shop.output("init", "--upgrade", "--yes")
+    async with shop.process() as relay, AsyncExitStack() as stack:
+        await relay.streaming()
+        other = private_postgres()
+        copy = shop.on(other)
+        stack.push_async_callback(copy.source.disconnect)
+        database = conninfo_to_dict(copy.source.dsn)["dbname"]
+        restore(other, other.dsn(), f"CREATE DATABASE {database};".encode())
+        restore(other, copy.source.dsn, dump(shop.source.server, shop.source.dsn))
+
+        _, out, err = await copy.cdc("init", "--yes")
+
+        assert OWN_NAME_REMEDY in out + err
+        own = stack.enter_context(redis_server("redis"))
+        separate = {"CDC_NAME": "staging", "CDC_REDIS__URL": own.url}
+        await copy.output("init", "--yes", **separate)
+        async with copy.process(**separate) as second:
+            await copy.commit(1, about="staging")
+            await second.shows("walferry_events_published_total", 1)
+        assert await is_undisturbed(shop, relay)
 
 
 async def test_status_does_not_mistake_a_new_primary_for_a_copy(
@@ -96,7 +131,10 @@ async def test_status_does_not_mistake_a_new_primary_for_a_copy(
             )
 
             out = await shop.output("status", "--json", code=8, CDC_POSTGRES__DSN=both)
+            checks = await shop.output("check", code=3, CDC_POSTGRES__DSN=both)
 
+    assert "postgres.split_brain" in checks
+    assert "relay.copy" not in checks
     remedies = [problem["remedy"] for problem in json.loads(out)["problems"]]
     assert StateInUse.hint not in remedies
     assert any(str(old.port) in remedy for remedy in remedies)
