@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 OWN_NAME_REMEDY: Final = (
     "for a staging copy, set CDC_NAME and use a separate broker, or production's"
-    " consumers receive its events; for another shard, set only CDC_NAME"
+    " consumers receive its events; for another shard, set CDC_NAME"
 )
 TO_OLDER_TIMELINE: Final = "cdc recover --accept-older-timeline"
 OLDER_TIMELINE_REMEDY: Final = (
