@@ -314,7 +314,7 @@ class _TablePruner:
             reason = await drop_partition(self._connection, rows)
         if reason:
             name = rows.partition.table_name
-            self._done.warn(f"{name} cannot be dropped, only emptied: {reason}")
+            self._done.warn(f"{name} can only be emptied, not dropped: {reason}")
             return False
         self._done.dropped.append(rows.partition.name)
         return True
