@@ -137,6 +137,8 @@ class EventBatch:
             delivered (see :mod:`cdc.parking.log`).
         is_late: whether the events are out of order, because they were set aside
             (parked) and are now being retried.
+        is_carried_over: whether the late events were never rejected, and were only
+            still waiting when the relay last stopped.
 
     """
 
@@ -149,6 +151,12 @@ class EventBatch:
     committed_at_us: int = 0
     has_refused: bool = False
     is_late: bool = False
+    is_carried_over: bool = False
+
+    @property
+    def is_parked(self) -> bool:
+        """Whether this retries rejected events, which may simply stay parked."""
+        return self.is_late and not self.is_carried_over
 
     @property
     def refused(self) -> int:

@@ -38,6 +38,7 @@ from cdc.outbox.topic import Template, any_name
 
 if TYPE_CHECKING:
     from types import TracebackType
+    from typing import Any
 
     from cdc.check_result import CheckResult
     from cdc.outbox import Event, EventBatch
@@ -64,7 +65,22 @@ class Withdrawn(SinkUncertain):
     The relay sends the batch again after its next start.
 
     At any other time, the relay reports this exception as a failure.
+
+    Attributes:
+        events: all events of the batch that are neither durable nor handed to the
+            :class:`RejectionHandler`; None if the sink does not know which they are.
+            The relay can then carry these over to its next start, and repeats no
+            others. The sink must not send them, or later events of their keys, anymore.
+
     """
+
+    events: Sequence[Event] | None
+
+    def __init__(
+        self, message: str = "", *, events: Sequence[Event] | None = None, **facts: Any
+    ) -> None:
+        super().__init__(message, **facts)
+        self.events = events
 
 
 class DelayReason(str):
