@@ -74,6 +74,11 @@ def copy_owner_and_mode(descriptor: int, events: Path) -> None:
         os.fchown(descriptor, like.st_uid, like.st_gid)
 
 
+def sync_data(descriptor: int) -> None:
+    """Flush a file's contents to its disk. macOS has no ``fdatasync``."""
+    getattr(os, "fdatasync", os.fsync)(descriptor)
+
+
 def sync_folder(path: Path) -> None:
     """Fsync a file's directory, so that its directory entry is durable."""
     folder = os.open(path.parent, os.O_RDONLY)

@@ -13,6 +13,7 @@ import orjson
 
 from cdc.errors import SinkUnavailable
 from cdc.outbox.json_values import from_json
+from cdc.sinks.jsonl.disk import sync_data
 from cdc.sinks.reader import Record, RecordReader, Retained
 
 if TYPE_CHECKING:
@@ -83,7 +84,7 @@ class JsonlReadBack(RecordReader):
                 end, first = os.fstat(file.fileno()).st_size, 1
                 # A killed process may have left lines in the page cache only. Events
                 # reported here are not written again, so they have to be durable.
-                await asyncio.to_thread(os.fdatasync, file.fileno())
+                await asyncio.to_thread(sync_data, file.fileno())
                 while file.tell() < end and (
                     lines := await asyncio.to_thread(file.readlines, _READ_BYTES)
                 ):

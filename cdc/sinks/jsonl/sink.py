@@ -30,7 +30,7 @@ from cdc.check_result import CheckResult, failure, ok
 from cdc.errors import CdcError, ExitCode, SettingsError, SinkUnavailable, SinkUncertain
 from cdc.outbox.json_values import as_json, dump_chunks
 from cdc.sinks.interface import Sink
-from cdc.sinks.jsonl.disk import sync_folder
+from cdc.sinks.jsonl.disk import sync_data, sync_folder
 from cdc.sinks.jsonl.parking import FileParking
 from cdc.sinks.jsonl.positions import SidecarPositions
 from cdc.sinks.jsonl.reader import JsonlReadBack
@@ -154,7 +154,7 @@ class JsonlSink(Sink):
         for chunk in chunks:
             self._write_chunk(chunk)
         if self._path != STDOUT and self._is_file:
-            os.fdatasync(self._descriptor)
+            sync_data(self._descriptor)
             self._require_in_place()
 
     def _write_chunk(self, lines: bytes) -> None:

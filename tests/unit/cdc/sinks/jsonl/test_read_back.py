@@ -89,13 +89,13 @@ async def test_file_is_synced_before_ids_are_reported(
     """Reported events are not resent, and the writer may have died before its fsync."""
     await publish(path, event("1"))
     synced: list[int] = []
-    sync = os.fdatasync
+    sync = os.fsync
 
     def watched(descriptor: int) -> None:
         sync(descriptor)
         synced.append(os.fstat(descriptor).st_ino)
 
-    monkeypatch.setattr(os, "fdatasync", watched)
+    monkeypatch.setattr(os, "fdatasync", watched, raising=False)
 
     async with JsonlReadBack(str(path)) as read_back:
         async for ids in read_back.ids("orders", since_ms=0):

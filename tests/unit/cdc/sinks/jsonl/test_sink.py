@@ -99,19 +99,21 @@ async def test_bytes_null_and_lookalike_text_stay_distinct(
     ]
 
 
+@pytest.mark.parametrize("call", ["fdatasync", "fsync"], ids=["linux", "macos"])
 async def test_delivery_completes_only_after_fsync(
-    path: Path, monkeypatch: pytest.MonkeyPatch
+    path: Path, monkeypatch: pytest.MonkeyPatch, call: str
 ) -> None:
     synced: list[bytes] = []
-    sync = os.fdatasync
+    sync = os.fsync
 
     def watched(descriptor: int) -> None:
         sync(descriptor)
         synced.append(path.read_bytes())
 
-    monkeypatch.setattr(os, "fdatasync", watched)
+    monkeypatch.delattr(os, "fdatasync", raising=False)
 
     async with JsonlSink(str(path)) as sink:
+        monkeypatch.setattr(os, call, watched, raising=False)
         await (await sink.publish(batch(event(), event())))
         assert synced == [path.read_bytes()]
 
@@ -168,13 +170,13 @@ async def test_second_writer_is_locked_out(path: Path) -> None:
 async def test_slow_disk_does_not_lock_out_the_next_session(
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    has_answered, sync = threading.Event(), os.fdatasync
+    has_answered, sync = threading.Event(), os.fsync
 
     def late(descriptor: int) -> None:
         has_answered.wait()
         sync(descriptor)
 
-    monkeypatch.setattr(os, "fdatasync", late)
+    monkeypatch.setattr(os, "fdatasync", late, raising=False)
     sink = JsonlSink(str(path))
     await sink.__aenter__()
     publishing = asyncio.create_task(sink.publish(batch(event(b"1"))))
@@ -294,7 +296,7 @@ async def test_cancelled_publish_finishes_before_the_file_closes(
         go_on.wait(10)
         open_until_the_end.append(os.fstat(descriptor).st_size)
 
-    monkeypatch.setattr(os, "fdatasync", slow_sync)
+    monkeypatch.setattr(os, "fdatasync", slow_sync, raising=False)
     sink = JsonlSink(str(path))
     await sink.__aenter__()
     publishing = asyncio.create_task(sink.publish(batch(event())))
