@@ -10,9 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from cdc.errors import RequirementMissing
-from cdc.local import cleanup
-from cdc.local.downloads import cached
+from cdc.local import cleanup, conda_forge
 from cdc.local.ports import LOOPBACK, PortLease, is_listening
 from cdc.local.processes import Program, run
 from cdc.local.server import LocalServer
@@ -155,11 +153,7 @@ class _Installation:
         """Return the variables that select this installation's Erlang."""
         if self.path is None:
             return {}
-        return {
-            "PATH": f"{self.path}:{os.environ.get('PATH', '')}",
-            # Erlang's scripts hard-code the temporary folder that it was installed in.
-            "ERL_ROOTDIR": str(self.path.parent / "lib" / "erlang"),
-        }
+        return {"PATH": f"{self.path}:{os.environ.get('PATH', '')}"}
 
     def program(self, name: str) -> str:
         """Return the path of an Erlang binary."""
@@ -167,25 +161,9 @@ class _Installation:
 
 
 def _installation(version: str) -> _Installation:
-    """Return Debian's installation, or fetch one into the cache with micromamba."""
+    """Return Debian's installation, or fetch one from conda-forge."""
     found = sorted(_PACKAGES.glob("rabbitmq_server-*/sbin"))
     if found and not version:
         return _Installation(programs=found[-1])
-    micromamba = shutil.which("micromamba")
-    if micromamba is None:
-        raise RequirementMissing(
-            f"RabbitMQ {version} is not installed".replace("  ", " "),
-            hint="install micromamba, which fetches it"
-            if version
-            else "apt-get install rabbitmq-server",
-        )
-    wanted = version or NEWEST_RABBITMQ
-
-    def make(part: Path) -> None:
-        create = [micromamba, "create", "-y", "-q", "-p", str(part)]
-        run([*create, "-c", "conda-forge", f"rabbitmq-server={wanted}"])
-
-    folder = cached(f"rabbitmq-{wanted}", make)
-    return _Installation(
-        programs=folder / "lib" / "rabbitmq" / "sbin", path=folder / "bin"
-    )
+    path = conda_forge.programs("rabbitmq-server", version or NEWEST_RABBITMQ)
+    return _Installation(programs=path.parent / "lib" / "rabbitmq" / "sbin", path=path)

@@ -7,8 +7,7 @@ import shutil
 import socket
 from typing import TYPE_CHECKING
 
-from cdc.errors import RequirementMissing
-from cdc.local import cleanup
+from cdc.local import cleanup, conda_forge
 from cdc.local.ports import LOOPBACK, PortLease
 from cdc.local.processes import Program
 from cdc.local.server import LocalServer
@@ -18,6 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
     from pathlib import Path
 
+NEWEST_REDIS = "8.8.0"
 _DEADLINE_S = 60.0
 
 
@@ -27,7 +27,7 @@ class LocalRedis(LocalServer):
     Args:
         settings: entries for redis.conf. By default there are no snapshots, and there
             is an append-only file.
-        program: the server's binary; by default the one on the PATH.
+        program: the server's binary; by default the one on the PATH, or conda-forge's.
 
     Attributes:
         settings: may be changed before the next :meth:`start`.
@@ -86,7 +86,4 @@ class LocalRedis(LocalServer):
 def _installed() -> str:
     if found := shutil.which("redis-server") or shutil.which("valkey-server"):
         return found
-    raise RequirementMissing(
-        "Redis is not installed",
-        hint="apt-get install redis-server, or brew install redis",
-    )
+    return str(conda_forge.programs("redis-server", NEWEST_REDIS) / "redis-server")

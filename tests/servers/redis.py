@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from cdc.local import LocalRedis
+from cdc.local.redis import NEWEST_REDIS
 from tests.servers.conda_forge import programs
 
-_RELEASES = {"redis": "8.8.0", "valkey": "9.1.0"}
+_RELEASES = {"redis": NEWEST_REDIS, "valkey": "9.1.0"}
 FLAVORS = ("debian", *_RELEASES)
 """Debian 12's Redis 7.0 has no WAITAOF; the other two come from conda-forge."""
 
