@@ -1,7 +1,10 @@
 # Every target installs what it needs. PYTHON=python3.12 selects the interpreter for a new
 # .venv; run `make clean` first if one exists.
 PYTHON ?= python3
-BIN := .venv/bin
+NEWEST_PYTHON := 3.14
+SINK := kafka
+VENV := .venv
+BIN := $(VENV)/bin
 INPUTS := pyproject.toml constraints.txt hatch_build.py $(wildcard cdc/outbox/_*.[ch] cdc/sources/*/streaming/_*.c cdc/sinks/*/_*.c)
 # Tests mostly wait for servers, so they run in parallel, each worker with its own
 # servers. ARGS="-n 0" runs them serially, for --pdb and -s.
@@ -10,20 +13,29 @@ QUICK = $(shell sed '/^\#/d; s/.*/"&"/' tests/quick.txt)
 # Without the bytecode cache, every pytest worker recompiles all tests.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup check test test-rest test-all test-matrix faults soak fuzz bench bench-peers demo shop docs manifests site clean
+.PHONY: help setup check types test test-newest test-rest test-all test-matrix faults soak fuzz bench bench-peers demo shop docs manifests site clean
 
 help: ## List the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):[^#]*## /\1\t/' | expand -t 14
 
 setup: $(BIN)/.for-dev ## Create .venv with the development dependencies
 
-check: $(BIN)/.for-dev site ## Check formatting, lint, types, import layers and branch coverage
-	$(BIN)/ruff format --check . && $(BIN)/ruff check . && $(BIN)/mypy && $(BIN)/lint-imports
+check: $(BIN)/.for-dev site types ## Check formatting, lint, types, import layers and branch coverage
+	$(BIN)/ruff format --check . && $(BIN)/ruff check . && $(BIN)/lint-imports
 	$(BIN)/python -m pytest -q -p xdist -n auto --cov --cov-report= tests/unit
 	$(BIN)/coverage report --fail-under=100 --skip-covered --show-missing
 
+types: $(BIN)/.for-dev ## Check types for Linux and macOS, and the library's for Windows too
+	$(BIN)/mypy --platform linux
+	$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/darwin cdc slots walferry
+	$(BIN)/mypy --platform win32 --cache-dir .mypy_cache/win32 --follow-imports silent walferry
+
 test: $(BIN)/.for-dev ## Run the quick tests on real servers, as listed in tests/quick.txt
-	sh tests/servers/install.sh && $(BIN)/python -m pytest $(WORKERS) -m "not slow" $(QUICK) $(ARGS)
+	$(BIN)/python -m pytest $(WORKERS) -m "not slow" $(QUICK) $(ARGS)
+
+test-newest: $(BIN)/.for-dev ## Run the unit tests on the newest Python, from conda-forge
+	programs=$$($(BIN)/python -m tests.servers.conda_forge python $(NEWEST_PYTHON)) && \
+	$(MAKE) test PYTHON="$$programs/python3" VENV=.cache/venv-$(NEWEST_PYTHON) QUICK=tests/unit
 
 test-rest: $(BIN)/.for-dev ## Run what test-all adds to the quick tests
 	sh tests/servers/install.sh && $(BIN)/python -m pytest $(WORKERS) -m "not slow" --without-quick $(ARGS)
@@ -50,8 +62,8 @@ bench: $(BIN)/.for-dev ## Measure catch-up, latency, cost and growth; ARGS=--qui
 bench-peers: $(BIN)/.for-dev ## Measure Debezium and walbox on the same slots
 	sh tests/servers/install.sh && $(BIN)/python -m bench --only peers $(ARGS)
 
-demo: $(BIN)/.for-demo ## Run the demo on a temporary Postgres and Kafka
-	$(BIN)/cdc demo
+demo: $(BIN)/.for-demo-$(SINK) ## Run the demo on a temporary Postgres and Kafka; SINK=redis for another sink
+	$(BIN)/cdc demo --sink $(SINK)
 
 shop: $(BIN)/.for-dev ## Run the sample service in examples/shop, with simulated crashes
 	$(BIN)/python examples/shop/run.py
@@ -68,8 +80,5 @@ site: $(BIN)/.for-dev ## Build the manual into build/site; a broken link or anch
 clean: ## Remove .venv and caches
 	rm -rf .venv .cache build/site .mypy_cache .ruff_cache .pytest_cache .hypothesis .coverage .import_linter_cache
 
-$(BIN)/.for-dev: $(INPUTS)
-	@sh tests/venv.sh "$(PYTHON)" dev && touch $@
-
-$(BIN)/.for-demo: $(INPUTS)
-	@sh tests/venv.sh "$(PYTHON)" demo && touch $@
+$(BIN)/.for-%: $(INPUTS)
+	@sh tests/venv.sh "$(PYTHON)" $* $(VENV) && touch $@

@@ -3,9 +3,8 @@
 To use your own servers instead, set ``WALFERRY_TEST_PG15_DSN``,
 ``WALFERRY_TEST_PG18_DSN`` or ``WALFERRY_TEST_KAFKA``. ``WALFERRY_TEST_MATRIX=1`` adds
 the other Postgres versions and the tests marked ``matrix``, and
-``WALFERRY_TEST_KAFKA_VERSION`` selects another Kafka version. If a server is not
-installed, the test fails with the command that installs it, because a skipped test
-protects nothing.
+``WALFERRY_TEST_KAFKA_VERSION`` selects another Kafka version. A server that is not
+installed is downloaded; ``tests/optional.py`` has the exceptions.
 
 Starting, stopping and restarting a server block the event loop. A test that has other
 tasks running calls them in a thread: ``await asyncio.to_thread(server.restart)``.
@@ -36,6 +35,7 @@ from cdc.local import (
     LocalRabbitmq,
     PortLease,
 )
+from tests.optional import closing_line, require_c_extensions
 from tests.servers.certificates import Certificate, make_certificate
 from tests.servers.chromium import Browser
 from tests.servers.kafka import Topics
@@ -97,6 +97,17 @@ def pytest_report_header() -> list[str]:
     versions = f"psycopg {version('psycopg')} (libpq {libpq})"
     versions += f", aiokafka {version('aiokafka')}, Kafka {kafka_used}"
     return [f"walferry: {versions}, matrix {'on' if HAS_MATRIX else 'off'}"]
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    if item.get_closest_marker("compiled"):
+        require_c_extensions()
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    if skipped := terminalreporter.stats.get("skipped"):
+        terminalreporter.write_line(closing_line(skipped))
 
 
 def pytest_collection_modifyitems(

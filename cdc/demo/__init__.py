@@ -21,7 +21,7 @@ from cdc.app.service import Service
 from cdc.demo.progress_display import Picture
 from cdc.demo.reader import Received
 from cdc.demo.servers import Servers, demo_servers
-from cdc.demo.writer import BUSINESS_TABLE, Written, total_events, write
+from cdc.demo.writer import BUSINESS_TABLE, Written, write
 from cdc.errors import ExitCode
 from cdc.outbox import IS_COMPILED
 from cdc.runtime_state import RuntimeState
@@ -95,7 +95,9 @@ class _Demo:
             service = Service(self._settings, sink, self._runtime)
             async with asyncio.TaskGroup() as group:
                 relay = group.create_task(service.run(), name="relay")
-                writer = group.create_task(write(self._dsn, self._written))
+                writer = group.create_task(
+                    write(self._dsn, self._sink.workload, self._written)
+                )
                 reader = group.create_task(self._sink.read(self._received))
                 with self._picture:
                     await self._watch(connection, relay)
@@ -142,7 +144,7 @@ class _Demo:
     async def _show(self, connection: psycopg.AsyncConnection) -> None:
         row = await (await connection.execute(_LAG)).fetchone()
         self._picture.show(
-            total=total_events(),
+            total=self._sink.workload.events,
             committed=len(self._written.committed),
             acknowledged=self._runtime.totals.events,
             lag_bytes=int(row[0]) if row is not None else None,

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import signal
 from contextlib import ExitStack, contextmanager, suppress
+from importlib.util import find_spec
 from shlex import quote
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from cdc.demo.sinks import DEMO_SINKS, DemoSink
-from cdc.errors import SettingsError
+from cdc.errors import RequirementMissing, SettingsError
 from cdc.local import LocalPostgres
 
 if TYPE_CHECKING:
@@ -47,6 +48,12 @@ def demo_servers(
     if source not in _SETTINGS:
         raise SettingsError(
             f"--source: {source!r} is not one of {', '.join(_SETTINGS)}"
+        )
+    if missing := [one for one in DEMO_SINKS[sink].modules if not find_spec(one)]:
+        raise RequirementMissing(
+            f"the demo with {sink} needs {' and '.join(missing)}",
+            hint=f"pip install 'walferry[demo-{sink}]', or in a checkout:"
+            f" make demo SINK={sink}",
         )
     with ExitStack() as servers:
         say("starting Postgres 18")

@@ -1,5 +1,6 @@
 """The demo's server and consumer for each built-in sink."""
 
+# ruff: noqa: PLC0415 - only the chosen sink's client need be installed
 from __future__ import annotations
 
 import asyncio
@@ -15,16 +16,13 @@ from typing import TYPE_CHECKING, Any, Final
 import orjson
 from aiokafka import AIOKafkaConsumer
 from aiokafka.admin import AIOKafkaAdminClient, NewTopic
-from pamqp import commands
-from pamqp.header import ContentHeader
-from redis.asyncio import Redis
 from typing_extensions import override
 
 from cdc.demo.queues import create_queue, subscribe, take_messages
+from cdc.demo.writer import Workload
 from cdc.local import LocalKafka, LocalRabbitmq, LocalRedis, LocalSns, LocalSqs
 from cdc.local.aws import DUMMY_KEY, REGION, LocalAws, aws_environment
 from cdc.sinks.rabbitmq.address import parse_url
-from cdc.sinks.rabbitmq.connection import connect
 from walferry.inbox.message import read
 from walferry.webhook import read_request
 
@@ -46,10 +44,14 @@ class DemoSink(ABC):
 
     Attributes:
         queues: the queues that ``cdc init`` must create.
+        modules: the optional modules that it needs.
+        workload: how much the demo writes.
 
     """
 
     queues: Sequence[str] = ()
+    modules: Sequence[str] = ()
+    workload = Workload()
 
     def start(self, servers: ExitStack, say: Callable[[str], None]) -> dict[str, str]:
         """Start the server, if there is one; return the settings that locate it."""
@@ -73,9 +75,10 @@ class _Kafka(DemoSink):
     @override
     def start(self, servers: ExitStack, say: Callable[[str], None]) -> dict[str, str]:
         say("starting Kafka")
-        self._brokers = servers.enter_context(
-            LocalKafka(progress=say)
-        ).bootstrap_servers
+        broker = LocalKafka(progress=say)
+        # The optimizing compiler would take more time than it saves in so short a run.
+        broker.jvm_options = (*broker.jvm_options, "-XX:TieredStopAtLevel=1")
+        self._brokers = servers.enter_context(broker).bootstrap_servers
         return {"CDC_KAFKA__BOOTSTRAP_SERVERS": self._brokers}
 
     @override
@@ -106,15 +109,21 @@ class _Kafka(DemoSink):
 
 class _Rabbitmq(DemoSink):
     queues = ("orders",)
+    modules = ("pamqp",)
 
     @override
     def start(self, servers: ExitStack, say: Callable[[str], None]) -> dict[str, str]:
-        say("starting RabbitMQ")
+        say("starting RabbitMQ, which is downloaded once unless it is installed")
         self._url = servers.enter_context(LocalRabbitmq()).url
         return {"CDC_RABBITMQ__URL": self._url}
 
     @override
     async def read(self, received: Received) -> None:
+        from pamqp import commands
+        from pamqp.header import ContentHeader
+
+        from cdc.sinks.rabbitmq.connection import connect
+
         connection = await connect(parse_url(self._url))
         try:
             channel = await connection.open_channel()
@@ -181,6 +190,8 @@ class _Handler(BaseHTTPRequestHandler):
 
 
 class _Http(DemoSink):
+    modules = ("aiohttp",)
+
     @override
     def start(self, servers: ExitStack, say: Callable[[str], None]) -> dict[str, str]:
         say("starting an HTTP receiver")
@@ -201,14 +212,18 @@ class _Http(DemoSink):
 
 
 class _Redis(DemoSink):
+    modules = ("redis", "msgpack")
+
     @override
     def start(self, servers: ExitStack, say: Callable[[str], None]) -> dict[str, str]:
-        say("starting Redis")
+        say("starting Redis, which is downloaded once unless it is installed")
         self._url = servers.enter_context(LocalRedis({"maxmemory": "1gb"})).url
         return {"CDC_REDIS__URL": self._url}
 
     @override
     async def read(self, received: Received) -> None:
+        from redis.asyncio import Redis
+
         # With a socket timeout, redis-py uses asyncio.wait_for(), which can swallow a
         # cancellation on Python 3.11. The demo has its own time limit.
         client = Redis.from_url(self._url, decode_responses=True, socket_timeout=None)
@@ -224,6 +239,9 @@ class _Redis(DemoSink):
 
 
 class _Sqs(DemoSink):
+    modules = ("botocore",)
+    workload = Workload(small_transactions=500, large_transaction_events=2_000)
+
     @override
     def start(self, servers: ExitStack, say: Callable[[str], None]) -> dict[str, str]:
         say("starting ElasticMQ, a local SQS")
@@ -251,6 +269,9 @@ class _Sqs(DemoSink):
 
 
 class _Sns(_Sqs):
+    # Each request to moto takes longer the more messages its queue holds.
+    workload = Workload(small_transactions=100, large_transaction_events=200)
+
     @override
     def start(self, servers: ExitStack, say: Callable[[str], None]) -> dict[str, str]:
         say("starting moto, a local SNS, which is much slower than the real one")

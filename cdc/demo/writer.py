@@ -13,8 +13,6 @@ from psycopg.types.json import Jsonb
 
 from walferry import emit
 
-SMALL_TRANSACTIONS: Final = 1_000
-LARGE_TRANSACTION_EVENTS: Final = 10_000
 _EVERY_ROLLBACK: Final = 10
 _EVERY_SAVEPOINT: Final = 7
 _ORDERS_PER_TRANSACTION: Final = 3
@@ -44,6 +42,21 @@ Events = dict[str, dict[str, str]]
 """The headers of events, by event id."""
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Workload:
+    """How much the demo's sample application writes."""
+
+    small_transactions: int = 1_000
+    large_transaction_events: int = 10_000
+
+    @property
+    def events(self) -> int:
+        """How many events a whole run commits."""
+        rolled_back = -(-self.small_transactions // _EVERY_ROLLBACK)
+        small = (self.small_transactions - rolled_back) * _ORDERS_PER_TRANSACTION
+        return small + self.large_transaction_events
+
+
 @dataclass(slots=True)
 class Written:
     """The events that the demo's sample application has written so far.
@@ -60,13 +73,13 @@ class Written:
     is_done: bool = False
 
 
-async def write(dsn: str, written: Written) -> None:
+async def write(dsn: str, workload: Workload, written: Written) -> None:
     """Write small transactions, some with rollbacks or savepoints, and a large one."""
     async with await psycopg.AsyncConnection.connect(dsn) as connection:
-        for number in range(SMALL_TRANSACTIONS):
+        for number in range(workload.small_transactions):
             await _small(connection, number, written)
-            if number == SMALL_TRANSACTIONS // 2:
-                await _large(connection, written)
+            if number == workload.small_transactions // 2:
+                await _large(connection, workload.large_transaction_events, written)
             await asyncio.sleep(_PAUSE_S)
     written.is_done = True
 
@@ -107,16 +120,11 @@ async def _orders(connection: psycopg.AsyncConnection, customer: str) -> Events:
     return events
 
 
-async def _large(connection: psycopg.AsyncConnection, written: Written) -> None:
-    headers = [_headers("import") for _ in range(LARGE_TRANSACTION_EVENTS)]
+async def _large(
+    connection: psycopg.AsyncConnection, events: int, written: Written
+) -> None:
+    headers = [_headers("import") for _ in range(events)]
     parameters = Jsonb({"lines": _LINES}), Jsonb(headers)
     rows = await (await connection.execute(_MANY_EVENTS, parameters)).fetchall()
     await connection.commit()
     written.committed.update(rows)
-
-
-def total_events() -> int:
-    """Return how many events a whole run commits."""
-    rolled_back = -(-SMALL_TRANSACTIONS // _EVERY_ROLLBACK)
-    small = (SMALL_TRANSACTIONS - rolled_back) * _ORDERS_PER_TRANSACTION
-    return small + LARGE_TRANSACTION_EVENTS

@@ -12,11 +12,12 @@ import shutil
 import subprocess
 import sys
 import zipfile
+from importlib.machinery import EXTENSION_SUFFIXES
 from pathlib import Path
 
 import pytest
 
-from cdc.demo.writer import total_events
+from cdc.demo.writer import Workload
 
 ROOT = Path(__file__).parents[2]
 HAS_HADOLINT = sys.platform == "linux" and platform.machine() == "x86_64"
@@ -67,7 +68,10 @@ def test_wheel_contains_exactly_the_packages(wheel: Path) -> None:
         str(file.relative_to(ROOT))
         for package in ("cdc", "slots", "walferry")
         for file in (ROOT / package).rglob("*")
-        if file.is_file() and "__pycache__" not in file.parts
+        if file.is_file()
+        and "__pycache__" not in file.parts
+        # Another Python may have built its extensions in this checkout too.
+        and (file.suffix != ".so" or file.name.endswith(EXTENSION_SUFFIXES[0]))
     }
 
     packed = {name for name in names if ".dist-info/" not in name}
@@ -100,7 +104,12 @@ def test_installed_wheel_runs_the_demo(wheel: Path, tmp_path: Path) -> None:
     checked(
         *(sys.executable, "-m", "pip", "--python", programs / "python", "install"),
         *("--quiet", "--disable-pip-version-check", "--no-compile"),
-        *("--no-warn-conflicts", "-c", ROOT / "constraints.txt", f"{wheel}[demo]"),
+        *(
+            "--no-warn-conflicts",
+            "-c",
+            ROOT / "constraints.txt",
+            f"{wheel}[demo-jsonl]",
+        ),
     )
 
     version = wheel.name.split("-")[1]
@@ -112,11 +121,14 @@ def test_installed_wheel_runs_the_demo(wheel: Path, tmp_path: Path) -> None:
     assert section.startswith("## WalferrySlotLost\n")
     closing = checked(programs / "cdc", "demo", "--sink", "jsonl", cwd=tmp_path)
     last = closing.splitlines()[-1]
-    events = total_events()
+    events = Workload().events
     assert last.startswith(
         f"demo: {events} events committed, {events} acknowledged, 0 missing,"
         " 0 duplicated"
     )
+    refused = run(programs / "cdc", "demo", "--sink", "redis", cwd=tmp_path)
+    assert refused.returncode == 3
+    assert "walferry[demo-redis]" in refused.stderr
 
 
 def test_compose_file_is_valid() -> None:

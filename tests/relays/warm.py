@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import atexit
+import ctypes
 import functools
 import gc
 import importlib
@@ -41,6 +42,7 @@ _READ_AT_IMPORT: Final = ("PYTHON", "WALFERRY_", "LC_")
 _LARGEST_REQUEST: Final = 1 << 17
 _LONGEST_LINE: Final = 1 << 24
 _END_LIMIT_S: Final = 10.0
+_SYS_PIDFD_OPEN: Final = 434
 
 
 def must_be_cold(settings: Mapping[str, str]) -> bool:
@@ -101,7 +103,8 @@ async def start(
     The working directory defaults to ours. With a terminal, the program reads and
     writes there, and its pipes stay empty.
     """
-    if must_be_cold(settings):
+    # macOS has no SOCK_SEQPACKET, and its system libraries do not survive a fork.
+    if must_be_cold(settings) or sys.platform != "linux":
         log_in = None if terminal is None else functools.partial(os.login_tty, terminal)
         return await asyncio.create_subprocess_exec(
             *(sys.executable, "-m", module, *arguments),
@@ -202,7 +205,7 @@ def _start(
         _report(report, pid)
         for end in (stdout, stderr, *terminal):
             os.close(end)
-        children.register(os.pidfd_open(pid), selectors.EVENT_READ, (pid, report))
+        children.register(_pidfd_open(pid), selectors.EVENT_READ, (pid, report))
         return
     os.close(report)
     requests.close()
@@ -221,6 +224,14 @@ def _start(
         # Python does this at start-up when stdout is a terminal.
         cast("io.TextIOWrapper", sys.stdout).reconfigure(line_buffering=True)
     _run(*request)
+
+
+def _pidfd_open(pid: int) -> int:
+    """Call Linux directly: the Pythons of conda and uv can lack ``os.pidfd_open``."""
+    descriptor = ctypes.CDLL(None, use_errno=True).syscall(_SYS_PIDFD_OPEN, pid, 0)
+    if descriptor < 0:
+        raise OSError(ctypes.get_errno(), "pidfd_open failed")
+    return descriptor
 
 
 def _tell_end(pidfd: int, pid: int, report: int) -> None:

@@ -2,12 +2,40 @@
 
 from __future__ import annotations
 
-import subprocess
 from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from ipaddress import ip_address
 from typing import TYPE_CHECKING
+
+from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.serialization import (
+    BestAvailableEncryption,
+    Encoding,
+    NoEncryption,
+    PrivateFormat,
+    load_pem_private_key,
+)
 
 if TYPE_CHECKING:
     from pathlib import Path
+
+_IS_CA = x509.BasicConstraints(ca=True, path_length=None)
+_LOOPBACK = x509.SubjectAlternativeName(
+    [x509.DNSName("localhost"), x509.IPAddress(ip_address("127.0.0.1"))]
+)
+_SIGNS = x509.KeyUsage(
+    digital_signature=True,
+    key_cert_sign=True,
+    crl_sign=True,
+    key_agreement=True,
+    content_commitment=False,
+    key_encipherment=False,
+    data_encipherment=False,
+    encipher_only=False,
+    decipher_only=False,
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -25,6 +53,16 @@ class Certificate:
     key: str
     ca_file: Path
 
+    def encrypted_key(self, password: str) -> bytes:
+        """Return the private key as PEM, protected by a password."""
+        key = load_pem_private_key(self.key.encode(), None)
+        encryption = BestAvailableEncryption(password.encode())
+        return key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, encryption)
+
+
+def _common_name(name: str) -> x509.Name:
+    return x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, name)])
+
 
 def make_certificate(
     folder: Path, name: str = "server", *, issuer: str = ""
@@ -39,17 +77,31 @@ def make_certificate(
 
     """
     chain, key = folder / f"{name}.crt", folder / f"{name}.key"
-    names = "subjectAltName=DNS:localhost,IP:127.0.0.1"
     # An EC key is generated instantly; an RSA key takes a second of CPU time.
-    form = ["-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1"]
-    form += ["-nodes", "-days", "30"]
-    subject = ["-subj", f"/CN={name}", "-addext", names]
+    own = signer = ec.generate_private_key(ec.SECP256R1())
     if issuer:
-        signer = str(folder / issuer)
-        form += ["-CA", f"{signer}.crt", "-CAkey", f"{signer}.key"]
-    output = ["-out", str(chain), "-keyout", str(key)]
-    subprocess.run(
-        ["openssl", "req", *form, *subject, *output], check=True, capture_output=True
+        signer = load_pem_private_key((folder / f"{issuer}.key").read_bytes(), None)
+    now = datetime.now(UTC)
+    draft = x509.CertificateBuilder(
+        issuer_name=_common_name(issuer or name),
+        subject_name=_common_name(name),
+        public_key=own.public_key(),
+        serial_number=x509.random_serial_number(),
+    )
+    draft = draft.not_valid_before(now).not_valid_after(now + timedelta(days=30))
+    draft = draft.add_extension(_IS_CA, critical=True)
+    for extension in (
+        _LOOPBACK,
+        # From Python 3.13 on, clients require these three.
+        _SIGNS,
+        x509.SubjectKeyIdentifier.from_public_key(own.public_key()),
+        x509.AuthorityKeyIdentifier.from_issuer_public_key(signer.public_key()),
+    ):
+        draft = draft.add_extension(extension, critical=False)
+    chain.write_bytes(draft.sign(signer, SHA256()).public_bytes(Encoding.PEM))
+    key.touch(mode=0o600)
+    key.write_bytes(
+        own.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
     )
     return Certificate(
         chain=chain.read_text("ascii"), key=key.read_text("ascii"), ca_file=chain

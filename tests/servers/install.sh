@@ -1,8 +1,8 @@
 #!/bin/sh
-# Install the test dependencies that no Python package provides: Debian's Postgres 15
-# with wal2json and pg_repack, PgBouncer, RabbitMQ, Redis, openssl, curl, a browser for the
-# status page, and the tools that check the alert rules and the compose file. This
-# script starts no server; the tests do that.
+# Install what the full test suite needs beyond `make test`, from Debian 12: Postgres 15
+# with wal2json and pg_repack, PgBouncer, RabbitMQ, Redis, a C compiler, openssl, curl, a
+# browser for the status page, and the tools that check the alert rules and the compose
+# file. This script starts no server; the tests do that.
 set -eu
 
 missing() {
@@ -14,6 +14,10 @@ missing() {
     [ -d /usr/lib/rabbitmq/lib ] || echo rabbitmq-server
     [ -x /usr/sbin/pgbouncer ] || command -v pgbouncer >/dev/null || echo pgbouncer
     command -v redis-server >/dev/null || echo redis-server
+    command -v cc >/dev/null || echo gcc libc6-dev
+    "${PYTHON:-python3}" -c 'import pathlib, sysconfig
+raise SystemExit(not pathlib.Path(sysconfig.get_path("include"), "Python.h").exists())' ||
+        echo python3-dev
     command -v openssl >/dev/null || echo openssl
     command -v curl >/dev/null || echo curl
     { command -v chromium-headless-shell || command -v chromium ||
@@ -26,8 +30,13 @@ missing() {
 packages=$(missing | tr '\n' ' ')
 [ -n "$packages" ] || exit 0
 install="apt-get install --no-install-recommends"
-if [ "$(id -u)" != 0 ] || ! command -v apt-get >/dev/null; then
-    echo "the tests need more than is here: $install $packages" >&2
+if ! grep -qs '^VERSION_CODENAME=bookworm' /etc/os-release; then
+    echo "this target needs packages of Debian 12: run it there, for example in the" \
+        "image python:3.14-bookworm. \`make test\` needs none of them" >&2
+    exit 1
+fi
+if [ "$(id -u)" != 0 ]; then
+    echo "this target needs ${packages% }: sudo sh tests/servers/install.sh" >&2
     exit 1
 fi
 echo "installing $packages..."

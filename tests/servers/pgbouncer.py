@@ -13,6 +13,7 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from cdc.local import PortLease
 from cdc.local.os_user import unprivileged
 from cdc.local.ports import LOOPBACK, is_listening
+from tests.optional import require
 from tests.waiting import eventually
 
 CONFIG = """
@@ -33,6 +34,8 @@ server_round_robin = 1
 @asynccontextmanager
 async def pgbouncer(dsn):
     """Yield the DSN that reaches the same database and role through the pooler."""
+    program = shutil.which("pgbouncer") or shutil.which("/usr/sbin/pgbouncer")
+    require("PgBouncer", program)
     parts, account = conninfo_to_dict(dsn), unprivileged()
     with tempfile.TemporaryDirectory() as name, PortLease() as lease:
         folder = account.owns(Path(name))
@@ -45,7 +48,6 @@ async def pgbouncer(dsn):
                 loopback=LOOPBACK, listen_port=lease.port, folder=folder, **parts
             )
         )
-        program = shutil.which("pgbouncer") or "/usr/sbin/pgbouncer"
         process = await asyncio.create_subprocess_exec(
             program, "-q", config, user=account.uid, group=account.gid
         )

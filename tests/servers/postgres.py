@@ -10,6 +10,7 @@ import psycopg
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from psycopg.rows import DictRow, dict_row
 
+from tests.optional import HAS_WAL2JSON, require
 from tests.servers import postgres_databases as databases
 from tests.waiting import eventually
 
@@ -75,6 +76,7 @@ class Source:
         self._connection: psycopg.AsyncConnection[DictRow] | None = None
 
     async def __aenter__(self) -> Self:
+        require("wal2json", HAS_WAL2JSON or self.plugin != "wal2json")
         self.database = await databases.take(self.server, self.version)
         self.dsn = self.server.dsn(self.database)
         return self

@@ -10,6 +10,7 @@ import functools
 import hashlib
 import secrets
 import struct
+import sys
 import time
 from typing import TYPE_CHECKING
 
@@ -43,7 +44,8 @@ def copy_cluster(
     template = cached(name, make) / "data"
     # Runs as the current user: root preserves the owner, and any other user owns the
     # template.
-    run(["cp", "-Rp", "--reflink=auto", "--sparse=always", str(template), str(folder)])
+    cheaply = ["--reflink=auto", "--sparse=always"] if sys.platform == "linux" else []
+    run(["cp", "-Rp", *cheaply, str(template), str(folder)])
     set_identifier(folder, int(time.time()) << 32 | secrets.randbits(32))
 
 

@@ -9,10 +9,13 @@ from pathlib import Path
 
 import pytest
 
+from tests.optional import HAS_WAL2JSON, is_strict, require
 from tests.system.scenario import SETTINGS, Scenario
 from tests.system.steps import STEPS
 
 LINES = Path(__file__).with_name("fixed_scenarios.txt").read_text().splitlines()
+if not (HAS_WAL2JSON or is_strict()):  # so that each sink still has its kill
+    LINES = [line.replace("15-wal2json", "15-pgoutput") for line in LINES]
 SCENARIOS = [Scenario.parse(line) for line in LINES if not line.startswith("#")]
 # For `make test`: one scenario with a kill for each sink and source that has any.
 WITH_KILL = {
@@ -57,6 +60,7 @@ def test_guarantees_hold(tmp_path, group):
 
 
 def test_seeds_include_every_step_and_setting():
+    require("wal2json", HAS_WAL2JSON)
     assert {step.name for one in SCENARIOS for step in one.steps} == STEPS.keys()
     for name, values in SETTINGS.items():
         assert {one.settings[name] for one in SCENARIOS} == set(values)

@@ -12,7 +12,6 @@ import pytest
 
 from cdc.demo.reader import Received
 from cdc.demo.sinks import DEMO_SINKS
-from cdc.demo.writer import total_events
 from tests.relays.process import cdc
 from tests.relays.warm import start
 
@@ -37,6 +36,7 @@ SUMMARY = re.compile(
         pytest.param("redis", "slot", marks=pytest.mark.slow),
         # The demo itself sets dummy keys and its endpoint, and disables EC2 metadata.
         pytest.param("sqs", "slot", marks=pytest.mark.slow),
+        pytest.param("sns", "slot", marks=pytest.mark.slow),
     ],
 )
 async def test_demo_finishes_and_receives_every_event(sink: str, source: str) -> None:
@@ -48,7 +48,7 @@ async def test_demo_finishes_and_receives_every_event(sink: str, source: str) ->
     summary = SUMMARY.fullmatch(out.splitlines()[-1])
     assert summary is not None, out
     committed, acknowledged, missing, duplicated = map(int, summary.groups())
-    assert committed == acknowledged == total_events()
+    assert committed == acknowledged == DEMO_SINKS[sink].workload.events
     assert missing == duplicated == 0
     assert f"verified on {committed} of {committed} events" in out
     assert ("running cdc audit" in out) == (sink in ("kafka", "redis"))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import socket
 from typing import TYPE_CHECKING
 
@@ -13,6 +14,7 @@ from cdc.local import DEFAULT_KAFKA_VERSION, LocalKafka
 from cdc.local.kafka import _cluster_id
 from cdc.local.kafka_jars import kafka_jars
 from cdc.local.ports import is_listening
+from tests.optional import require
 from tests.servers.kafka import Topics
 
 if TYPE_CHECKING:
@@ -110,6 +112,7 @@ async def test_previous_major_version_runs(
 def test_maven_and_jgo_fetch_the_same_jars(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
+    require("Java and Maven", shutil.which("java") and shutil.which("mvn"))
     fetched = {}
     told: list[str] = []
     for provider in ("system", "python"):

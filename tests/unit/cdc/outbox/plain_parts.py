@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import os
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import pytest
@@ -23,9 +22,7 @@ if TYPE_CHECKING:
 NAMES = ["id", "aggregatetype", "aggregateid", "type", "payload", "extra", "tenant"]
 TEXT, BYTEA = 25, 17
 
-compiled = pytest.mark.skipif(
-    bool(os.environ.get("WALFERRY_PURE")), reason="WALFERRY_PURE leaves it out"
-)
+compiled = pytest.mark.compiled
 
 PLAIN = EventMapping(columns=Columns(), topic=Template.parse(DEFAULT_TOPIC))
 ROW = ["id-1", "order", "key", "Placed", "{}"]

@@ -23,6 +23,7 @@ from cdc.outbox.topic import Template
 from cdc.wal.changes import NEWEST_US, OLDEST_US, Begin
 from cdc.wal.frames import POSTGRES_EPOCH_US, Keepalive
 from slots.lsn import Lsn
+from tests.optional import require
 from tests.unit.cdc.outbox.plain_parts import (
     BEGUN,
     NAMES,
@@ -48,13 +49,14 @@ if TYPE_CHECKING:
 LATE_LSN = 2**64 - 200
 
 
-@compiled
+@pytest.mark.skipif(
+    bool(os.environ.get("WALFERRY_PURE")), reason="WALFERRY_PURE is set"
+)
 def test_c_extension_is_built_if_a_compiler_exists() -> None:
     compiler = os.environ.get("CC") or shutil.which("cc") or shutil.which("gcc")
     headers = Path(sysconfig.get_path("include"), "Python.h")
+    require("the C extensions", compiler and headers.exists())
 
-    assert compiler, "the tests need a C compiler, or WALFERRY_PURE=1 for both: make"
-    assert headers.exists(), "the tests need Python's headers, or WALFERRY_PURE=1"
     assert IS_COMPILED, "make clean, then make setup: the last one had no compiler"
 
 

@@ -2,8 +2,8 @@
 
 import resource
 import uuid
-from pathlib import Path
 
+import psutil
 import pytest
 
 from cdc.errors import RequirementMissing, SinkDenied, SinkUnavailable
@@ -206,7 +206,7 @@ def test_resnapshot_omits_only_old_rows_that_are_published_or_superseded(known):
 
 
 def resident_bytes():
-    return int(Path("/proc/self/statm").read_text().split()[1]) * resource.getpagesize()
+    return psutil.Process().memory_info().rss
 
 
 def test_sixty_megabytes_of_ids_need_less_than_32_mb_of_memory(known):

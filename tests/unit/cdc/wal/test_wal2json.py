@@ -273,8 +273,6 @@ GOOD = messages.json_insert("s", "t", [("a", 25, '"x"')]).decode()
         GOOD.replace('"x"', "NaN"),
         GOOD.replace('"x"', "1e999").replace('"a"', r'"\ud83d"'),
         GOOD.replace('"x"', "1e999").replace('"s"', r'"\ud83d"'),
-        # Nested deeper than at least one of the parsers allows.
-        GOOD.replace('"x"', "1.5", 1)[:-1] + ',"more":' + "[" * 1010 + "]" * 1010 + "}",
         '{"action":' + "[" * 1010 + "]" * 1010 + "}",
         "[" * 100_000,
     ],
@@ -282,6 +280,20 @@ GOOD = messages.json_insert("s", "t", [("a", 25, '"x"')]).decode()
 def test_invalid_message_is_a_decode_error(payload: str) -> None:
     with pytest.raises(DecodeError):
         wal2json.Decoder().decode(payload.encode())
+
+
+def test_message_nested_too_deeply_for_the_exact_parser_is_a_decode_error() -> None:
+    """Orjson accepts this depth. The limit of ``json`` depends on Python's version."""
+    plain = GOOD.replace('"x"', "1.5", 1)
+    nested = plain[:-1] + ',"more":' + "[" * 1010 + "]" * 1010 + "}"
+    try:
+        json.loads(nested)
+    except RecursionError:
+        with pytest.raises(DecodeError):
+            wal2json.Decoder().decode(nested.encode())
+    else:
+        expected = wal2json.Decoder().decode(plain.encode())
+        assert wal2json.Decoder().decode(nested.encode()) == expected
 
 
 JSON = st.recursive(

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import os
 from typing import Any
 
 import pytest
 
 from cdc.sinks.rabbitmq import message
+from tests.optional import require_c_extensions
 
 
 @pytest.fixture(params=["compiled", "python"])
@@ -15,6 +15,6 @@ def either_way(request: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """Run a test with the compiled encoder, and without it."""
     if request.param == "python":
         monkeypatch.setattr(message, "encode_plain", None)
-    elif vars(message)["encode_plain"] is None:
-        assert os.environ.get("WALFERRY_PURE"), "there is a compiler: `make setup`"
-        pytest.skip("WALFERRY_PURE leaves it out")
+    else:
+        require_c_extensions()
+        assert vars(message)["encode_plain"] is not None

@@ -1,7 +1,6 @@
 from __future__ import annotations
 
 import asyncio
-import subprocess
 import sys
 import threading
 import types
@@ -101,12 +100,7 @@ def test_encrypted_key_fails_instead_of_prompting(
 ) -> None:
     certificate = make_certificate(tmp_path)
     locked = tmp_path / "locked.key"
-    subprocess.run(
-        ["openssl", "pkcs8", "-topk8", "-in", str(tmp_path / "server.key"), "-out",
-         str(locked), "-passout", f"pass:{SECRET}"],
-        check=True,
-        capture_output=True,
-    )  # fmt: skip
+    locked.write_bytes(certificate.encrypted_key(SECRET))
     given: dict[str, Any] = {
         "security_protocol": "SSL",
         "ssl_certfile": certificate.ca_file,

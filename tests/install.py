@@ -1,0 +1,86 @@
+"""Installs the checkout with one extra into this environment: with uv, or else pip.
+
+``WALFERRY_UNPINNED=1`` takes the newest dependencies instead of ``constraints.txt``.
+"""
+
+# ruff: noqa: T201
+import ast
+import importlib.util
+import os
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+
+PIP = [sys.executable, "-m", "pip", "--disable-pip-version-check"]
+# uv reads none of pip's settings. They are passed as variables, since a URL may hold a
+# password.
+VARIABLES = {
+    "index-url": ["UV_INDEX_URL"],
+    "extra-index-url": ["UV_EXTRA_INDEX_URL"],
+    "trusted-host": ["UV_INSECURE_HOST"],
+    "cert": ["SSL_CERT_FILE"],
+    "client-cert": ["SSL_CLIENT_CERT"],
+    "proxy": ["HTTP_PROXY", "HTTPS_PROXY"],
+}
+
+
+def pip_settings(listing):
+    """Return what ``pip install`` uses, given the output of ``pip config list``."""
+    pairs = [line.split("=", 1) for line in listing.splitlines() if "=" in line]
+    return {
+        name.removeprefix(section): ast.literal_eval(value).strip().replace("\n", " ")
+        for section in ("global.", "install.", ":env:.")  # later ones take precedence
+        for name, value in pairs
+        if name.startswith(section)
+    }
+
+
+def uv_environment(settings):
+    """Return the variables that give uv pip's indexes and certificates."""
+    # pip trusts the system's certificates, and ignores a missing folder of wheels.
+    found = {"UV_SYSTEM_CERTS": "true"}
+    links = settings.get("find-links", "").split()
+    if links := [one for one in links if "://" in one or Path(one).exists()]:
+        found["UV_FIND_LINKS"] = ",".join(links)
+    for option, names in VARIABLES.items():
+        if settings.get(option):
+            found |= dict.fromkeys(names, settings[option])
+    return found
+
+
+def install_with_uv(pins, target, *, compiles):
+    """Return whether uv has installed the target."""
+    listing = subprocess.check_output([*PIP, "config", "list"], text=True, timeout=60)
+    settings = pip_settings(listing)
+    if "no-index" in settings:
+        return False
+    if not importlib.util.find_spec("uv") and subprocess.call(
+        [*PIP, "install", "--quiet", "--only-binary=uv", *pins, "uv"]
+    ):
+        return False
+    command = [sys.executable, "-m", "uv", "pip", "install", "--python", sys.executable]
+    # uv would not notice a change to the C sources.
+    command += ["--reinstall-package=walferry", *["--compile-bytecode"] * compiles]
+    environment = os.environ | uv_environment(settings)
+    return not subprocess.call([*command, *pins, *target], env=environment)
+
+
+def main(extra):
+    project = tomllib.loads(Path("pyproject.toml").read_text("utf-8"))["project"]
+    extras = project["optional-dependencies"]
+    if extra not in extras:
+        sinks = [one.removeprefix("demo-") for one in extras if one.startswith("demo-")]
+        return f"walferry has no extra {extra}; SINK is one of {', '.join(sinks)}"
+    pins = [] if os.environ.get("WALFERRY_UNPINNED") else ["-c", "constraints.txt"]
+    target = ["-e", f".[{extra}]"]
+    print(f"installing walferry[{extra}]", flush=True)
+    # The demo imports few of the installed modules, and each only once.
+    if install_with_uv(pins, target, compiles=extra == "dev"):
+        return 0
+    print("uv cannot be used here; installing with pip, which is slower", flush=True)
+    return subprocess.call([*PIP, "install", *pins, *target])
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1]))
