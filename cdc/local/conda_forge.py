@@ -57,7 +57,7 @@ def programs(package: str, version: str) -> Path:
         except RequirementMissing as exc:
             raise RequirementMissing(
                 f"cannot fetch {package} {version} from conda-forge: {exc}",
-                hint="check the network and HTTPS_PROXY, and try again",
+                hint="check the network, HTTPS_PROXY and SSL_CERT_FILE, and try again",
             ) from exc
 
     return cached(name, install) / "bin"

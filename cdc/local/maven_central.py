@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import shutil
+import ssl
 from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Any, Final
 
@@ -25,8 +26,10 @@ if TYPE_CHECKING:
 
 _PARALLEL_DOWNLOADS: Final = 8
 _TIMEOUT_S: Final = 60.0
-_RETRIES: Final = Retry(total=4, backoff_factor=2, status_forcelist=(429, 502, 503))
-_HINT: Final = "check the network and HTTPS_PROXY, and try again"
+_RETRIES: Final = Retry(
+    total=4, other=0, backoff_factor=2, status_forcelist=(429, 502, 503)
+)
+_HINT: Final = "check the network, HTTPS_PROXY and SSL_CERT_FILE, and try again"
 
 
 class _Resolver(PythonResolver):  # type: ignore[misc] # jgo has no types
@@ -69,6 +72,8 @@ def download_jars(coordinates: list[str], folder: Path) -> None:
     """Download the artifacts and their runtime dependencies into a folder."""
     repository = folder / "repository"
     with requests.Session() as session, ThreadPoolExecutor(_PARALLEL_DOWNLOADS) as pool:
+        # The system's certificates include that of a company's proxy; certifi's do not.
+        session.verify = ssl.get_default_verify_paths().cafile or True
         session.mount("https://", HTTPAdapter(max_retries=_RETRIES))
         maven = MavenContext(resolver=_Resolver(session), repo_cache=repository)
         wanted = [maven.create_dependency(Coordinate.parse(one)) for one in coordinates]
