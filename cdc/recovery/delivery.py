@@ -161,6 +161,7 @@ class RowDelivery:
                 self._sink,
                 pending.window,
                 pending.on_acknowledged,
+                check_lock=self._connection.check_lock,
                 orders_across_topics=True,  # a chunk must stay one batch
             ) as pump:
                 await pump.run()

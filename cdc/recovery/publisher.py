@@ -84,8 +84,6 @@ class RowPublisher:
 
     Attributes:
         lease: the relay's leader lock, if the caller holds it.
-        before_send: a callback that stops the sink from sending, by raising, if the
-            leader lock may have been lost.
         dry_run: whether to count the rows without publishing them.
         reads_back: whether to read the sink first, to avoid publishing duplicates.
             Applies only if :meth:`publish` is given ``stream``.
@@ -98,7 +96,6 @@ class RowPublisher:
     sink: Sink
     on_progress: Callable[[Progress], None] = lambda _progress: None
     lease: LeaderLease | None = None
-    before_send: Callable[[], None] | None = None
     dry_run: bool = False
     reads_back: bool = True
     run_id: str = field(default_factory=new_run_id)
@@ -111,11 +108,13 @@ class RowPublisher:
     async def __aenter__(self) -> Self:
         async with AsyncExitStack() as stack:
             await stack.enter_async_context(remedies_of(self.sink))
-            self._connection = SinkConnection(self.sink, self.lease, self.before_send)
+            self._connection = SinkConnection(self.sink, self.lease)
             if not self.dry_run:
                 await stack.enter_async_context(self._connection)
             store = ParkingStore(self.sink, self.config.name)
             self.store = await stack.enter_async_context(store)
+            if store.place is not None:
+                store.place.before_send = self._connection.check_lock
             self._stack = stack.pop_all()
         return self
 

@@ -6,7 +6,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable
+    from collections.abc import AsyncIterator
     from types import TracebackType
     from typing import Self
 
@@ -21,20 +21,12 @@ class SinkConnection:
         sink: the sink to open.
         lease: the relay's leader lock, if the caller holds it. With the lock, opening
             the sink also fences earlier leaders.
-        before_send: a callback that the sink runs before sending. It raises if the
-            leader lock may have been lost.
 
     """
 
-    def __init__(
-        self,
-        sink: Sink,
-        lease: LeaderLease | None = None,
-        before_send: Callable[[], None] | None = None,
-    ) -> None:
+    def __init__(self, sink: Sink, lease: LeaderLease | None) -> None:
         self.sink = sink
         self._lease = lease
-        self._before_send = before_send
         self._reader: PublishedIdReader | None = None
         self._writing, self._reading = AsyncExitStack(), AsyncExitStack()
 
@@ -64,6 +56,11 @@ class SinkConnection:
         finally:
             self._reader = None
 
+    def check_lock(self) -> None:
+        """Raise StreamLost if the caller was the leader, and may have been replaced."""
+        if self._lease is not None:
+            self._lease.check()
+
     async def disconnect(self) -> None:
         """Close the connections that write to the sink and read from it.
 
@@ -83,7 +80,7 @@ class SinkConnection:
 
     async def _open(self) -> None:
         if self._lease is not None:
-            self._lease.leading(self.sink, self._before_send)
+            self._lease.leading(self.sink)
         await self._writing.enter_async_context(self.sink)
 
     async def _open_reader(self) -> None:

@@ -6,8 +6,6 @@ from abc import ABC, abstractmethod
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from cdc.position import Position
     from cdc.sinks import Sink
 
@@ -30,6 +28,10 @@ class LeaderLease(ABC):
         """
 
     @abstractmethod
+    def check(self) -> None:
+        """Raise StreamLost if another relay may have the lock by now; never waits."""
+
+    @abstractmethod
     async def confirm(self) -> None:
         """Ask the server whether the lock is still ours; raise if it is not.
 
@@ -41,18 +43,13 @@ class LeaderLease(ABC):
     async def write(self, position: Position) -> Position:
         """Store a position; return it as stored."""
 
-    def leading(
-        self, sink: Sink, before_send: Callable[[], None] | None = None
-    ) -> Sink:
+    def leading(self, sink: Sink) -> Sink:
         """Tell the sink that this process is the leader, and return the sink.
 
-        Call this for each new lease, because the relay reuses its sink after a
-        reconnect. This call does not open the sink.
-
-        ``before_send`` is a check for the sink to call before it sends events. The
-        check raises if the relay may have lost its lock.
+        The sink also gets :meth:`check`, to call before each request. Call this before
+        each opening of the sink, which forgets the lease when it closes.
         """
         sink.is_leader = True
         sink.history = self.history
-        sink.before_send = before_send
+        sink.before_send = self.check
         return sink

@@ -18,11 +18,13 @@ from typing import TYPE_CHECKING, Any, Final
 
 from psycopg import sql
 
+from cdc.errors import StreamLost
 from cdc.relay.destination import Destination, digest_of
+from cdc.relay.liveness import HeldSlot
 from slots.errors import ServerUnavailable, SlotError
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Coroutine, Sequence
+    from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 
     from cdc.outbox import TableName
     from slots.postgres import Connection
@@ -222,20 +224,41 @@ async def has_other_leader(connection: Connection, slot: str, name: str) -> bool
     return bool(await connection.rows(_OTHER_LEADER, asked, limit_s=_ANSWER_LIMIT_S))
 
 
-@asynccontextmanager
-async def kept_alive(replication: Connection) -> AsyncIterator[asyncio.Task[None]]:
-    """Keep the lock's connection alive with ``SELECT 1`` during the block.
+class SessionLock:
+    """Watches the lock that a replication connection has just acquired."""
 
-    If that fails, another relay may acquire the lock, so the block is cancelled.
-    """
+    def __init__(self, replication: Connection) -> None:
+        self._replication = replication
+        self._check: Callable[[], None] = self._check_idle
+        self._renew()
 
-    async def keep_alive() -> None:
+    async def keep(self) -> None:
+        """Keep the connection alive; raise ServerUnavailable if that fails."""
         while True:
             await asyncio.sleep(IDLE_LIMIT_S / 4)
-            await confirm_lock(replication)
+            await confirm_lock(self._replication)
+            self._renew()
 
-    async with alongside(keep_alive()) as keeping:
-        yield keeping
+    def check(self) -> None:
+        """Raise StreamLost if another relay may have the lock by now; never waits."""
+        self._check()
+
+    def follow(self, check_stream: Callable[[], None]) -> None:
+        """Leave the check to a stream, to which the server applies another timeout."""
+        self._check = check_stream
+
+    def _renew(self) -> None:
+        # The server's timer started when it answered, which was a little earlier.
+        self._held = HeldSlot(self._replication.pgconn.socket, IDLE_LIMIT_S * 3 / 4)
+
+    def _check_idle(self) -> None:
+        try:
+            self._held.check()
+        except StreamLost as exc:
+            raise StreamLost(
+                "this relay has lost its leader lock: the connection was closed, or"
+                " silent for too long"
+            ) from exc
 
 
 @asynccontextmanager

@@ -71,6 +71,8 @@ class Pump:
             everything is acknowledged. The second is the last transaction before that
             LSN. The third is the batch that was just acknowledged, or None if the LSN
             advanced without events.
+        check_lock: raises if another relay may have become the leader. It is called
+            before each batch, so a sink that sends at once needs no check of its own.
         orders_across_topics: whether the sink keeps events in order across topics. If
             so, batches are never split by topic.
 
@@ -83,9 +85,11 @@ class Pump:
         window: Window,
         acknowledged: Callable[[Lsn, LastTransaction | None, SentBatch | None], None],
         *,
+        check_lock: Callable[[], None],
         orders_across_topics: bool = False,
     ) -> None:
         self._may_split = not orders_across_topics
+        self._check_lock = check_lock
         self._source = source
         self._sink = sink
         self._window = window
@@ -169,6 +173,7 @@ class Pump:
             # Track the batch before publishing it, so that the confirmed position
             # cannot move past it.
             self._window.add(sent)
+            self._check_lock()
             first = part.events[0]
             accepted = self._sink.publish(part)
             delivery = await self._await_sink(accepted, sent, first.event_id)

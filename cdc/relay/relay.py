@@ -76,6 +76,7 @@ class Relay:
             parking or sink,
             self._window,
             checkpointer.acknowledge,
+            check_lock=source.check_held,
             orders_across_topics=sink.orders_across_topics,
         )
         self._limit: asyncio.Timeout | None = None

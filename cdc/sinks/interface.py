@@ -38,12 +38,12 @@ from cdc.outbox.topic import Template, any_name
 
 if TYPE_CHECKING:
     from types import TracebackType
-    from typing import Any
 
     from cdc.check_result import CheckResult
     from cdc.outbox import Event, EventBatch
     from cdc.outbox.topic import NameRule
     from cdc.sinks.reader import RecordReader
+    from slots.lsn import Lsn
 
 Delivery: TypeAlias = Awaitable[None]
 """Completes when every event of a batch is durable. Await it only once.
@@ -77,9 +77,22 @@ class Withdrawn(SinkUncertain):
     events: Sequence[Event] | None
 
     def __init__(
-        self, message: str = "", *, events: Sequence[Event] | None = None, **facts: Any
+        self,
+        message: str = "",
+        *,
+        events: Sequence[Event] | None = None,
+        hint: str | None = None,
+        commit_lsn: Lsn | None = None,
+        event_position: str = "",
+        event_id: str = "",
     ) -> None:
-        super().__init__(message, **facts)
+        super().__init__(
+            message,
+            hint=hint,
+            commit_lsn=commit_lsn,
+            event_position=event_position,
+            event_id=event_id,
+        )
         self.events = events
 
 
@@ -245,8 +258,8 @@ class Sink(ABC):
         lost_topics: topics that were deleted, recreated or truncated after events were
             published to them, with the Unix time of the discovery in milliseconds.
         before_send: a callback that the relay sets. It raises StreamLost if another
-            relay may have taken over. A sink that buffers events calls it right before
-            sending them.
+            relay may have taken over. The relay checks this before each batch; a sink
+            that buffers or retries events must also call it before each request.
         is_leader: whether this relay holds the leader lock, which allows the sink to
             fence earlier runs. The relay sets the flag before it connects the sink. The
             sink must reset the flag when it disconnects.

@@ -9,7 +9,10 @@ They need pytest-asyncio.
 
 from __future__ import annotations
 
+import asyncio
+import os
 import secrets
+import time
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
@@ -17,16 +20,22 @@ import pytest
 import pytest_asyncio
 from psycopg.conninfo import make_conninfo
 
-from cdc.errors import ExitCode
-from cdc.testing.deployment import Deployment, until
+from cdc.errors import CdcError, ExitCode, StreamLost
+from cdc.outbox import Event, batch_of
+from cdc.settings.loading import load_settings
+from cdc.testing.deployment import LIMIT_S, Deployment, until
+from cdc.wiring import sink_of
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
     from contextlib import AbstractAsyncContextManager
     from pathlib import Path
 
+    from cdc.sinks import Sink
+
 _EVENT_TYPES: Final = ("Placed", "Changed", "Paid", "Changed", "Shipped")
 _PUBLISHED: Final = "walferry_events_published_total"
+_FIRST_ATTEMPT_S: Final = 1.0
 _INSERT: Final = """
 INSERT INTO outbox (aggregatetype, aggregateid, type, payload)
 SELECT %s, key, type, to_jsonb(repeat('x', %s))
@@ -100,6 +109,14 @@ class _Outbox:
         is_in_order = sorted(first, key=key_of) == sorted(expected, key=key_of)
         assert is_in_order, "the events of one key are not in commit order"
         return len(received) - len(first)
+
+
+async def _deliver(sink: Sink, topic: str, event_id: str) -> None:
+    headers: list[tuple[str, bytes | None]] = [("id", event_id.encode())]
+    now_ms = time.time_ns() // 1_000_000
+    event = Event(event_id, topic, b"a", b"{}", headers, now_ms, b"a", 100)
+    async with asyncio.timeout(LIMIT_S):
+        await (await sink.publish(batch_of([event])))
 
 
 @pytest.mark.asyncio
@@ -193,6 +210,41 @@ class SinkContract:
             duplicates = await outbox.verify()
         if status["delivery"] == "exactly_once":
             assert not duplicates, "duplicates although /status says exactly_once"
+
+    async def test_replaced_leader_stops_sending(
+        self,
+        deployment: Deployment,
+        destination: Destination,
+        monkeypatch: pytest.MonkeyPatch,
+        tmp_path: Path,
+    ) -> None:
+        """Check that a sink which buffers or retries calls ``before_send`` each time.
+
+        The sink runs in the test's process, and loses its lock during an outage.
+        """
+        for name in [name for name in os.environ if name.startswith("CDC_")]:
+            monkeypatch.delenv(name)
+        for name, value in deployment.settings.items():
+            monkeypatch.setenv(name, value)
+        monkeypatch.chdir(tmp_path)
+        monkeypatch.syspath_prepend(tmp_path)
+        sink, is_replaced = sink_of(load_settings()), False
+
+        def check_lock() -> None:
+            if is_replaced:
+                raise StreamLost("another relay has taken over")
+
+        topic = f"outbox.event.{destination.aggregate_type}"
+        sink.before_send = check_lock
+        async with sink.positions, sink:
+            await _deliver(sink, topic, "1")
+            async with destination.outage():
+                late = asyncio.create_task(_deliver(sink, topic, "2"), name="late")
+                await asyncio.wait([late], timeout=_FIRST_ATTEMPT_S)
+                is_replaced = True
+            (outcome,) = await asyncio.gather(late, return_exceptions=True)
+        assert isinstance(outcome, CdcError), "it kept sending without the lock"
+        assert "2" not in await destination.received(), "it sent without the lock"
 
     async def test_rejected_event_follows_each_policy(
         self, deployment: Deployment, destination: Destination

@@ -81,6 +81,9 @@ class ScriptedStream:
         self.confirmed = position
         self.confirmations.append(position)
 
+    def check_held(self) -> None:
+        """Do nothing, since no other relay can take this stream over."""
+
     async def finish(self, *, limit_s: float) -> None:
         """Record that the stream was closed cleanly."""
         del limit_s

@@ -47,7 +47,6 @@ async def publish_existing_rows(
         sink=sink,
         on_progress=ProgressLog(),
         lease=lease,
-        before_send=lease.lock.check,
     )
     oids = state.outbox.oids.values()
     with suggesting_park():

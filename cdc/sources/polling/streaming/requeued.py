@@ -57,7 +57,6 @@ async def recover_requeued(
         sink=sink,
         on_progress=ProgressLog(),
         lease=lease,
-        before_send=lease.lock.check,
     )
     await share_run_id(lease, run, position)
     with suggesting_park():

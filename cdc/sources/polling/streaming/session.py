@@ -86,10 +86,10 @@ class PollSession(Attempt):
             )
             self._on_state(State.STARTING, "")
         async with (
-            lease.leading(self._sink, lease.lock.check),
+            lease.leading(self._sink),
             self._parking.for_history(lease.history),
         ):
-            self._parking.check_before_writing(lease.lock.check)
+            self._parking.check_before_writing(lease.check)
             missed = await MissedRows.resume(lease.state, position, newest)
             if position.appends_once is None:  # no relay has run with it
                 self._warn_of_earlier_rows(position)

@@ -72,6 +72,10 @@ class PollLease(LeaderLease):
         start = f"{server.system_id}.{server.timeline}.{server.started_us}"
         return f"polling {start} {stored.polling.recounts if stored else 0}"
 
+    def check(self) -> None:
+        """Raise StreamLost if another relay may have the lock by now."""
+        self.lock.check()
+
     async def confirm(self) -> None:
         """Renew the lock; raise if another relay may have acquired it."""
         await self.lock.confirm()

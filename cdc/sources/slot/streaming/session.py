@@ -200,19 +200,10 @@ class Session(Attempt):
             # Open the sink before the slot. If the broker is unavailable, the slot is
             # never acquired, and another relay can take the lock during the backoff.
             async with (
-                lease.leading(self._sink, self._check_held),
+                lease.leading(self._sink),
                 self._parking.for_history(lease.history),
             ):
                 await self._stream(leader, position, info)
-
-    def _check_held(self) -> None:
-        """Raise StreamLost if another relay may have taken over the slot.
-
-        The sink calls this method before it sends events. No check is needed before
-        replication has started, because there are no events to send yet.
-        """
-        if self.stream is not None:
-            self.stream.check_held()
 
     async def _stream(self, lease: Lease, position: Position, info: SourceInfo) -> None:
         config, source = self._config, self._config.source
@@ -245,10 +236,11 @@ class Session(Attempt):
                     stream, lease.connection, self.streaming
                 )
                 cleanup.callback(whole.close)
-            self._parking.check_before_writing(stream.check_held)
+            self._parking.check_before_writing(lease.check)
             async with replication.within(QUERY_TIMEOUT_S):
                 walsender = await own_walsender(replication)
                 await stream.start(source.slot, options, at=lease.start)
+            lease.lock.follow(stream.check_held)
             position = await lease.begin(self._with_sink(position), info.tables)
             if lease.stored is not None and lease.stored.term == PREPARED:
                 self._warn_of_earlier_rows(parse_stored(lease.stored))

@@ -27,7 +27,14 @@ from cdc.relay.leadership import (
     acquire,
 )
 from cdc.relay.lease import LeaderLease
-from cdc.relay.lock import announce, confirm_lock, kept_alive, mark_tables, take_lock
+from cdc.relay.lock import (
+    SessionLock,
+    alongside,
+    announce,
+    confirm_lock,
+    mark_tables,
+    take_lock,
+)
 from cdc.relay.ownership import require_stopped
 from cdc.retention import REMEDY
 from cdc.sources.slot.verification.added_tables import new_tables, warn_of_earlier_rows
@@ -68,8 +75,13 @@ class Lease(SlotState, LeaderLease):
     While it is held, no other relay with this name streams or stores a position.
     """
 
+    lock: SessionLock
     keeping: asyncio.Task[None]
     """Keeps the lock's connection alive."""
+
+    def check(self) -> None:
+        """Raise StreamLost if another relay may have the lock by now."""
+        self.lock.check()
 
     async def confirm(self) -> None:
         """Raise ServerUnavailable if the connection with the lock is gone."""
@@ -311,6 +323,7 @@ async def _leading(
     replication: Connection,
 ) -> AsyncIterator[Lease]:
     """Read the relay's state under its lock, and keep the lock's connection alive."""
-    async with kept_alive(replication) as keeping, positions:
-        kind = partial(Lease, keeping=keeping)
+    lock = SessionLock(replication)
+    async with alongside(lock.keep()) as keeping, positions:
+        kind = partial(Lease, lock=lock, keeping=keeping)
         yield await read_state(kind, config, positions, connection, replication)

@@ -343,8 +343,26 @@ async def test_wrong_credentials_and_a_lost_lock_are_not_retried(error):
 class LostLease(LeaderLease):
     history, write = "", None
 
+    def check(self):
+        pass
+
     async def confirm(self):
         raise ServerUnavailable("lost")
+
+
+async def test_recovery_that_has_lost_its_lock_gives_the_sink_no_further_batch():
+    sink = MemorySink()
+
+    class LostAfterOneBatch(LostLease):
+        def check(self):
+            if sink.events:
+                raise StreamLost
+
+    subject = Subject(sink, lease=LostAfterOneBatch())
+    with pytest.raises(StreamLost):
+        await subject.publish(Pieces(rows(1), rows(2)).read())
+
+    assert len(sink.events) == 1
 
 
 @pytest.mark.usefixtures("virtual_time")

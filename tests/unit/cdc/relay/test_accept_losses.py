@@ -14,6 +14,9 @@ from tests.unit.cdc.relay.parts import stored_position
 class HeldLease(LeaderLease):
     history = ""
 
+    def check(self):
+        pass
+
     async def confirm(self):
         pass
 
