@@ -15,6 +15,7 @@ import math
 import time
 from collections import ChainMap
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol
 
 import structlog
@@ -22,16 +23,19 @@ import structlog
 from cdc.errors import CdcError, SinkUncertain
 from cdc.outbox.event import position_of
 from cdc.outbox.event_position import transaction_of
+from cdc.parking.carried_over import CarriedEvents
 from cdc.parking.live import LiveRejections
-from cdc.parking.log import DETAILED, RejectedEvent
+from cdc.parking.log import DETAILED, RejectedEvent, carry_over
 from cdc.parking.policy import ASKED, Refusals
 from cdc.parking.rejections import Rejections
 from cdc.parking.retry_and_discard import Release
 from cdc.parking.store import MAX_PARKED, ParkingStore, required_parking_place
+from cdc.sinks import Withdrawn
 
 if TYPE_CHECKING:
     from collections.abc import (
         AsyncGenerator,
+        Awaitable,
         Callable,
         Generator,
         Mapping,
@@ -40,7 +44,7 @@ if TYPE_CHECKING:
     from typing import Any, Self
 
     from cdc.errors import RecordRefused
-    from cdc.outbox import EventBatch
+    from cdc.outbox import Event, EventBatch
     from cdc.parking.entry import Entry
     from cdc.parking.log import ParkedLog
     from cdc.parking.policy import ParkingSettings
@@ -130,6 +134,7 @@ class Parking:
 
     _source: Batches
     _release: Release
+    _carried: CarriedEvents
     _live: LiveRejections
     _position: Position
 
@@ -187,7 +192,7 @@ class Parking:
             raise store.denial
         self._retry_if_requested(known)
         self._is_due, self._is_stale = True, False
-        self._runtime.parked_events = len(self.log.events)
+        self._runtime.parked_events = self.log.parked
         return self
 
     async def __aexit__(self, *exc: object) -> None:
@@ -252,7 +257,7 @@ class Parking:
         - the event is already known to be rejected, so reconnecting has not helped.
         """
         position = rejection.event_position
-        is_parked = position in self.log.events
+        is_parked = position in self.log.events and position not in self.log.carried
         rejections = self._failed if is_parked else self._rejected
         if not position or position in rejections.reasons:
             return False
@@ -300,18 +305,27 @@ class Parking:
             for at, entry in (log.skipped | log.settled).items()
             if at > first
         }
-        rejected = self._rejected.reasons = _after(first, self._rejected.reasons)
+        rejected = self._rejected.reasons = {
+            at: reason
+            for at, reason in self._rejected.reasons.items()
+            if at > first or at in log.carried
+        }
         log.ids = _after(first, log.ids)
-        self._refusals = Refusals(
+        refusals = partial(
+            Refusals,
             self._settings.policy,
             parks_key=self._settings.parks_key,
-            parked=log.events,
+            parked=log.blocking,
             ids=ChainMap(log.ids, settled),
-            refused=rejected | _after(first, asked) | dict.fromkeys(settled, ""),
             limits=self._limits,
-            is_there=self._sink.has,
             scope=log.scope,
         )
+        self._refusals = refusals(
+            refused=_after(first, rejected | asked) | dict.fromkeys(settled, ""),
+            is_there=self._sink.has,
+        )
+        own = refusals(refused=rejected | asked) if log.carried else Refusals()
+        self._carried = CarriedEvents(self._store, self._settings.mapping, own)
         return self._refusals
 
     def carry(self, source: Batches) -> Self:
@@ -324,6 +338,8 @@ class Parking:
         self._live = self._sink.rejection_handler = LiveRejections(
             self._settings, self._release, self.log.scope, self._keep
         )
+        if self.log.carried:
+            self._round = self._carried.batches(self._reached)
         if store.place is not None and store.denial is None:
             listening = self._listen(store.place)
             self._listener = asyncio.create_task(listening, name="parking")
@@ -351,9 +367,23 @@ class Parking:
                 if str(exc) != failure:
                     _log.warning("parking_not_read", reason=str(exc), remedy=exc.hint)
                 failure = str(exc)
-            self._is_stale |= bool(self.log.unreadable)
+            self._is_stale |= bool(self.log.unreadable) or self._changes_carried(known)
             if self._retry_if_requested(known) or self._is_stale:
                 self._source.interrupt()
+
+    def _changes_carried(self, known: set[str]) -> bool:
+        """Return whether a new request discards, parks or corrects a carried event.
+
+        The sink has that event already, so only a new session can take it back.
+        """
+        log = self.log
+        return any(
+            not log.carried.isdisjoint(
+                log.corrections if request["ask"] == "retry" else request["events"]
+            )
+            for name, request in log.requests.items()
+            if name not in known
+        )
 
     def _retry_if_requested(self, known: set[str]) -> bool:
         """Schedule a retry of parked events if ``cdc parked`` has made a new request.
@@ -399,7 +429,7 @@ class Parking:
                 return retried
             self._round = None
             await self._store.trim(self._prefix(self._source.confirmed))
-            self._runtime.parked_events = len(self.log.events)
+            self._runtime.parked_events = self.log.parked
         batch = await self._source.next_batch(linger_s=linger_s)
         if batch.position is not None:
             self._reached = max(self._reached, self._prefix(batch.position))
@@ -424,9 +454,15 @@ class Parking:
 
     async def publish(self, batch: EventBatch) -> Delivery:
         """Park or skip rejected events, and give the sink the rest."""
-        if batch.is_late:
-            positions = self._release.track(batch)
-            return Retry(self, await self._sink.publish(batch), positions)
+        if batch.is_carried_over:
+            finish = partial(self._finish_carried, self._carried.track(batch))
+        elif batch.is_late:
+            finish = partial(self._finish_retry, self._release.track(batch))
+        else:
+            return await self._publish(batch)
+        return Retry(await self._publish(batch), finish)
+
+    async def _publish(self, batch: EventBatch) -> Delivery:
         if not batch.has_refused:
             return await self._sink.publish(batch)
         rejected = [
@@ -444,18 +480,42 @@ class Parking:
         """Durably park or skip events, and count them."""
         await self._store.keep(rejected)
         await self._store.trim(self._prefix(self._source.confirmed))
-        self._runtime.parked_events = len(self.log.events)
+        self._runtime.parked_events = self.log.parked
         for event in rejected:
             if not event.is_behind:
                 policy = "skip" if event.is_skipped else "park"
                 self._runtime.totals.rejected[policy] += 1
 
-    async def delivered(self, positions: set[str]) -> None:
-        """Note that the sink has acknowledged retried events."""
+    async def carry_over(self, events: Sequence[tuple[Event, int]]) -> None:
+        """Durably store waiting events, with their commit times, for the next start."""
+        if rejected := [
+            event
+            for event, _ in events
+            if isinstance(event, RejectedEvent) and event.reason
+        ]:
+            await self._keep(rejected)
+        await self._store.carry_over(
+            [carry_over(event, at_us) for event, at_us in events if event.topic]
+        )
+
+    async def flush(self) -> None:
+        """Durably store the events that the sink has rejected so far."""
+        if self._sink.rejection_handler is not None:
+            await self._sink.rejection_handler.flush()
+
+    async def _finish_carried(
+        self, finish: Callable[[set[str]], Awaitable[None]], left: set[str]
+    ) -> None:
+        await self.flush()  # or a rejected event would pass for a delivered one
+        await finish(left)
+        await self._release.answer()
+
+    async def _finish_retry(self, tracked: set[str], left: set[str]) -> None:
+        positions = tracked - left
         for position in positions:
             self._rejected.reasons.pop(position, None)  # the next session may resend it
         await self._release.delivered(positions)
-        self._runtime.parked_events = len(self.log.events)
+        self._runtime.parked_events = self.log.parked
 
 
 def completed() -> Delivery:
@@ -469,7 +529,7 @@ class Retry:
     """An awaitable that finishes the retry of a batch of parked events.
 
     It waits for the sink's acknowledgement, and then removes the events from the
-    parking store.
+    parking store. If the sink withdraws the batch, only the delivered ones are removed.
 
     Attributes:
         delivery: the awaitable that completes when the sink acknowledges the batch.
@@ -477,15 +537,20 @@ class Retry:
     """
 
     def __init__(
-        self, parking: Parking, delivery: Delivery, positions: set[str]
+        self, delivery: Delivery, finish: Callable[[set[str]], Awaitable[None]]
     ) -> None:
-        self._parking = parking
         self.delivery = delivery
-        self._positions = positions
+        self._finish = finish
 
     def __await__(self) -> Generator[Any, None, None]:
-        yield from self.delivery.__await__()
-        yield from self._parking.delivered(self._positions).__await__()
+        try:
+            yield from self.delivery.__await__()
+        except Withdrawn as exc:
+            if exc.events is not None:
+                left = {position_of(event.headers) for event in exc.events}
+                yield from self._finish(left).__await__()
+            raise
+        yield from self._finish(set()).__await__()
 
 
 def _after(first: str, found: Mapping[str, str]) -> dict[str, str]:

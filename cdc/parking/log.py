@@ -15,7 +15,13 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import orjson
 
-from cdc.outbox.event import ColumnTime, Event, position_of
+from cdc.outbox.event import (
+    ColumnTime,
+    Event,
+    first_detected_header,
+    position_of,
+    with_detected_headers,
+)
 from cdc.outbox.json_values import as_json, dumps, from_json
 from cdc.outbox.mapping import TableName
 from cdc.parking.entry import (
@@ -81,6 +87,8 @@ REMOVED: Final = "="
 It distinguishes a store that was emptied on purpose from one that was lost.
 """
 
+CARRIED: Final = "it was waiting when the relay stopped, and is sent automatically"
+
 
 class Row(NamedTuple):
     """The raw contents of an outbox row that could not be converted to an event."""
@@ -106,6 +114,8 @@ class RejectedEvent(Event):
         is_behind: whether the event is withheld only because an earlier event with the
             same key is parked.
         is_skipped: whether the event is skipped rather than parked.
+        carried_over: what is needed to resend the event unchanged, if it is only
+            carried over to the next start.
 
     """
 
@@ -114,6 +124,7 @@ class RejectedEvent(Event):
     row: Row | None = None
     is_behind: bool = False
     is_skipped: bool = False
+    carried_over: dict[str, int | None] | None = None
 
     @property
     def wanted_topic(self) -> str | None:
@@ -161,6 +172,20 @@ def reject(event: Event, reason: str, *, is_behind: bool = False) -> RejectedEve
     return rejected
 
 
+def carry_over(event: Event, committed_at_us: int) -> RejectedEvent:
+    """Return a placeholder that stores a waiting event for the relay's next start.
+
+    Earlier releases see an event that nothing blocks anymore, so they send it too.
+    """
+    stored = reject(event, CARRIED, is_behind=True)
+    stored.carried_over = {
+        "committed_at_us": committed_at_us,
+        "size_bytes": event.size_bytes,
+        "first_detected_header": first_detected_header(event),
+    }
+    return stored
+
+
 def refuse_row(
     mapper: RowMapper,
     values: Sequence[Value],
@@ -200,6 +225,8 @@ class ParkedLog:
 
     Attributes:
         events: the key and ordering group of every parked event, by position.
+        carried: the positions of those events that were never rejected, but carried
+            over from an earlier run.
         ids: the ids of the parked events that Postgres may send again, by position.
         requests: operator requests that the relay has not answered yet, by name.
         answers: operator requests that the relay has answered, by name.
@@ -225,6 +252,7 @@ class ParkedLog:
     detailed: int = DETAILED
     scope: Scope = by_topic
     events: dict[str, ParkedHead] = field(default_factory=dict)
+    carried: set[str] = field(default_factory=set)
     ids: dict[str, str] = field(default_factory=dict)
     requests: dict[str, dict[str, Any]] = field(default_factory=dict)
     answers: dict[str, dict[str, Any]] = field(default_factory=dict)
@@ -241,6 +269,18 @@ class ParkedLog:
     has_removed: bool = False
     _has_tombstones: bool = False
     _heads: dict[ParkedHead, ParkedHead] = field(default_factory=dict)
+
+    @property
+    def blocking(self) -> dict[str, ParkedHead]:
+        """The stored events that block their keys: all but the carried-over ones."""
+        if not self.carried:
+            return self.events
+        return {at: head for at, head in self.events.items() if at not in self.carried}
+
+    @property
+    def parked(self) -> int:
+        """The number of stored events, without the carried-over ones."""
+        return len(self.events) - len(self.carried)
 
     def key_of(self, name: str) -> str:
         """Return a record's key in the parking store, in the form ``relay#name``.
@@ -356,6 +396,10 @@ class ParkedLog:
         # Share one object among equal values: an event may block a million others.
         self.events[position] = self._heads.setdefault(head, head)
         self.ids[position] = entry.event_id
+        if "carried_over" in members:
+            self.carried.add(position)
+        else:
+            self.carried.discard(position)
         self.held = including(self.held, entry)
         if len(self.entries) < self.detailed or position in self.entries:
             self.entries[position] = entry
@@ -377,6 +421,7 @@ class ParkedLog:
             self.failures.pop(name[1:], None)
         else:
             self._has_tombstones = True
+            self.carried.discard(name)
             for known in (self.events, self.ids, self.entries):
                 known.pop(name, None)
 
@@ -412,7 +457,7 @@ class ParkedLog:
         for position in wanted & self.events.keys():
             keys.add(self.events[position])
         found = {}
-        for position, head in sorted(self.events.items()):
+        for position, head in sorted(self.blocking.items()):
             is_wanted = position in wanted or head.is_behind or keys.has(head)
             if is_wanted and position not in left and not stays.has(head):
                 found[position] = head
@@ -433,6 +478,7 @@ def document_of(rejected: RejectedEvent) -> bytes:
         "reason": rejected.reason,
         "behind": rejected.is_behind,
         "timestamp_ms": int(rejected.timestamp_ms),
+        **({"carried_over": rejected.carried_over} if rejected.carried_over else {}),
         "headers": event.headers,
     }
     if row is None:
@@ -469,6 +515,8 @@ def moved_document(document: bytes, position: str, run_id: bytes | None) -> byte
     if epoch_of(members["position"]) != epoch_of(position):
         replaced.add("cdc.xid")
     members["position"] = position
+    # It now follows parked rows of its key, and is retried with them.
+    members.pop("carried_over", None)
     members["headers"] = [
         *(pair for pair in members["headers"] if pair[0] not in replaced),
         ("cdc.replay", as_json(run_id)),
@@ -500,7 +548,23 @@ def event_in(document: bytes, mapping: EventMapping, *, now_ms: int) -> Event:
 
     The event's timestamp is ``now_ms``, unless a timestamp column is configured.
     """
+    return _event_of(orjson.loads(document), mapping, now_ms, len(document))
+
+
+def carried_event_in(document: bytes, mapping: EventMapping) -> tuple[Event, int]:
+    """Rebuild a carried-over event as it was; also return its commit time."""
     members = orjson.loads(document)
+    # Until compaction, a topic may still have an earlier, parked copy of the event.
+    facts, at_ms = members.get("carried_over", {}), members["timestamp_ms"]
+    event = _event_of(members, mapping, at_ms, facts.get("size_bytes", len(document)))
+    if (first := facts.get("first_detected_header")) is not None:
+        event = with_detected_headers(first)(*event)
+    return event, facts.get("committed_at_us", at_ms * 1000)
+
+
+def _event_of(
+    members: dict[str, Any], mapping: EventMapping, now_ms: int, size_bytes: int
+) -> Event:
     headers = headers_in(members)
     if "row" in members:
         table = TableName(*members["table"])
@@ -512,7 +576,6 @@ def event_in(document: bytes, mapping: EventMapping, *, now_ms: int) -> Event:
         return mapping.bind(relation, table).restored(values, headers, now_ms=now_ms)
     key, value = from_json(members["key"]), from_json(members["value"])
     partition_key = from_json(members["partition_key"])
-    size_bytes = len(document)
     if mapping.columns.timestamp:
         now_ms = ColumnTime(members["timestamp_ms"])
     return Event(

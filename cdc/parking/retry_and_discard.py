@@ -24,12 +24,13 @@ from cdc.outbox import batch_of
 from cdc.outbox.event import position_of
 from cdc.parking.entry import VERSION, Outcome, epoch_of, parked_entry
 from cdc.parking.log import BEGAN, CORRECTION, event_in
-from cdc.parking.order import Keys, RetrySchedule
+from cdc.parking.order import Keys
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Sequence
 
     from cdc.outbox import Event, EventBatch
+    from cdc.parking.order import ParkedHead
     from cdc.parking.policy import ParkingSettings, Refusals
     from cdc.parking.store import ParkingStore
     from cdc.sinks import PublishedIdReader
@@ -104,7 +105,7 @@ class Release:
         async with self._lock:
             self._is_running = True
         log = self._log
-        ahead = {at for at in log.events if at > reached and epoch_of(at) <= epoch}
+        ahead = {at for at in log.blocking if at > reached and epoch_of(at) <= epoch}
         discards = log.wanted("discard")
         wanted = discards | log.wanted("retry")
         self.waits_for = max(ahead, default="")
@@ -124,17 +125,16 @@ class Release:
                 awaited = sent | (positions & self.in_flight)
                 self._open.setdefault(name, (positions, awaited))
         self._refusals.hold(
-            {at: head for at, head in log.events.items() if at not in self.in_flight}
+            {at: head for at, head in log.blocking.items() if at not in self.in_flight}
         )
         self._is_running = False
-        await self._answer()
+        await self.answer()
 
     def track(self, batch: EventBatch) -> set[str]:
         """Start tracking a batch of retried events; return their positions.
 
-        Pass the returned set itself, not a copy, to :meth:`delivered` when the batch is
-        acknowledged. Until then, :meth:`keep_parked` may remove undeliverable events
-        from the set.
+        Until the batch is acknowledged, :meth:`keep_parked` may remove undeliverable
+        events from the returned set. Pass the remaining ones to :meth:`delivered`.
         """
         positions = {position_of(event.headers) for event in batch.events}
         self._batch_of |= dict.fromkeys(positions, positions)
@@ -162,7 +162,7 @@ class Release:
             del self._batch_of[position]
         await self._remove(positions)
         self.in_flight -= positions
-        await self._answer()
+        await self.answer()
 
     async def _remove(self, positions: set[str]) -> None:
         # Record corrected events as published, so that the original row is ignored if
@@ -199,19 +199,12 @@ class Release:
         if due and not self.in_flight:
             await self._store.write([(BEGAN, b"%d" % (time.time_ns() // 1_000_000))])
         blocked = Keys(are_ordered=is_ordered)
-        while due:
-            turns = RetrySchedule(due)
-            async for documents in self._store.documents():
-                if events := self._restored(documents, turns, blocked):
-                    yield events
-            # Events that vanished from the store must not be overtaken.
-            due = {} if due else turns.late
+        async for documents in self._store.in_order(due):
+            if events := self._restored(documents, blocked):
+                yield events
 
     def _restored(
-        self,
-        documents: Sequence[tuple[str, bytes]],
-        turns: RetrySchedule,
-        blocked: Keys,
+        self, documents: Sequence[tuple[str, ParkedHead, bytes]], blocked: Keys
     ) -> list[Event]:
         """Deserialize the parked events that can be retried now.
 
@@ -219,16 +212,14 @@ class Release:
         converted to a message.
 
         Args:
-            documents: the position and the stored JSON of each parked event.
-            turns: selects the events to retry, in the right order for each key.
+            documents: the position, the key and the stored JSON of each parked event.
             blocked: the message keys whose events must wait behind a failed event. This
                 method adds the keys of new failures.
 
         """
         events = []
-        for position, document in documents:
-            head = turns.take(position)
-            if head is None or blocked.has(head):
+        for position, head, document in documents:
+            if blocked.has(head):
                 continue
             try:
                 event = self._event_in(position, document)
@@ -284,7 +275,7 @@ class Release:
                         found |= {pair for pair in some if pair[0] in self._log.events}
         return found
 
-    async def _answer(self) -> None:
+    async def answer(self) -> None:
         """Report the results of finished retries and discards to ``cdc parked``.
 
         The results are written to the parking store, where that command waits for them.
@@ -299,6 +290,7 @@ class Release:
                 name
                 for name, awaited in self._open.items()
                 if all(map(self.in_flight.isdisjoint, awaited))
+                and log.carried.isdisjoint(awaited[0])
             ]
             tried = {at for name in done for some in self._open[name] for at in some}
             for at in sorted(tried & self._failed.keys() & log.events.keys()):

@@ -27,6 +27,7 @@ from cdc.parking.log import (
     ParkedLog,
     document_of,
 )
+from cdc.parking.order import RetrySchedule
 from cdc.position.gaps import unproven_between
 from slots.text import counted
 
@@ -36,6 +37,7 @@ if TYPE_CHECKING:
 
     from cdc.parking.entry import Entry, XidRange
     from cdc.parking.log import RejectedEvent
+    from cdc.parking.order import ParkedHead
     from cdc.position import Position
     from cdc.sinks import ParkingPlace, Sink
 
@@ -213,6 +215,22 @@ class ParkingStore:
                 if (name := log.name_of(key) or "") in log.events and document
             ]
 
+    async def in_order(
+        self, due: dict[str, ParkedHead]
+    ) -> AsyncIterator[list[tuple[str, ParkedHead, bytes]]]:
+        """Yield the events in ``due`` with their documents, each key's oldest first."""
+        while due:
+            turns = RetrySchedule(due)
+            async for documents in self.documents():
+                if found := [
+                    (position, head, document)
+                    for position, document in documents
+                    if (head := turns.take(position))
+                ]:
+                    yield found
+            # Events that vanished from the store must not be overtaken.
+            due = {} if due else turns.late
+
     async def write(self, documents: Iterable[tuple[str, bytes | None]]) -> None:
         """Durably append ``(name, contents)`` records to the parking store, in order.
 
@@ -248,10 +266,27 @@ class ParkingStore:
             if not event.is_skipped
         }
         await self._park(dict(sorted([*parked.items(), *moved])), replaced)
-        await self._skip([event.entry() for event in rejected if event.is_skipped])
+        skipped = [event.entry() for event in rejected if event.is_skipped]
+        await self._skip(skipped)
+        await self.release(self.log.carried & {entry.position for entry in skipped})
         for event in rejected:
             if not event.is_behind:
                 _report(event)
+
+    async def carry_over(self, events: Sequence[RejectedEvent]) -> None:
+        """Store waiting events for the next start; create the store if necessary."""
+        if self.denial is not None:
+            raise self.denial
+        new = {}
+        for event in events:
+            position = position_of(event.headers)
+            if position not in self.log.events:
+                new[position] = document_of(event)
+            elif self.log.ids.get(position) != event.event_id:
+                # Positions can shift when the list of outbox tables changes.
+                raise CdcError(f"another event is parked at {position}")
+        await self.create()
+        await self.write(sorted(new.items()))
 
     async def release(self, positions: Collection[str]) -> None:
         """Delete the parked events at ``positions`` from the store.
@@ -324,7 +359,10 @@ class ParkingStore:
         fulfilled = [
             (name, None)
             for name, positions in log.wanted("park").items()
-            if all(position in log.events or position in new for position in positions)
+            if all(
+                at in new or (at in log.events and at not in log.carried)
+                for at in positions
+            )
         ]
         removal = self._removal(self._records_of(replaced))
         await self.write([*new.items(), *fulfilled, *removal])

@@ -31,6 +31,8 @@ class SentBatch:
             several batches.
         rejected: how many of the events were parked or skipped instead of sent.
         last: the last transaction that ends in this batch, if any.
+        continues: whether the batch may begin inside a transaction.
+        is_late: whether the events come from the parking store.
         number: the batch's sequence number, starting at 1.
         before: the previous unacknowledged batch.
         after: the next unacknowledged batch.
@@ -44,6 +46,8 @@ class SentBatch:
     transactions: int = 0
     rejected: int = 0
     last: LastTransaction | None = None
+    continues: bool = False
+    is_late: bool = False
     number: int = 0
     before: SentBatch | None = None
     after: SentBatch | None = None
@@ -63,18 +67,19 @@ class Window:
         position: the LSN before which the sink has acknowledged every event.
         last: the newest transaction up to ``position`` that contained events, if any.
         oldest: the oldest unacknowledged batch, which ``position`` cannot pass.
+        newest_acknowledged: the highest number of a batch with acknowledged events.
         full_since: when the window became full, on the monotonic clock. It is None
             while the window has room.
 
     """
 
     def __init__(self, limit_bytes: int, start: Lsn = ZERO) -> None:
-        self._limit_bytes = limit_bytes
+        self.limit_bytes = limit_bytes
         self._offered = start
         self._newest: SentBatch | None = None
         self._newest_end = start
         self._sent = 0
-        self._newest_acknowledged = 0
+        self.newest_acknowledged = 0
         self.events = 0
         self.size_bytes = 0
         self.position = start
@@ -85,7 +90,7 @@ class Window:
     @property
     def is_full(self) -> bool:
         """Whether nothing more may be sent."""
-        return self.size_bytes >= self._limit_bytes
+        return self.size_bytes >= self.limit_bytes
 
     @property
     def unacknowledged(self) -> int:
@@ -95,7 +100,7 @@ class Window:
         acknowledged. If batch 5 is still waiting, it does not count: its delay has a
         cause other than the sink's speed, such as a missing topic.
         """
-        return self._sent - self._newest_acknowledged
+        return self._sent - self.newest_acknowledged
 
     def add(self, batch: SentBatch) -> None:
         """Add a batch, in commit order, before it is published.
@@ -141,7 +146,7 @@ class Window:
         self._advance_if_empty()
 
     def _release(self, batch: SentBatch) -> None:
-        self._newest_acknowledged = max(self._newest_acknowledged, batch.number)
+        self.newest_acknowledged = max(self.newest_acknowledged, batch.number)
         self.events -= batch.events
         self.size_bytes -= batch.size_bytes
         if not self.is_full:

@@ -166,7 +166,7 @@ class Attempt(ABC):
             checkpointer=checkpointer,
             runtime=self._runtime,
             window_bytes=self._config.window_bytes,
-            parking=self._parking if self._parking.is_needed else None,
+            parking=self._parking,
         )
         if gc.get_freeze_count():
             # `cdc run` rarely collects garbage, and tracebacks still reference the

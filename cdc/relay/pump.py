@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 from cdc.outbox import batch_of
 from cdc.parking.delivery import Retry
 from cdc.position.window import SentBatch, Window
+from cdc.relay.leftovers import Leftovers
 from cdc.relay.supervisor import uncancelled
 from cdc.sinks import PartialDelivery, Withdrawn
 from slots.text import counted
@@ -104,6 +105,7 @@ class Pump:
         self._is_lingering = False
         self._is_stopping = False
         self._has_withdrawn = False
+        self.leftovers = Leftovers(window)
 
     async def __aenter__(self) -> Self:
         await self._deliveries.__aenter__()
@@ -169,6 +171,8 @@ class Pump:
                 transactions=part.transactions,
                 rejected=part.refused,
                 last=part.last_transaction,
+                continues=self.leftovers.is_inside_transaction or part is not parts[0],
+                is_late=batch.is_late,
             )
             # Track the batch before publishing it, so that the confirmed position
             # cannot move past it.
@@ -179,6 +183,7 @@ class Pump:
             delivery = await self._await_sink(accepted, sent, first.event_id)
             own = delivery.delivery if isinstance(delivery, Retry) else delivery
             if isinstance(own, PartialDelivery):
+                self.leftovers.is_supported = True
                 own.on_progress = partial(self._shrink, sent)
                 own.on_rejected = partial(_count_rejected, sent)
             queue_of = first.topic if is_split else sent
@@ -187,6 +192,7 @@ class Pump:
                 queue = self._queues[queue_of] = deque()
                 self._deliveries.create_task(self._settle(queue_of), name="delivery")
             queue.append((delivery, sent, first.event_id))
+        self.leftovers.note_published(batch)
 
     def _shrink(self, sent: SentBatch, events: int, size_bytes: int) -> None:
         """Stop counting the delivered part of a batch toward the in-flight limit.
@@ -206,7 +212,9 @@ class Pump:
         queue = self._queues[queue_of]
         while queue:
             delivery, sent, first_id = queue.popleft()
-            if not await self._await_sink(self._completes(delivery), sent, first_id):
+            if not await self._await_sink(
+                self._completes(delivery, sent), sent, first_id
+            ):
                 self._has_withdrawn = True
                 self._has_room.set()
                 continue
@@ -217,13 +225,15 @@ class Pump:
                 self._source.interrupt()
         del self._queues[queue_of]
 
-    async def _completes(self, delivery: Delivery) -> bool:
+    async def _completes(self, delivery: Delivery, sent: SentBatch) -> bool:
         """Await a delivery; return False if the sink abandoned it at shutdown."""
         try:
             await delivery
-        except Withdrawn:
+        except Withdrawn as exc:
             if not self._is_stopping:
                 raise
+            if exc.events is not None:
+                self.leftovers.add(sent, exc.events)
             return False
         return True
 
@@ -256,7 +266,12 @@ def _by_topic(batch: EventBatch) -> list[EventBatch]:
     for event in batch.events:
         topics.setdefault(event.topic, []).append(event)
     parts = [
-        replace(batch_of(events), is_late=batch.is_late) for events in topics.values()
+        replace(
+            batch_of(events),
+            is_late=batch.is_late,
+            is_carried_over=batch.is_carried_over,
+        )
+        for events in topics.values()
     ]
     last = parts.pop()
     end = replace(

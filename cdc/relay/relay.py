@@ -7,7 +7,10 @@ confirmed only up to the stored position. An error moves neither.
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
+
+import structlog
 
 from cdc.errors import (
     CdcError,
@@ -41,6 +44,8 @@ LAST_WRITE_S: Final = 5.0
 MIN_LAST_WRITE_S: Final = 0.5
 """The time that the final write gets even if the shutdown grace period is used up."""
 
+_log = structlog.get_logger("cdc.relay")
+
 
 class Relay:
     """Publishes events from a source to a sink, and saves its progress.
@@ -51,8 +56,8 @@ class Relay:
         checkpointer: saves the relay's position, and then confirms it to the source.
         runtime: the relay's live status, which shows how much data is unacknowledged.
         window_bytes: the limit on unacknowledged data. A single batch may be larger.
-        parking: sets aside (parks) undeliverable events. It is None if no events are
-            parked and none may be parked.
+        parking: sets aside (parks) undeliverable events. It also carries waiting
+            events over to the next start.
 
     """
 
@@ -70,10 +75,11 @@ class Relay:
         self._sink = sink
         self._checkpointer = checkpointer
         self._window = runtime.window = Window(window_bytes, source.confirmed)
-        carried = parking.carry(source) if parking else source
+        self._parking = parking
+        wrapper = parking.carry(source) if parking and parking.is_needed else None
         self._pump = Pump(
-            carried,
-            parking or sink,
+            wrapper or source,
+            wrapper or sink,
             self._window,
             checkpointer.acknowledge,
             check_lock=source.check_held,
@@ -109,6 +115,9 @@ class Relay:
         self._is_stopping = True
         self._reason = self._reason or reason
         self._set_deadline(grace_s)
+        self._wind_down(grace_s)
+
+    def _wind_down(self, grace_s: float) -> None:
         self._pump.stop()
         self._sink.wind_down(grace_s)
 
@@ -145,6 +154,11 @@ class Relay:
                 async with self._pump:
                     reason = await self._run_pump()
                     self._set_deadline(grace_s)
+                    if reason and not self._is_stopping and self._sink.troubles:
+                        self._wind_down(grace_s)  # waiting events will not drain
+                is_clean = await self._carry_over(reason)
+                if reason is None and not is_clean:
+                    reason = self._undelivered()
                 watcher.cancel()
                 self._leave_time_for_write()
                 self._checkpointer.close()
@@ -163,6 +177,41 @@ class Relay:
             raise StreamLost(str(reason))
         if reason is not None:
             raise reason
+
+    async def _carry_over(self, reason: Exception | None) -> bool:
+        """Store the waiting events that keep the position behind delivered ones.
+
+        Returns False if failing events still hold the position.
+        """
+        leftovers, window = self._pump.leftovers, self._window
+        if not leftovers.is_supported or self._sink.appends_once:
+            return True
+        oldest = window.oldest
+        if self._parking is not None:
+            if reason is None or isinstance(reason, Paused):
+                with suppress(TimeoutError, CdcError, SlotError):
+                    async with asyncio.timeout(self._time_left_s() / 4):
+                        await leftovers.read_rest(self._source)
+            try:
+                async with asyncio.timeout(self._time_left_s() * 0.9):
+                    async for sent in leftovers.carry_over(self._parking):
+                        window.acknowledge(sent)
+                        self._checkpointer.acknowledge(
+                            window.position, window.last, sent
+                        )
+            except (TimeoutError, CdcError, SlotError) as exc:
+                _log.warning(
+                    "events_not_carried_over",
+                    reason=f"{str(exc) or 'the grace period is over'}; the next start"
+                    " repeats the events after the oldest undelivered one",
+                    remedy=getattr(exc, "hint", "raise CDC_GRACE_S"),
+                )
+                return not self._sink.troubles
+        return not (leftovers and self._sink.troubles and window.oldest is oldest)
+
+    def _time_left_s(self) -> float:
+        deadline = None if self._limit is None else self._limit.when()
+        return (deadline or 0.0) - asyncio.get_running_loop().time()
 
     def _leave_time_for_write(self) -> None:
         """Extend the shutdown deadline if too little time is left to save progress."""
@@ -205,10 +254,12 @@ class Relay:
     def _deadline_error(self, grace_s: float) -> CdcError:
         if not self.unacknowledged:
             return SinkUncertain(f"the position was not stored within {grace_s:g} s")
+        return self._undelivered(f" after {grace_s:g} s")
+
+    def _undelivered(self, when: str = "") -> Undelivered:
         return Undelivered(
             f"stopped with {counted(self.unacknowledged, 'event')}"
-            " unacknowledged after"
-            f" {grace_s:g} s; the position stays at {self._window.position}"
+            f" unacknowledged{when}; the position stays at {self._window.position}"
         )
 
     async def _run_pump(self) -> Exception | None:

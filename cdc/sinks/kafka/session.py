@@ -102,6 +102,13 @@ class Session:
         await asyncio.gather(*tasks, return_exceptions=True)
         await self.sender.close()
 
+    def wind_down(self, limit_s: float) -> None:
+        """Withdraw what a quota or a waiting topic would delay beyond ``limit_s``."""
+        self.sender.in_flight.wind_down(limit_s)
+        if not self.appends_once:  # otherwise the next start repeats nothing anyway
+            withdrawing = self._waiting.withdraw_in(limit_s / 2)
+            self._tasks.append(asyncio.create_task(withdrawing, name="withdrawal"))
+
     @property
     def appends_once(self) -> bool:
         """Whether delivery is exactly-once for every topic.

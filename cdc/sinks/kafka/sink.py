@@ -135,9 +135,9 @@ class KafkaSink(Sink):
         return await self._session.publish(batch)
 
     def wind_down(self, limit_s: float) -> None:
-        """Keep Kafka's throttling from delaying shutdown beyond ``limit_s`` seconds."""
+        """Keep a quota or a waiting topic from delaying a stop beyond ``limit_s``."""
         if self._session is not None:
-            self._session.sender.in_flight.wind_down(limit_s)
+            self._session.wind_down(limit_s)
         if producer := self.positions.connected:
             producer.max_throttle_s = 0
 

@@ -100,6 +100,14 @@ class TopicQueues:
             self._queues[topic].popleft()
             self._waiting[topic] -= len(waiting.events)
 
+    def withdraw(self) -> None:
+        """Hand all queued events back to the relay. Their topics keep waiting."""
+        for queue in self._queues.values():
+            for waiting in queue:
+                if not waiting.released.done():
+                    waiting.delivery.withdrawn += waiting.events
+                    waiting.released.set_result(None)
+
     def fail(self, error: CdcError) -> None:
         """Fail all queued events. The next session redelivers them."""
         for queue in self._queues.values():

@@ -70,6 +70,7 @@ class WaitingTopics:
         self._queues = TopicQueues(sender.state.settings.bootstrap_servers)
         self._poller: asyncio.Task[None] | None = None
         self._trials: dict[str, asyncio.Task[bool]] = {}
+        self._is_withdrawn = False
         sender.in_flight.on_failure = self._queues.fail
 
     def __contains__(self, topic: str) -> bool:
@@ -90,8 +91,17 @@ class WaitingTopics:
         self._queues.add(topic, events, delivery)
         if is_new:
             self._log_waiting(topic)
-        if self._poller is None or self._poller.done():
+        if self._is_withdrawn:
+            self._queues.withdraw()
+        elif self._poller is None or self._poller.done():
             self._poller = asyncio.create_task(self._poll(), name="topic-poller")
+
+    async def withdraw_in(self, delay_s: float) -> None:
+        """Hand back the events that still wait after ``delay_s``, and send no more."""
+        await asyncio.sleep(delay_s)
+        async with self._sender.lock:
+            self._is_withdrawn = True
+            self._queues.withdraw()
 
     def _log_waiting(self, topic: str) -> None:
         once = self._sender.once
@@ -149,7 +159,7 @@ class WaitingTopics:
             async with sender.lock:
                 await sender.producer.wait_for_room()
                 topic = sender.ready_topic(name)
-                if topic is None:
+                if topic is None or self._is_withdrawn:
                     return
                 waiting = self._queues.first(name)
                 if waiting is None:
@@ -166,7 +176,11 @@ class WaitingTopics:
         Raises RecordRefused if the broker rejects an event.
         """
         waiting = self._queues.first(name)
-        if waiting is None or self._sender.ready_topic(name) is None:
+        if (
+            self._is_withdrawn
+            or waiting is None
+            or self._sender.ready_topic(name) is None
+        ):
             return False
         trial = self._trials.get(name)
         if trial is None:

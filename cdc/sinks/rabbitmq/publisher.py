@@ -7,8 +7,9 @@ pending delivery fails, and the next session redelivers its events.
 from __future__ import annotations
 
 import asyncio
+import math
 import re
-from collections import Counter
+from collections import Counter, defaultdict
 from itertools import groupby, islice
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final
@@ -19,6 +20,7 @@ from pamqp.header import ContentHeader
 
 from cdc.errors import CdcError, RecordRefused, SinkUncertain
 from cdc.outbox.event import reference_of
+from cdc.sinks.interface import Withdrawn
 from cdc.sinks.rabbitmq.access import DENIED, MISSING, NOT_FOUND
 from cdc.sinks.rabbitmq.connection import ChannelClosed, ProtocolViolation
 from cdc.sinks.rabbitmq.delivery import BatchDelivery, count
@@ -103,6 +105,8 @@ class Publisher:
         # alarm.
         self._clock_s = 0.0
         self._progress = asyncio.Event()
+        self._withdraw_at = math.inf
+        self._is_withdrawing = False
         self.suspects: list[Message] = []
         self.broken: CdcError | None = None
 
@@ -132,7 +136,7 @@ class Publisher:
         The queue is kept short because encoding copies the payload. A queued event thus
         takes twice the memory that the relay's limit on unacknowledged events assumes.
         """
-        while self.broken is None and self._routes.is_busy:
+        while self.broken is None and self._routes.is_busy and not self._is_withdrawing:
             self._progress.clear()
             await self._progress.wait()
         if self.broken is not None:
@@ -152,7 +156,9 @@ class Publisher:
         left = iter(events)
         try:
             for event in left:
-                messages.append(self._encode(event, delivery))  # noqa: PERF401
+                message = self._encode(event, delivery)
+                message.event = event
+                messages.append(message)
         except RecordRefused as exc:
             rejected = exc
             exc.others = list(self._rejections(left))
@@ -206,6 +212,25 @@ class Publisher:
         self._deliveries.clear()
         self._progress.set()
 
+    def withdraw_in(self, delay_s: float) -> None:
+        """Stop sending after ``delay_s``, if a routing key is paused by then."""
+        due_at = asyncio.get_running_loop().time() + delay_s
+        self._withdraw_at = min(self._withdraw_at, due_at)
+
+    def _withdraw(self) -> None:
+        """Send no more, and hand back what is left once every confirm has arrived."""
+        self._is_withdrawing = True
+        self._progress.set()
+        if self._routes.sent or not self._deliveries:
+            return
+        left: defaultdict[object, list[Event]] = defaultdict(list)
+        for message in self._routes.unsent():
+            if message.event is not None:
+                left[message.delivery].append(message.event)
+        for delivery in self._deliveries:
+            delivery.fail(Withdrawn(events=left[delivery]))
+        self._deliveries.clear()
+
     def _rejections(self, events: Iterator[Event]) -> Iterator[RecordRefused]:
         """Yield an error for each event that cannot be encoded as an AMQP message.
 
@@ -240,7 +265,7 @@ class Publisher:
         For example, a message waits if it could overtake an earlier message that
         RabbitMQ may still reject.
         """
-        if self.broken is not None:
+        if self.broken is not None or self._is_withdrawing:
             return
         taken = self._routes.take(self._clock_s)
         if not self._routes.is_busy:
@@ -400,5 +425,7 @@ class Publisher:
             self._log_route_changes()
             while self._routes.held and self._progressed:
                 self._progressed.pop().report_progress()
+            if self._is_withdrawing or (now >= self._withdraw_at and self._routes.held):
+                self._withdraw()
             self._routes.resume(self._clock_s)
             self._send()

@@ -297,6 +297,10 @@ class Routes:
         """
         return self._waiting.counts[key]
 
+    def unsent(self) -> list[Message]:
+        """Return all undelivered messages, provided that none awaits a confirm."""
+        return [*self._waiting.messages.values(), *self._queue]
+
     def _pop_confirmed(self, tag: int, *, multiple: bool) -> Sequence[Message]:
         if not multiple:
             message = self.sent.pop(tag, None)

@@ -170,6 +170,11 @@ class RabbitmqSink(BrokerSink):
             raise rejected
         return delivery.done
 
+    def wind_down(self, limit_s: float) -> None:
+        """Hand back the events that still wait after half of ``limit_s``."""
+        if self._is_entered:
+            self._publisher.withdraw_in(limit_s / 2)
+
     @property
     def troubles(self) -> Sequence[str]:
         """A line for each delay, such as an unbound routing key or a resource alarm."""

@@ -21,6 +21,8 @@ from typing import TYPE_CHECKING, TypeAlias
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Sequence
 
+    from cdc.outbox import Event
+
 Aggregate: TypeAlias = tuple[str, bytes]
 """Identifies an aggregate, such as ``("order", b"1")``: the part of the routing key
 that its events share, and their key. See :mod:`cdc.sinks.rabbitmq.scope`.
@@ -48,6 +50,7 @@ class Message:
         is_settled: whether the broker has responded to the message.
         is_recalled: whether the message must be sent again to keep messages in order.
             If so, the broker's response to the current attempt is ignored.
+        event: the event, which the relay gets back if it still waits at a stop.
 
     """
 
@@ -63,6 +66,7 @@ class Message:
     sent_at: float = 0.0
     is_settled: bool = False
     is_recalled: bool = False
+    event: Event | None = None
 
 
 class WaitingMessages:

@@ -14,6 +14,7 @@ from aiokafka.structs import TopicPartition
 
 from cdc.errors import RecordRefused, RecordTooLarge
 from cdc.outbox.event import reference_of, without_detected_headers
+from cdc.sinks.interface import Withdrawn
 from cdc.sinks.kafka.partitioner import partition_of
 from cdc.sinks.kafka.record_batch import Clock, Records, fill_with, size_alone
 
@@ -157,10 +158,12 @@ class KafkaDelivery:
             future completes when the group is handed to the producer.
         sent: one future for each record batch that was handed to the producer. The
             future completes when the broker responds.
+        withdrawn: the events whose topic was still not ready at a stop.
 
     """
 
     def __init__(self) -> None:
+        self.withdrawn: list[Event] = []
         self.waiting: list[asyncio.Future[None]] = []
         self.sent: list[asyncio.Future[None]] = []
 
@@ -179,6 +182,8 @@ class KafkaDelivery:
                 # for others.
                 await asyncio.shield(future)
             future.result()
+        if self.withdrawn:
+            raise Withdrawn(events=self.withdrawn)
 
 
 def pack(  # noqa: PLR0913 - the limits are keywords
