@@ -63,8 +63,20 @@ def read_worker(text: str) -> Options:
         spec = node.get("spec")
         if node.get("kind") == "KafkaConnect" and isinstance(spec, dict):
             brokers = {"bootstrap.servers": spec.get("bootstrapServers")}
-            return _STRIMZI_WORKER | _flat(brokers) | _flat(spec.get("config"))
+            options = _flat(brokers) | _flat(spec.get("config"))
+            return _STRIMZI_WORKER | options | _security(spec)
     return _flat(next(iter(documents), {}))
+
+
+def _security(spec: dict[str, Any]) -> Options:
+    """Return a ``KafkaConnect``'s ``spec.authentication.*`` and ``spec.tls``.
+
+    The latter is empty if TLS is on, but no certificate authority is listed.
+    """
+    options = _flat({"spec.authentication": spec.get("authentication")})
+    if isinstance(tls := spec.get("tls"), dict):
+        options["spec.tls"] = "private" if tls.get("trustedCertificates") else ""
+    return options
 
 
 def items(text: str) -> list[str]:

@@ -6,7 +6,7 @@ from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, Final
 
 from cdc.errors import SettingsError
-from cdc.setup.debezium import servers
+from cdc.setup.debezium import servers, strimzi
 from cdc.setup.debezium.columns import check_columns
 from cdc.setup.debezium.converters import (
     check_header_converter,
@@ -186,6 +186,7 @@ def translate(
     check_header_converter(report, worker, accepts_plain=plain_headers)
     servers.translate_database(report)
     servers.translate_slot(report)
+    strimzi.translate_security(report, worker)
     servers.translate_producer(report, worker)
     servers.translate_topic_creation(report)
     outboxes = select_tables(report, router, tables)
