@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import enum
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -25,9 +26,19 @@ class Host(NamedTuple):
         return f"{self.host or self.hostaddr or 'local socket'}:{self.port}"
 
 
+class ReadOnly(enum.IntEnum):
+    """For whom a server sets ``default_transaction_read_only``."""
+
+    NO = 0
+    ROLE = 1
+    """For our role, as is common for monitoring."""
+    DATABASE = 2
+    """For every role, as on the old side of a blue/green switch."""
+
+
 @dataclass(frozen=True, slots=True)
 class Primary:
-    """A running Postgres server that accepts writes.
+    """A running Postgres server that is not a standby.
 
     Two instances are equal if their system id, timeline and start time match. ``host``
     is not compared, because several addresses may lead to one server.
@@ -37,6 +48,7 @@ class Primary:
     system_id: str
     timeline: int
     started: str
+    read_only: ReadOnly = field(default=ReadOnly.NO, compare=False)
 
 
 class SplitBrain(NamedTuple):
@@ -97,4 +109,14 @@ def superseded(primaries: Sequence[Primary]) -> dict[Primary, SplitBrain]:
         primary: SplitBrain(primary, newest[primary.system_id])
         for primary in primaries
         if primary.timeline < newest[primary.system_id].timeline
+    }
+
+
+def retired(primaries: Sequence[Primary]) -> dict[Primary, Primary]:
+    """Map each read-only primary to the first one that accepts writes in its place."""
+    best = min(primaries, key=lambda primary: primary.read_only, default=None)
+    return {
+        primary: best
+        for primary in primaries
+        if best and primary != best and primary.read_only > best.read_only
     }

@@ -50,16 +50,17 @@ _OPTIONS: Final = "check options in the DSN, and PGOPTIONS"
 _NOT_READY: Final = "the server is starting, stopping or recovering"
 _TRY_AGAIN: Final = "the failure was transient: try again"
 _ROLE: Final = (
-    "no host in the DSN matches target_session_attrs; during a failover this is"
-    " temporary"
+    "no host in the DSN matches target_session_attrs, which for several hosts is"
+    " primary by default; during a failover this is temporary"
 )
+_WRONG_ROLE: Final = "session is (not )?read-only|hot standby mode"
 
 # Messages of libpq (fe-connect.c, fe-secure-openssl.c) and PgBouncer, matched after
 # quoted names have been removed. The first match wins.
 _WORDS: Final[tuple[tuple[str, type[SlotError], str | None], ...]] = (
     ("unsupported startup parameter", ServerRefused, _POOLER),
     ("no such database|no such user|bouncer", ServerRefused, _POOLER),
-    ("session is (not )?read-only|hot standby mode", ServerUnavailable, _ROLE),
+    (_WRONG_ROLE, ServerUnavailable, _ROLE),
     (
         "Connection refused|timeout expired|resolve|No such file",
         ServerUnavailable,
@@ -157,6 +158,17 @@ def refusal(
         role = sql.Identifier(where.rpartition(" as ")[2]).as_string(None)
         hint = hint.format(role=role)
     return found.error_class(f"{where}: {message}", hint=hint, sqlstate=found.sqlstate)
+
+
+def ruled_out(text: str) -> list[bool]:
+    """Return for each host whether it answered, but failed ``target_session_attrs``.
+
+    ``text`` is libpq's error message. A host may have several addresses.
+    """
+    hosts: dict[str, bool] = {}
+    for place, message in _attempts(text):
+        hosts[place] = hosts.get(place) or bool(re.search(_WRONG_ROLE, message))
+    return list(hosts.values())
 
 
 def _attempts(text: str) -> list[tuple[str, str]]:

@@ -20,7 +20,9 @@ from psycopg.types.datetime import DateLoader, TimestampLoader, TimestamptzLoade
 from psycopg.types.json import set_json_loads
 from psycopg.types.string import TextLoader
 
-from slots.postgres.connect_errors import refusal, refusal_codes
+from slots.errors import ServerUnavailable
+from slots.postgres import read_only
+from slots.postgres.connect_errors import refusal, refusal_codes, ruled_out
 from slots.postgres.connection import (
     LOCK_LIMIT_S,
     STATEMENT_LIMIT_S,
@@ -28,7 +30,7 @@ from slots.postgres.connection import (
     keeping_cancellation,
 )
 from slots.postgres.pooled import PooledConnection
-from slots.postgres.primaries import ANSWER_LIMIT_S, host_list
+from slots.postgres.primaries import ANSWER_LIMIT_S, ATTRIBUTES, host_list
 from slots.postgres.system_roots import system_roots
 from slots.postgres.target import (
     address,
@@ -38,6 +40,7 @@ from slots.postgres.target import (
     scrub,
     secrets,
 )
+from slots.split_brain import ReadOnly, listed_hosts
 
 if TYPE_CHECKING:
     from psycopg.abc import Buffer
@@ -160,16 +163,54 @@ async def connect(
     The settings are sent in the start-up packet, or per transaction if the target may
     be pooled. The DSN's application name, connect timeout and keepalives take
     precedence over ours. Its ``options`` are kept, but ours follow and override them.
-    If it lists several hosts that accept writes, the newest timeline is chosen.
+    Among several hosts, the primary with the newest timeline is chosen, unless the
+    DSN's ``target_session_attrs`` asks for another.
 
     ``replication`` opens a walsender connection to the target's database. ``timeout_s``
     applies to each host. Raises SlotError, whose message includes the host, port,
     database and user, but never a secret.
     """
     parts = await _libpq_options(target, replication=replication, timeout_s=timeout_s)
-    open_with = partial(_open, target, replication=replication, timeout_s=timeout_s)
+    return await _connect(target, parts, replication=replication, timeout_s=timeout_s)
+
+
+async def connect_within(target: Target, limit_s: float) -> Connection:
+    """Like :func:`connect`, but divide one time limit among the DSN's hosts.
+
+    Several hosts can exceed a short limit, since libpq gives each at least 2 s.
+    """
+    count, share_s = host_count(target), limit_s
+    if count > 1:
+        shares = count + 1  # one is for comparing the hosts
+        share_s = max(_SHORTEST_TIMEOUT_S, limit_s // shares)
+        limit_s = max(limit_s, shares * share_s)
+    try:
+        async with asyncio.timeout(limit_s):
+            parts = await _libpq_options(target, replication=False, timeout_s=share_s)
+            given = str((defaults(parts) | parts)["connect_timeout"])
+            if count > 1 and not (given.isdecimal() and 0 < int(given) < share_s):
+                parts["connect_timeout"] = int(share_s)
+            return await _connect(target, parts, replication=False, timeout_s=share_s)
+    except TimeoutError:
+        raise ServerUnavailable(
+            f"{address(target)}: no answer within {limit_s:g} s"
+        ) from None
+
+
+def host_count(target: Target) -> int:
+    """Return how many hosts the DSN lists."""
+    parts = parse(target.dsn)
+    return len(listed_hosts(defaults(parts) | parts))
+
+
+async def _connect(
+    target: Target, parts: dict[str, Any], *, replication: bool, timeout_s: float
+) -> Connection:
+    open_with = partial(
+        _open_preferred, target, replication=replication, timeout_s=timeout_s
+    )
     hosts = _hosts_of(target)
-    connection = await open_with(parts)
+    connection = await open_with(parts | hosts.silent_last() if hosts else parts)
     while hosts is not None:
         try:
             newer = await hosts.newer_than(connection, parts, timeout_s)
@@ -180,6 +221,8 @@ async def connect(
             break
         await connection.close()
         connection = await open_with(parts | newer._asdict())
+    if not replication:  # any command would discard a walsender's exported snapshot
+        connection.keep_alive()
     return connection
 
 
@@ -217,6 +260,8 @@ async def _libpq_options(
     if replication or not target.may_be_pooled:
         given = parts.get("options") or elsewhere.get("options") or ""
         parts["options"] = _options(str(given), replication=replication)
+    if elsewhere.get(ATTRIBUTES, "any") != "any":
+        parts.setdefault(ATTRIBUTES, elsewhere[ATTRIBUTES])
     parts["client_encoding"] = "UTF8"
     if replication:
         parts["replication"] = "database"
@@ -227,9 +272,47 @@ async def _libpq_options(
     return {k: v for k, v in ours.items() if k not in elsewhere} | parts
 
 
-async def _open(
+async def _open_preferred(
     target: Target, parts: dict[str, Any], *, replication: bool, timeout_s: float
 ) -> Connection:
+    """Connect to the preferred kind of host, or to the next best if there is none.
+
+    Several hosts may all be standbys, and a provider makes a primary read-only when its
+    disk fills. Such a server is used only if every host has answered, because the
+    missing one may be the one that the application writes to.
+    """
+    open_with = partial(_open, target, replication=replication, timeout_s=timeout_s)
+    count, next_best = len(listed_hosts(defaults(parts) | parts)), None
+    if parts.get(ATTRIBUTES) == "read-write":
+        # A pooled connection cannot override the read-only default.
+        next_best = None if target.may_be_pooled and not replication else "primary"
+    elif ATTRIBUTES not in parts and count > 1:
+        parts, next_best = parts | {ATTRIBUTES: "primary"}, "any"
+    opened = await open_with(parts)
+    if isinstance(opened, Connection):
+        return opened
+    answers = ruled_out(opened)
+    have_all_answered = sum(answers) >= count
+    if next_best and any(answers) and (have_all_answered or next_best == "primary"):
+        other = await open_with(parts | {ATTRIBUTES: next_best})
+        if isinstance(other, Connection):
+            if have_all_answered or other.read_only is not ReadOnly.DATABASE:
+                return other
+            await other.close()
+    conninfo = make_conninfo("", **parts)
+    raise await asyncio.to_thread(
+        refusal,
+        address(target),
+        opened,
+        replication=replication,
+        codes=partial(refusal_codes, conninfo, opened, limit_s=timeout_s),
+    )
+
+
+async def _open(
+    target: Target, parts: dict[str, Any], *, replication: bool, timeout_s: float
+) -> Connection | str:
+    """Return a new connection, or libpq's error message without secrets."""
     is_pooled = target.may_be_pooled and not replication
     conninfo = make_conninfo("", **parts)
     kind = PooledConnection if is_pooled else Connection
@@ -243,25 +326,21 @@ async def _open(
                 if_cancelled.callback(connection.pgconn.finish)
             if_cancelled.pop_all()
     except psycopg.Error as exc:
-        # Raise outside this block. Otherwise psycopg's error, which may quote a secret,
-        # would be attached to ours as its context.
-        text = scrub(str(exc), secrets(parts))
-    else:
-        connection.address = address(target)
-        for name in _TEXTS:
-            connection.adapters.register_loader(name, _AnyText)
-        for name, loader in _TIMES.items():
-            connection.adapters.register_loader(name, _for_iso(loader))
-        set_json_loads(lambda data: json.loads(_decoded(data)), connection)
+        # An error raised here would have psycopg's, which may quote a secret, attached
+        # as its context.
+        return scrub(str(exc), secrets(parts))
+    connection.address = address(target)
+    for name in _TEXTS:
+        connection.adapters.register_loader(name, _AnyText)
+    for name, loader in _TIMES.items():
+        connection.adapters.register_loader(name, _for_iso(loader))
+    set_json_loads(lambda data: json.loads(_decoded(data)), connection)
+    try:
         await _set_after_startup(connection, replication=replication, limit_s=timeout_s)
-        return connection
-    raise await asyncio.to_thread(
-        refusal,
-        address(target),
-        text,
-        replication=replication,
-        codes=partial(refusal_codes, conninfo, text, limit_s=timeout_s),
-    )
+    except BaseException:
+        await connection.close()
+        raise
+    return connection
 
 
 def _options(given: str, *, replication: bool) -> str:
@@ -271,6 +350,7 @@ def _options(given: str, *, replication: bool) -> str:
     pinned = {
         name: text.replace(" ", "\\ ")
         for name, text in (PINNED_SETTINGS | limits).items()
+        if name != read_only.SETTING
     }
     settings = [f"-c {name}={text}" for name, text in pinned.items()]
     return " ".join([given, *settings]).strip()
@@ -289,21 +369,22 @@ async def _set_after_startup(
         if version >= _TRANSACTION_TIMEOUT_SINCE:
             settings["transaction_timeout"] = "0"
         await connection.configure(settings | DEFAULT_TIMEOUTS)
+        # A pooler may not report the setting, and a query would wait for its pool.
+        if connection.info.parameter_status(read_only.SETTING):
+            connection.read_only = await read_only.read_only_scope(connection, limit_s)
         return
-    try:
-        for variable, statement in _LIBPQ_OVERRIDES.items():
-            if variable in os.environ:
-                await connection.run(statement, limit_s=limit_s)
-        if version >= _TRANSACTION_TIMEOUT_SINCE:
-            await connection.run("SET transaction_timeout = 0", limit_s=limit_s)
-        if replication and version >= _SHUTDOWN_TIMEOUT_SINCE:
-            # Otherwise a shutdown waits for a frozen consumer until wal_sender_timeout.
-            # Unconfirmed changes are sent again later.
-            query = "SET wal_sender_shutdown_timeout = '10s'"
-            await connection.run(query, limit_s=limit_s)
-    except BaseException:
-        await connection.close()
-        raise
+    connection.read_only = await read_only.read_only_scope(connection, limit_s)
+    # Also if it is off now: reloading the server's configuration could turn it on.
+    await connection.run("SET default_transaction_read_only = off", limit_s=limit_s)
+    for variable, statement in _LIBPQ_OVERRIDES.items():
+        if variable in os.environ:
+            await connection.run(statement, limit_s=limit_s)
+    if version >= _TRANSACTION_TIMEOUT_SINCE:
+        await connection.run("SET transaction_timeout = 0", limit_s=limit_s)
+    if replication and version >= _SHUTDOWN_TIMEOUT_SINCE:
+        # Otherwise a shutdown waits for a frozen consumer until wal_sender_timeout.
+        # Unconfirmed changes are sent again later.
+        await connection.run("SET wal_sender_shutdown_timeout = '10s'", limit_s=limit_s)
 
 
 async def connect_pooled(target: Target) -> PooledConnection:

@@ -12,6 +12,7 @@ import asyncio
 import contextlib
 import os
 import socket
+import weakref
 from contextlib import asynccontextmanager, contextmanager
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -21,6 +22,7 @@ from psycopg.waiting import wait_async
 
 from slots.errors import ServerUnavailable, SlotError
 from slots.postgres.driver_errors import translated
+from slots.split_brain import ReadOnly
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterator, Mapping
@@ -43,6 +45,9 @@ LOCK_LIMIT_S: Final = 0.5
 Our query then gives way to a migration before the migration's deadlock check runs, and
 no session queues behind us for long.
 """
+
+PING_AFTER_S: Final = 10.0
+"""Proxies close idle connections, and do not count TCP keepalives as traffic."""
 
 _MARGIN_S: Final = 5.0
 """Leaves time for the server's timeout error to arrive."""
@@ -75,11 +80,16 @@ class Connection(psycopg.AsyncConnection[TupleRow]):
         address: the server's address, for messages.
         limit_s: how long to wait for a response before cutting the connection; 0 waits
             indefinitely.
+        read_only: for whom the server made sessions read-only when this one began.
 
     """
 
     address = "Postgres"
     limit_s = STATEMENT_LIMIT_S + _MARGIN_S
+    read_only = ReadOnly.NO
+    _used_at = 0.0
+    _ping_timer: asyncio.TimerHandle | None = None
+    _pinging: asyncio.Task[None] | None = None
 
     async def row(
         self,
@@ -156,6 +166,46 @@ class Connection(psycopg.AsyncConnection[TupleRow]):
                 f"{self.address}: no answer within {limit_s:g} s"
             ) from None
 
+    def keep_alive(self) -> None:
+        """Ping the server whenever this connection is idle outside a transaction."""
+        # The timer must not keep an abandoned connection open.
+        method = weakref.WeakMethod(self._ping_if_idle)
+        self._ping_timer = asyncio.get_running_loop().call_later(
+            PING_AFTER_S / 2, lambda: (ping_if_idle := method()) and ping_if_idle()
+        )
+
+    async def finish_ping(self) -> None:
+        """Wait for a ping in progress; needed before any direct use of ``pgconn``."""
+        while self._pinging is not None and not self._pinging.done():
+            await asyncio.wait([self._pinging])
+        self._used_at = asyncio.get_running_loop().time()
+
+    async def close(self) -> None:
+        """Close the connection, without waiting for the answer to a ping."""
+        if self._ping_timer is not None:
+            self._ping_timer.cancel()
+        if self._pinging is not None and not self._pinging.done():
+            cut(self)
+            await self.finish_ping()
+        await super().close()
+
+    def _ping_if_idle(self) -> None:
+        if self.closed:
+            return
+        self.keep_alive()
+        idle_s = asyncio.get_running_loop().time() - self._used_at
+        if idle_s >= PING_AFTER_S / 2 and self._is_idle():
+            self._pinging = asyncio.create_task(self._ping(), name="ping")
+
+    def _is_idle(self) -> bool:
+        status = self.pgconn.transaction_status
+        return status == psycopg.pq.TransactionStatus.IDLE and not self.lock.locked()
+
+    async def _ping(self) -> None:
+        if self._is_idle():  # its user may have run before this task
+            with contextlib.suppress(psycopg.Error):  # the next query fails too
+                await psycopg.AsyncCursor(self).execute("SELECT 1", prepare=False)
+
     async def wait(self, gen: PQGen[T], *_args: Any, **_kwargs: Any) -> T:
         """Await a psycopg operation, with a timeout and prompt cancellation."""
         with keeping_cancellation():
@@ -176,6 +226,7 @@ class Connection(psycopg.AsyncConnection[TupleRow]):
             await self._end_query(gen)
             raise
         finally:
+            self._used_at = loop.time()
             if cutting is not None:
                 cutting.cancel()
 
@@ -263,6 +314,7 @@ async def configured(
     try:
         yield
     finally:
+        await connection.finish_ping()
         # If the connection breaks here, its next user gets the error.
         if connection.pgconn.transaction_status in _NO_QUERY_RUNNING:
             with contextlib.suppress(SlotError):

@@ -129,6 +129,7 @@ class PooledConnection(Connection):
         The aborted transaction could then stay idle without a timeout. If an error is
         likely, pass ``savepoint_name``: a savepoint keeps the settings in effect.
         """
+        await self.finish_ping()
         async with AsyncExitStack() as stack:
             is_outermost = self.pgconn.transaction_status == TransactionStatus.IDLE
             if is_outermost:
@@ -169,6 +170,7 @@ class _Cursor(psycopg.AsyncCursor[Any]):
     async def execute(self, query: Any, params: Any = None, **options: Any) -> Self:
         connection = self._conn
         async with connection.turn:
+            await connection.finish_ping()
             text = _as_bytes(query, connection)
             is_idle = connection.pgconn.transaction_status == TransactionStatus.IDLE
             if not is_idle or _NOT_TRANSACTIONAL.match(text):

@@ -2,7 +2,8 @@
 
 libpq takes the first such host. After a failover, that may be the old primary, which
 has booted again. So a connection to a primary is compared with the other hosts, and the
-newest timeline of the cluster wins. Servers of different clusters are not compared.
+newest timeline of the cluster wins. Between different clusters, as in a blue/green
+switch, ``target_session_attrs=read-write`` rules out the one that is read-only.
 
 All connections of a relay must lead to one server. Once a primary is found to be
 superseded, the connections that lead to it are therefore cut, and their users reconnect
@@ -21,10 +22,20 @@ from psycopg.conninfo import make_conninfo
 
 from slots.errors import ServerRefused, ServerUnavailable, SlotError
 from slots.postgres.connection import Connection, cut
-from slots.split_brain import Host, Primary, SplitBrain, listed_hosts, superseded
+from slots.postgres.read_only import read_only_scope
+from slots.split_brain import (
+    Host,
+    Primary,
+    SplitBrain,
+    listed_hosts,
+    retired,
+    superseded,
+)
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Collection, Mapping, Sequence
+
+ATTRIBUTES: Final = "target_session_attrs"
 
 ANSWER_LIMIT_S: Final = 3.0
 """How long a new connection or a command waits for the other hosts."""
@@ -54,17 +65,33 @@ class HostList:
     def __init__(self, hosts: Sequence[Host]) -> None:
         self._hosts = hosts
         self._silent_until: dict[Host, float] = {}
+        self._passed_over: set[Host] = set()
         self._superseded: dict[Primary, SplitBrain] = {}
         self._connections: WeakKeyDictionary[Connection, Primary] = WeakKeyDictionary()
+
+    def silent_last(self) -> dict[str, str]:
+        """Return libpq options that move the unresponsive hosts to the end of the list.
+
+        This applies only once a connection has gone to another host, so a slow answer
+        to a survey does not change which server is chosen.
+        """
+        now = time.monotonic()
+        silent = {h for h in self._passed_over if self._silent_until.get(h, now) > now}
+        if not silent:
+            return {}
+        hosts = sorted(self._hosts, key=lambda host: host in silent)
+        columns = zip(Host._fields, zip(*hosts, strict=True), strict=True)
+        return {name: ",".join(values) for name, values in columns if any(values)}
 
     async def newer_than(
         self, connection: Connection, options: Mapping[str, Any], limit_s: float
     ) -> Host | None:
         """Return the new primary's host if a failover replaced the connected server.
 
-        The new primary is recognized by its higher timeline. Returns None if no new
-        primary is known, so that the caller can keep ``connection``. Raises
-        ServerUnavailable if a new primary was seen earlier but is now unavailable.
+        The new primary is recognized by its higher timeline, or by accepting writes
+        while the connected server is read-only. Returns None if no new primary is
+        known, so that the caller can keep ``connection``. Raises ServerUnavailable if a
+        higher timeline was seen earlier but is now unavailable.
 
         ``options`` holds the libpq parameters for connecting to the other hosts.
         ``limit_s`` limits the wait for each host's answer.
@@ -80,7 +107,11 @@ class HostList:
             if host != here and self._silent_until.get(host, now) <= now
         ]
         others = await self._ask_all(hosts, options, min(limit_s, ANSWER_LIMIT_S))
+        self._silent_until.pop(here, None)
+        self._passed_over = set(self._silent_until)
         self._compare([own, *others])
+        if successor := self._leave_read_only([own, *others], options).get(own):
+            return successor.host
         split = self._superseded.get(own)
         if split is None:
             self._connections[connection] = own
@@ -101,7 +132,10 @@ class HostList:
 
         Each is paired with its cluster's primary on the newest timeline.
         """
-        return self._compare(await self._ask_all(self._hosts, options, limit_s))
+        primaries = await self._ask_all(self._hosts, options, limit_s)
+        splits = self._compare(primaries)
+        self._leave_read_only(primaries, options)
+        return splits
 
     def _host_of(self, connection: Connection) -> Host:
         info = connection.info
@@ -119,10 +153,26 @@ class HostList:
         """
         splits = superseded(primaries)
         self._superseded |= splits
-        for connection, primary in list(self._connections.items()):
-            if primary in splits:
-                cut(connection)
+        self._cut(splits)
         return list(splits.values())
+
+    def _leave_read_only(
+        self, primaries: Sequence[Primary], options: Mapping[str, Any]
+    ) -> dict[Primary, Primary]:
+        """Cut the connections to read-only primaries if another host accepts writes.
+
+        Returns the successor of each. Does nothing unless the DSN asks for writes.
+        """
+        if options.get(ATTRIBUTES) != "read-write":
+            return {}
+        successors = retired([p for p in primaries if p not in self._superseded])
+        self._cut(successors)
+        return successors
+
+    def _cut(self, primaries: Collection[Primary]) -> None:
+        for connection, primary in list(self._connections.items()):
+            if primary in primaries:
+                cut(connection)
 
     async def _ask_all(
         self, hosts: Sequence[Host], options: Mapping[str, Any], limit_s: float
@@ -139,6 +189,8 @@ class HostList:
     ) -> Primary | None:
         # A question needs no walsender.
         asking = {**options, **host._asdict(), "replication": None}
+        if asking.get(ATTRIBUTES) == "read-write":
+            asking[ATTRIBUTES] = "primary"  # a read-only one must answer too
         primary = None
         try:
             async with asyncio.timeout(limit_s):
@@ -146,6 +198,7 @@ class HostList:
                     make_conninfo("", **asking), autocommit=True
                 )
                 try:
+                    connection.read_only = await read_only_scope(connection, None)
                     primary = await _identify(connection, host, None)
                 finally:
                     await connection.close()
@@ -155,6 +208,7 @@ class HostList:
         except (psycopg.Error, SlotError):
             pass  # it is down, or a standby that target_session_attrs rules out
         self._silent_until.pop(host, None)
+        self._passed_over.discard(host)
         return primary
 
 
@@ -173,7 +227,7 @@ async def _identify(
     if row is None:
         return None
     system_id, timeline, started = row
-    return Primary(host, system_id, int(timeline, 16), started)
+    return Primary(host, system_id, int(timeline, 16), started, connection.read_only)
 
 
 # By event loop, because a connection must not be cut from another thread.

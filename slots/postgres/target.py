@@ -212,7 +212,7 @@ def _unreadable(text: str) -> BadConnectionSettings:
     for name, may_be_secret in _keywords(text):
         if name in known:
             continue
-        near = next(iter(difflib.get_close_matches(name, known, n=1, cutoff=0.7)), None)
+        near = _meant(name, known)
         is_of_go = _GO_OPTIONS.fullmatch(name)
         if near and not is_of_go:
             return BadConnectionSettings(
@@ -236,6 +236,13 @@ def _unreadable(text: str) -> BadConnectionSettings:
         "the DSN is neither a URI (postgresql://user@host:5432/database) nor"
         " key=value pairs (host=... dbname=... user=...)"
     )
+
+
+def _meant(name: str, known: list[str]) -> str | None:
+    """Return what to write instead of an unknown keyword, if anything."""
+    if name.lower() == "targetservertype":  # JDBC's, in a URL without "jdbc:"
+        return "target_session_attrs=read-write"
+    return next(iter(difflib.get_close_matches(name, known, n=1, cutoff=0.7)), None)
 
 
 def _keywords(text: str) -> Iterator[tuple[str, bool]]:

@@ -16,6 +16,7 @@ _JDBC_NAMES: Final = {
 }
 _JDBC_ONLY: Final = {
     "currentSchema",
+    "hostRecheckSeconds",
     "prepareThreshold",
     "reWriteBatchedInserts",
     "stringtype",
@@ -33,6 +34,19 @@ _DRIVER_ONLY: Final = {
     "statement_cache_size",
 }
 """Likewise, for asyncpg, psycopg and SQLAlchemy."""
+
+# JDBC takes any read-only server for a secondary.
+_SERVER_TYPES: Final = {
+    "primary": "read-write",
+    "master": "read-write",
+    "secondary": "read-only",
+    "slave": "read-only",
+    "prefersecondary": "prefer-standby",
+    "preferslave": "prefer-standby",
+    "preferprimary": "",
+    "any": "",
+}
+"""``targetServerType`` as ``target_session_attrs``; empty for walferry's default."""
 
 _ASYNCPG_SSL: Final = {"true": "require", "false": "disable"}
 
@@ -78,4 +92,7 @@ def _jdbc_query(query: str) -> str:
     # JDBC verifies the server with ssl=true, whereas libpq would only encrypt.
     if parameters.pop("ssl", "false").lower() != "false":
         parameters.setdefault("sslmode", "verify-full")
+    server_type = parameters.pop("targetServerType", "")
+    if attributes := _SERVER_TYPES.get(server_type.lower(), server_type):
+        parameters.setdefault("target_session_attrs", attributes)
     return urlencode(parameters, quote_via=quote, safe="@/")

@@ -1,9 +1,19 @@
 """The hosts of a DSN, and which of them is an old primary."""
 
+from dataclasses import replace
+
 import pytest
 
 from cdc.relay.health import Evidence, assess
-from slots.split_brain import Host, Primary, SplitBrain, listed_hosts, superseded
+from slots.split_brain import (
+    Host,
+    Primary,
+    ReadOnly,
+    SplitBrain,
+    listed_hosts,
+    retired,
+    superseded,
+)
 from slots.state import Kind, Level
 
 
@@ -46,3 +56,11 @@ def test_alarm_names_only_the_old_primary_in_its_remedy():
     assert (alarm.kind, alarm.level) == (Kind.SPLIT_BRAIN, Level.CRITICAL)
     assert "db1" in alarm.remedy
     assert "db2" not in alarm.remedy
+
+
+def test_read_only_primary_is_retired_only_in_favour_of_a_writable_one():
+    blue = replace(primary("blue", 1), read_only=ReadOnly.DATABASE)
+    green = primary("green", 1, system_id="2")
+
+    assert retired([blue, green]) == {blue: green}
+    assert retired([blue]) == retired([green, primary("other", 1)]) == retired([]) == {}

@@ -60,6 +60,7 @@ _drain: Final = _fastest_drain()
 
 async def copy_out(connection: Connection, query: bytes) -> AsyncGenerator[Rows, None]:
     """Run statements that end with a binary COPY, and yield its rows in chunks."""
+    await connection.finish_ping()
     connection.pgconn.send_query(query)
     _raise_errors(await connection.wait(generators.execute(connection.pgconn)))
     rows = Rows.empty()
