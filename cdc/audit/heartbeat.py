@@ -24,6 +24,7 @@ from slots.errors import SlotError
 from slots.postgres import connect
 from slots.redaction import redacted
 from slots.state.slot import RELAY_SESSION
+from slots.text import sql_identifier
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -61,6 +62,10 @@ SELECT query, extract(epoch FROM clock_timestamp() - query_start)::float8
   FROM pg_catalog.pg_stat_activity
  WHERE datname = current_database() AND starts_with(query, %s)
  ORDER BY query_start
+"""
+# Postgres hides the state of another role's session, as it does the query.
+_SESSION_STATE: Final = """
+SELECT state, current_user, usename FROM pg_catalog.pg_stat_activity WHERE pid = %s
 """
 
 _log = structlog.get_logger("cdc.audit")
@@ -141,6 +146,24 @@ async def read_heartbeats(
         await connection.run("SELECT pg_catalog.pg_stat_clear_snapshot()")
     await connection.run("COMMIT")
     return [found[process] for process in sorted(found)]
+
+
+async def explain_missing(connection: Connection, pid: int) -> tuple[str, str]:
+    """Return why the relay with backend ``pid`` shows no heartbeat, and the remedy."""
+    match await connection.row(_SESSION_STATE, [pid]):
+        case (None, ours, theirs) if ours != theirs:
+            return (
+                f"role {ours} cannot see the sessions of role {theirs}",
+                f"GRANT pg_monitor TO {sql_identifier(ours)};",
+            )
+        case ("disabled", _, theirs):
+            turn_on = f"ALTER ROLE {sql_identifier(theirs)} SET track_activities = on;"
+            return "track_activities is off", f"{turn_on} then restart the relay"
+    return "pg_stat_activity shows no heartbeat of it", (
+        "try again, or request its /status; it sends none unless"
+        f" {_RESERVED_CONNECTIONS} connections are free (max_connections, CONNECTION"
+        " LIMIT), and a busy pooler can hide it"
+    )
 
 
 async def _send(

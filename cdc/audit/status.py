@@ -7,7 +7,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Final
 
-from cdc.audit.heartbeat import INTERVAL_S, STALE_S, read_heartbeats
+from cdc.audit.heartbeat import INTERVAL_S, STALE_S, explain_missing, read_heartbeats
 from cdc.audit.problems import reporting
 from cdc.delayed.waiting import read_waiting
 from cdc.errors import CdcError
@@ -17,13 +17,14 @@ from cdc.position.record import KnownLosses
 from cdc.relay.health import SLOT_GONE, Evidence, Problem, Readiness, assess
 from cdc.relay.leadership import PREPARED, parse_stored
 from cdc.relay.lock import command_lock, lock_holder
+from cdc.relay.monitoring import backlog_alarm
 from cdc.relay.ownership import require_original
 from cdc.relay.source_probe import Lag
 from cdc.relay_states import State
 from cdc.sinks import remedies_of
 from slots.errors import SlotError, SlotLost
-from slots.postgres import connect
-from slots.postgres.connecting import find_split_brains
+from slots.postgres.connecting import connect_within, find_split_brains
+from slots.postgres.read_only import read_only_problem
 from slots.state.limits import show_seconds
 
 if TYPE_CHECKING:
@@ -61,6 +62,7 @@ class RelayStatus:
             not be queried.
         delayed: statistics about the events scheduled for later delivery; None if that
             feature is not in use, or the query failed.
+        doubts: why a relay that streams may still not be healthy.
 
     """
 
@@ -74,6 +76,7 @@ class RelayStatus:
     parked_reason: str = ""
     skipped: int | None = None
     delayed: Waiting | None = None
+    doubts: list[Problem] = field(default_factory=list)
     problems: list[Problem] = field(default_factory=list)
 
     @property
@@ -177,9 +180,10 @@ async def read_status(
     alarms: Sequence[Finding] = ()
     async with (
         reporting("Postgres", errors, limit_s + 3 * INTERVAL_S),
-        await connect(config.target, timeout_s=limit_s) as connection,
+        await connect_within(config.target, limit_s) as connection,
     ):
         await _read_processes(connection, config, status)
+        status.doubts = await _doubts(connection, status)
         command = await lock_holder(connection, command_lock(config.name))
         status.is_paused = command is not None and status.state != State.STREAMING
         status.lag, alarms = await probe.lag(connection, limits)
@@ -201,10 +205,14 @@ async def read_status(
             except (SlotGone, SlotLost):
                 alarms = [alarm for alarm in alarms if alarm.kind not in SLOT_GONE]
                 raise
-    processes = _process_problems(status, can_start=not obstacles)
+    processes = list(_process_problems(status, can_start=not obstacles))
+    if status.leader and not processes and status.lag.age_s is None:
+        # Only the leader knows the age of a slot's oldest event.
+        age_s = status.leader.oldest_unacked_s
+        alarms = [*alarms, *backlog_alarm(config, "events are", age_s, ())]
     evidence = Evidence(
         state=status.state,
-        obstacles=[*processes, *errors, *obstacles],
+        obstacles=[*processes, *errors, *obstacles, *status.doubts],
         losses=status.losses,
         parked=status.parked or 0,
         parked_reason=status.parked_reason,
@@ -243,6 +251,16 @@ async def _read_processes(
             return
         if leader and not (holder.streams and leader.state == State.RESNAPSHOT):
             return
+
+
+async def _doubts(connection: Connection, status: RelayStatus) -> list[Problem]:
+    doubts = []
+    if status.holder and status.holder.streams and not status.leader:
+        cause, remedy = await explain_missing(connection, status.holder.pid)
+        doubts.append(Problem(f"the leader's health is unknown: {cause}", remedy))
+    if read_only := read_only_problem(connection):
+        doubts.append(Problem(*read_only))
+    return doubts
 
 
 async def _read_stored(sink: Sink, status: RelayStatus) -> None:

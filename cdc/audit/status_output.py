@@ -54,7 +54,8 @@ def status_document(status: RelayStatus) -> dict[str, Any]:
 
 def status_lines(status: RelayStatus) -> Iterator[str]:
     """Yield the output of ``cdc status``."""
-    nobody = UNKNOWN if status.processes is None else "none"
+    is_hidden = status.state == State.STREAMING and not status.leader
+    nobody = UNKNOWN if status.processes is None or is_hidden else "none"
     holder = status.holder and f"Postgres session {status.holder}"
     yield f"Relay {status.name}: {'NOT HEALTHY' if status.problems else 'healthy'}"
     yield field("state", status.state)

@@ -38,7 +38,8 @@ class SlotProbe:
         ``limits`` holds the alert thresholds. An inactive slot is not a problem here.
         """
         names = [self.config.source.slot]
-        reading = await catalog.read(connection, names)
+        directory = await catalog.read_wal_directory(connection)
+        reading = await catalog.read(connection, names, directory)
         for slot in diagnoses(reading, History(is_continuous=False), limits, names):
             alarms = [
                 finding

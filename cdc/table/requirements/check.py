@@ -19,6 +19,7 @@ from slots.errors import (
     SlotError,
 )
 from slots.postgres import address, connect
+from slots.postgres.read_only import read_only_problem
 from slots.postgres.target import is_loopback
 
 if TYPE_CHECKING:
@@ -55,6 +56,8 @@ async def check(
             await connect(target, timeout_s=CONNECT_TIMEOUT_S) as connection,
         ):
             results += [ok(name, f"connected to {address(target)}"), _tls(connection)]
+            if read_only := read_only_problem(connection):
+                results.append(warning("postgres.read_only", *read_only))
             server = await read_server(connection)
             results += [*common_requirements(server), clock(server, datetime.now(UTC))]
             for steps in more:
