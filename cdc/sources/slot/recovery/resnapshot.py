@@ -280,12 +280,13 @@ class Resnapshot:
         slot = await self._check_first(plan, lease, is_deleting=is_deleting)
         position, begun = self._marked_unfinished(plan, run.run_id)
         run.run_id = begun.run_id
-        position = await lease.write(position)
-        self.term = position.term
-        await lease.confirm()
-        if slot is not None:
-            await drop_slot(lease.connection, position.identity.slot)
+        # Connect first, so that nothing changes if no second walsender is free.
         async with await connect(self._config.target, replication=True) as exporter:
+            position = await lease.write(position)
+            self.term = position.term
+            await lease.confirm()
+            if slot is not None:
+                await drop_slot(lease.connection, position.identity.slot)
             begins_at, name = await create_new_slot(
                 exporter, lease, timeout_s=self._slot_timeout_s(position)
             )
