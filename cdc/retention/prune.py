@@ -48,6 +48,7 @@ from cdc.table.requirements.age_index import LARGE_ROWS
 from slots.errors import QueryInterrupted, ServerUnavailable
 from slots.postgres.connection import configured
 from slots.postgres.short_transactions import SHORT_TRANSACTIONS, Steps, is_timeout
+from slots.state.parameters import set_parameter
 from slots.text import counted
 
 if TYPE_CHECKING:
@@ -476,6 +477,6 @@ def _age(table: Table, column: str, *, tracks_commits: bool) -> tuple[str | None
     raise RequirementMissing(
         f"column {column!r} of {table.table_name} {wrong}: the age of its rows is"
         " unknown",
-        hint="CDC_RETENTION__AGE_COLUMN names another one; or"
-        " ALTER SYSTEM SET track_commit_timestamp = on; and restart the server",
+        hint="CDC_RETENTION__AGE_COLUMN names another one; or "
+        + set_parameter("track_commit_timestamp", "on", needs_restart=True),
     )

@@ -15,6 +15,7 @@ from slots.catalog.wal_directory import WalDirectory
 from slots.errors import ServerRefused, ServerUnavailable
 from slots.lsn import Lsn
 from slots.state import Blocker, Reading, Server, Slot, WalStatus, belongs_to_relay
+from slots.state.parameters import CAN_ALTER_SYSTEM
 from slots.state.slot import RELAY_SESSION
 
 if TYPE_CHECKING:
@@ -132,6 +133,7 @@ SELECT pg_catalog.jsonb_build_object(
             pg_catalog.current_setting('synchronized_standby_slots', true),
         'synchronous_standby_names',
             pg_catalog.current_setting('synchronous_standby_names'),
+        'can_alter_system', {can_alter_system},
         'sees_sessions', pg_catalog.pg_has_role('pg_read_all_stats', 'USAGE')),
     'blockers', COALESCE((SELECT pg_catalog.jsonb_agg(pg_catalog.to_jsonb(b)
                                  ORDER BY b.age_transactions DESC)
@@ -160,6 +162,7 @@ async def read(
     statement = (
         _READING.replace("{blockers}", _BLOCKERS)
         .replace("{slots}", _slots_query(connection))
+        .replace("{can_alter_system}", CAN_ALTER_SYSTEM)
         .replace("{blocker_limit}", str(BLOCKER_LIMIT))
     )
     row = await connection.row(statement)

@@ -25,6 +25,7 @@ from slots.cli.options import (
 from slots.cli.show import SAMPLE, Sample, sample_slots
 from slots.program import echo
 from slots.state import Finding, Kind, Level, diagnoses, server_health
+from slots.state.blind_spots import blind_spots
 from slots.state.limits import parse_bytes, parse_share, show_bytes
 from slots.text import counted
 
@@ -106,7 +107,12 @@ def _check(
     found += [(_missing(name), name) for name in names or () if not reading.slot(name)]
     found += [(finding, slot.slot.name) for slot in slots for finding in slot.findings]
     numbers = " ".join(_numbers(slot, limits) for slot in slots)
-    raise typer.Exit(_report(found, _healthy_summary(slots), numbers))
+    if "%" in f"{warning}{critical}":
+        found += _without_budget(slots)
+    summary = _healthy_summary(slots)
+    if unseen := ", ".join(blind_spots(reading, limits)):
+        summary += f"; not checked: {unseen}"
+    raise typer.Exit(_report(found, summary, numbers))
 
 
 def _limits(
@@ -134,6 +140,15 @@ def _limits(
     except ValueError as exc:
         raise BadUsage(f"-w, -c: {exc}") from None
     return replace(limits, **thresholds)
+
+
+def _without_budget(slots: Sequence[Diagnosis]) -> list[SubjectFinding]:
+    """Warn if a threshold in percent has nothing to refer to."""
+    if all(slot.budget or slot.retained_bytes is None for slot in slots):
+        return []
+    text = "a percentage cannot be checked, because no limit on WAL is known"
+    remedy = "set SLOTS_DISK to the space available for WAL, or give -w and -c as sizes"
+    return [(Finding(Kind.BUDGET, Level.WARNING, text, remedy), "server")]
 
 
 def _missing(name: str) -> Finding:

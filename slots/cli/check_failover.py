@@ -18,7 +18,8 @@ from slots.postgres import Target, address
 from slots.state import Finding, Kind, Level
 from slots.state.causes import standby_problem
 from slots.state.failover import SYNC_SETTINGS
-from slots.text import alter_system, counted
+from slots.state.parameters import set_parameter
+from slots.text import counted
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -99,7 +100,11 @@ def _of_primary(primary: Reading, slots: Sequence[Slot]) -> Iterator[SubjectFind
             "server",
             "synchronized_standby_slots is empty: consumers can receive changes that a"
             " failover then loses",
-            alter_system("synchronized_standby_slots", f"'{physical or 'SLOT'}'"),
+            set_parameter(
+                "synchronized_standby_slots",
+                f"'{physical or 'SLOT'}'",
+                can_alter_system=primary.server.can_alter_system,
+            ),
             Level.WARNING,
         )
     for name in awaited:

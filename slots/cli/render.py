@@ -22,6 +22,7 @@ from slots.state import (
     diagnoses,
     server_health,
 )
+from slots.state.blind_spots import blind_spots
 from slots.state.causes import all_causes, describe_consumer
 from slots.state.disk_usage import disk_causes
 from slots.state.limits import (
@@ -101,6 +102,13 @@ def finding_lines(
     lines.sort(key=lambda line: -line[0].level)
     return [
         _finding_line(finding, subject).append(more) for finding, subject, more in lines
+    ]
+
+
+def blind_spot_lines(reading: Reading, limits: Limits) -> list[Text]:
+    """Return a line for each thing that the verdicts do not cover."""
+    return [
+        _text(f"not checked: {what}", "dim") for what in blind_spots(reading, limits)
     ]
 
 
@@ -185,7 +193,10 @@ def picture(
     title = _text(f"{server}  {view.reading.server.at:%H:%M:%S} UTC", style="bold")
     found = diagnoses(view.reading, view.history, limits, names)
     if not found:
-        return Group(title, Text("there are no replication slots"))
+        none = (
+            "none of these slots exists" if names else "there are no replication slots"
+        )
+        return Group(title, Text(none), *(_alarm_lines(view) if view.alarms else ()))
     table, plots = slot_table(found, width=width), _plots(found, view.history, width)
     return Group(title, table, Text(), plots, Text(), *_alarm_lines(view))
 
@@ -197,6 +208,9 @@ def plain_lines(view: View, limits: Limits, names: Collection[str]) -> Iterator[
     at = f"{view.reading.server.at:%Y-%m-%dT%H:%M:%SZ}"
     if not view.reading.slots:
         yield f"{at} there are no replication slots"
+    for name in names:
+        if view.reading.slot(name) is None:
+            yield f"{at} {name} critical missing"
     for found in diagnoses(view.reading, view.history, limits, names):
         slot = found.slot
         numbers = {
@@ -235,11 +249,12 @@ def listing(
 ) -> dict[str, Any]:
     """Return the JSON document for ``slots list``."""
     server = _record(reading.server)
-    del server["role_needs_quotes"]
+    del server["role_needs_quotes"], server["can_alter_system"]
     return {
         "schema_version": SCHEMA_VERSION,
         "server": server | {"open_write_transactions": reading.blocker_count},
         "findings": _findings(server_health(reading, limits)),
+        "not_checked": list(blind_spots(reading, limits)),
         "slots": [one_slot(diagnosis) for diagnosis in found],
     }
 

@@ -21,8 +21,8 @@ from slots.cli.options import (
     read_seconds,
     relay_slots,
 )
-from slots.errors import ServerUnavailable, SlotMissing
-from slots.postgres import address, connect
+from slots.errors import SlotMissing
+from slots.postgres.connecting import connect_within
 from slots.state import History, Slot, belongs_to_relay, diagnoses, most_urgent
 from slots.state.slot import LOGICAL
 
@@ -76,7 +76,10 @@ def _list(
         console.print(render.slot_table(found, width=console.width))
     else:
         console.print(_NO_SLOTS)
-    for line in render.finding_lines(reading, found, limits):
+    for line in (
+        *render.finding_lines(reading, found, limits),
+        *render.blind_spot_lines(reading, limits),
+    ):
         console.print(line)
 
 
@@ -90,12 +93,14 @@ def _show(
     limit: LimitTexts = None,
 ) -> None:
     """Show one slot in detail, with its problems and their remedies."""
-    _, (found,), _ = _read_diagnoses(target, [name], sample, limit)
+    reading, (found,), limits = _read_diagnoses(target, [name], sample, limit)
     if as_json:
         version = {"schema_version": render.SCHEMA_VERSION}
         render.print_json(version | render.one_slot(found))
     else:
         render.console().print(render.slot_details(found))
+        for line in render.blind_spot_lines(reading, limits):
+            render.console().print(line)
 
 
 @command("why", example="slots why orders --json | jq .causes")
@@ -130,7 +135,7 @@ async def _investigate(
     disk usage. The diagnosis is for the slot ``name``, or for the slot with the most
     urgent problem if no name is given. It is None if the server has no slots.
     """
-    connection = await _connect(target, LIMIT_S)
+    connection = await connect_within(target, LIMIT_S)
     async with connection, connection.within(LIMIT_S + sample_s):
         reading, history = await _sample(connection, sample_s)
         reading = replace(reading, checkpoint=await catalog.read_checkpoint(connection))
@@ -168,19 +173,9 @@ async def sample_slots(
     ``limit_s`` is the timeout for connecting, and again for all queries together. The
     pause does not count toward the timeout.
     """
-    connection = await _connect(target, limit_s)
+    connection = await connect_within(target, limit_s)
     async with connection, connection.within(limit_s + sample_s):
         return await _sample(connection, sample_s)
-
-
-async def _connect(target: Target, limit_s: float) -> Connection:
-    try:
-        async with asyncio.timeout(limit_s):
-            return await connect(target, timeout_s=limit_s)
-    except TimeoutError:
-        raise ServerUnavailable(
-            f"{address(target)}: no answer within {limit_s:g} s"
-        ) from None
 
 
 async def _sample(connection: Connection, sample_s: float) -> tuple[Reading, History]:

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Final
 
 from slots.state.holders import holders
 from slots.state.limits import (
-    GB,
     Level,
     show_bytes,
     show_count,
@@ -20,8 +19,8 @@ from slots.state.limits import (
 )
 from slots.state.slot import WalStatus
 from slots.state.synchronous import synchronous_risk
-from slots.state.trend import DISK, budget, time_to_loss_s
-from slots.text import alter_system
+from slots.state.trend import SERVER_LIMIT, budget, time_to_loss_s
+from slots.state.wal_limit import first_limit, higher_limit, most_retained, wal_space
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Mapping
@@ -106,9 +105,6 @@ class Finding:
 _Measured = tuple[Kind, float | None, str, str]
 """A kind, its measured value (None if unknown), and the finding's text and remedy."""
 
-WAL_LIMIT: Final = "50GB"
-"""The suggested max_slot_wal_keep_size: a starting point for a 100 GB disk."""
-
 _FORECAST_SHARE: Final = 0.1
 """A forecast raises an alarm only once the slot has used this share of its budget.
 
@@ -134,6 +130,17 @@ class Diagnosis:
     trend: Trend
     budget: Budget | None
     findings: tuple[Finding, ...] = ()
+    wal_space: int | None = None
+    """How much WAL the disk can hold, if that is known."""
+
+    @property
+    def higher_limit(self) -> str:
+        """How to raise max_slot_wal_keep_size above what the slot retains."""
+        return higher_limit(
+            self.retained_bytes or 0,
+            self.wal_space,
+            can_alter_system=self.reading.server.can_alter_system,
+        )
 
     @property
     def level(self) -> Level:
@@ -178,20 +185,6 @@ RESNAPSHOT: Final = (
 """The remedy for a relay's lost slot, shared with `cdc run`."""
 
 
-def raise_wal_limit_sql(retained_bytes: int) -> str:
-    """Return SQL that sets max_slot_wal_keep_size to twice ``retained_bytes``.
-
-    The size is rounded up to whole gigabytes.
-    """
-    size_gb = max(1, -(-2 * retained_bytes // GB))
-    return wal_limit(f"{size_gb}GB")
-
-
-def wal_limit(size: str) -> str:
-    """Return the SQL that sets max_slot_wal_keep_size without a restart."""
-    return alter_system("max_slot_wal_keep_size", f"'{size}'")
-
-
 def diagnose(
     reading: Reading,
     slot: Slot,
@@ -203,7 +196,8 @@ def diagnose(
 
     ``was`` holds each problem's previous severity, which keeps an alarm from flapping.
     """
-    found = Diagnosis(reading, slot, trend, budget(reading, slot, limits))
+    left, space = budget(reading, slot, limits), wal_space(reading, limits.disk)
+    found = Diagnosis(reading, slot, trend, left, wal_space=space)
     if slot.is_lost:
         return replace(
             found, findings=(Finding(Kind.LOST, Level.CRITICAL, *loss(reading, slot)),)
@@ -260,8 +254,11 @@ def server_health(
     )
     if limits.no_wal_limit and server.max_slot_wal_keep_bytes is None and used:
         text = "max_slot_wal_keep_size is -1: a dead consumer can fill the disk"
-        remedy = f"set a limit that fits the disk: {wal_limit(WAL_LIMIT)}"
-        if limits.disk is None and server.free_disk_bytes is None:
+        space = wal_space(reading, limits.disk)
+        remedy = "set a limit that fits the disk: " + first_limit(
+            most_retained(reading), space, can_alter_system=server.can_alter_system
+        )
+        if space is None:
             remedy += f" or keep it unlimited and, {DISK_HINT}"
         found.append(Finding(Kind.NO_WAL_LIMIT, Level.WARNING, text, remedy))
     return tuple(found)
@@ -358,7 +355,7 @@ def _states(found: Diagnosis, limits: Limits) -> Iterator[Finding]:
             Level.CRITICAL,
             "exceeds max_slot_wal_keep_size: the next checkpoint removes its WAL",
             "raise the limit now, if the disk has room:"
-            f" {raise_wal_limit_sql(found.retained_bytes or 0)} or resume its consumer:"
+            f" {found.higher_limit} or resume its consumer:"
             " it can still catch up until that checkpoint",
         )
     if ahead := found.reading.ahead_bytes(slot):
@@ -412,7 +409,9 @@ def _sizes(found: Diagnosis) -> Iterator[_Measured]:
     left, seconds = found.budget, _alarming_forecast_s(found)
     if left is None:
         return
-    more = "free up disk space" if left.source == DISK else f"raise {left.source}"
+    more = (
+        f"raise {SERVER_LIMIT}" if left.source == SERVER_LIMIT else "free up disk space"
+    )
     if (found.gap_bytes or 0) > (lag or 0):
         remedy = f"{why} shows whether a transaction retains the WAL; or {more}"
     else:

@@ -18,7 +18,6 @@ from slots.state.alarm_rules import (
     Kind,
     inactivity,
     loss,
-    raise_wal_limit_sql,
 )
 from slots.state.holders import holders
 from slots.state.limits import (
@@ -30,9 +29,10 @@ from slots.state.limits import (
     show_seconds,
     show_share,
 )
+from slots.state.parameters import set_parameter
 from slots.state.slot import WalStatus
-from slots.state.trend import DISK
-from slots.text import alter_system, sql_literal
+from slots.state.trend import DISK, SERVER_LIMIT
+from slots.text import sql_literal
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping
@@ -122,16 +122,18 @@ def _describe_retention(found: Diagnosis) -> str:
         return f"{held}; {_NO_LIMIT}: it can fill the disk; {DISK_HINT}"
     end = "" if seconds is None else f", exhausted in {show_seconds(seconds)}"
     safe = show_bytes(left.safe_bytes)
-    if left.source == DISK:
-        return f"{held}; {_NO_LIMIT}, and its disk has {safe} left{end}"
-    if found.slot.wal_status is WalStatus.UNRESERVED or left.safe_bytes <= 0:
-        used_up = f"{held}; {left.source} is exhausted"
-        if found.slot.safe_wal_bytes is None:
-            return used_up  # the user's own limit, which the server does not enforce
+    allowed = found.slot.safe_wal_bytes
+    is_unreserved = found.slot.wal_status is WalStatus.UNRESERVED
+    if allowed is not None and (is_unreserved or allowed <= 0):
         return (
-            f"{used_up}: the next checkpoint removes the WAL; to prevent that, if the"
-            f" disk has room: {raise_wal_limit_sql(found.retained_bytes or 0)}"
+            f"{held}; {SERVER_LIMIT} is exhausted: the next checkpoint removes the WAL;"
+            f" to prevent that, if the disk has room: {found.higher_limit}"
         )
+    if left.source == DISK:
+        limit = _NO_LIMIT if allowed is None else f"{SERVER_LIMIT} is too high"
+        return f"{held}; {limit}, and its disk has {safe} left{end}"
+    if left.safe_bytes <= 0:  # the user's own limit, which the server does not enforce
+        return f"{held}; {left.source} is exhausted"
     return f"{held}; {safe} left of {left.source} ({show_share(left.share)} used){end}"
 
 
@@ -252,10 +254,14 @@ def waits_for_standbys(reading: Reading, late: Mapping[str, str]) -> tuple[str, 
 
 
 def _without(reading: Reading, late: Collection[str]) -> str:
-    """Return the SQL that removes these slots from synchronized_standby_slots."""
+    """Return how to remove these slots from synchronized_standby_slots."""
     awaited = reading.server.synchronized_standby_slots or ()
     left = ", ".join(name for name in awaited if name not in late)
-    return alter_system("synchronized_standby_slots", sql_literal(left))
+    return set_parameter(
+        "synchronized_standby_slots",
+        sql_literal(left),
+        can_alter_system=reading.server.can_alter_system,
+    )
 
 
 def _slow_consumer(reading: Reading, slot: Slot, trend: Trend, lag: int) -> Cause:

@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING, Final
 
 from slots.state.causes import Cause
 from slots.state.limits import MB, show_bytes
-from slots.text import alter_system, counted
+from slots.state.parameters import set_parameter
+from slots.text import counted
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -50,7 +51,7 @@ def disk_causes(reading: Reading, slot: Slot | None, usage: DiskUsage) -> list[C
     explained = retained + _USUAL_SEGMENTS * usage.segment_bytes
     found = [
         *_archiver(usage),
-        *_wal_keep_size(usage, explained),
+        *_wal_keep_size(reading, usage, explained),
         *_larger_slot(reading, explained),
     ]
     if slot and not found and (usage.wal_bytes or 0) > 2 * explained:
@@ -77,7 +78,9 @@ def _archiver(usage: DiskUsage) -> Iterator[Cause]:
     )
 
 
-def _wal_keep_size(usage: DiskUsage, explained: int) -> Iterator[Cause]:
+def _wal_keep_size(
+    reading: Reading, usage: DiskUsage, explained: int
+) -> Iterator[Cause]:
     kept = min(usage.wal_keep_bytes, usage.wal_bytes or usage.wal_keep_bytes)
     if kept > explained:
         yield Cause(
@@ -85,8 +88,10 @@ def _wal_keep_size(usage: DiskUsage, explained: int) -> Iterator[Cause]:
             usage.wal_bytes and kept,
             f"wal_keep_size keeps the latest {show_bytes(usage.wal_keep_bytes)} of WAL,"
             " whatever the slots need",
-            "lower it; if no standby, backup or pg_rewind relies on it:"
-            f" {alter_system('wal_keep_size', '0')}",
+            "lower it; if no standby, backup or pg_rewind relies on it: "
+            + set_parameter(
+                "wal_keep_size", "0", can_alter_system=reading.server.can_alter_system
+            ),
         )
 
 

@@ -219,8 +219,8 @@ class Limits:
         no_progress: seconds in which a lagging consumer has confirmed nothing.
         xmin_age: age in transactions of the slot's xmin or catalog_xmin.
         slot_count: the used fraction of max_replication_slots.
-        disk: bytes of disk space available for a slot's WAL. This is the budget if
-            max_slot_wal_keep_size is not set.
+        disk: bytes of disk space available for a slot's WAL. This is the budget unless
+            max_slot_wal_keep_size or the measured free space allows less.
         no_wal_limit: whether to warn if max_slot_wal_keep_size is not set.
 
     """

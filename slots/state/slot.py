@@ -170,6 +170,7 @@ class Server:
         sees_sessions: whether the role can see other roles' sessions (pg_monitor).
         free_disk_bytes: free space on the WAL's disk; None if the server is on another
             machine.
+        can_alter_system: whether the operator can run ALTER SYSTEM; None if unknown.
 
     """
 
@@ -190,6 +191,7 @@ class Server:
     synchronous_standby_names: str = ""
     role_needs_quotes: bool = False
     free_disk_bytes: int | None = None
+    can_alter_system: bool | None = True
 
     @property
     def major(self) -> int:

@@ -1,8 +1,9 @@
 """Tracks slots over the last hour and forecasts when their WAL budget runs out.
 
 A slot's *budget* is the WAL that it may retain, under max_slot_wal_keep_size or the
-disk's size. All times come from the server's clock. If the clock or the WAL position
-moves backwards, as after a failover or a restore, the history starts over.
+disk's size, whichever allows less. All times come from the server's clock. If the clock
+or the WAL position moves backwards, as after a failover or a restore, the history
+starts over.
 """
 
 from __future__ import annotations
@@ -42,7 +43,9 @@ confirmation.
 """
 
 DISK: Final = "the disk's free space"
-"""The budget's source if no limit is set and the server runs on this machine."""
+"""A budget's source that is known only if the server runs on this machine."""
+
+SERVER_LIMIT: Final = "max_slot_wal_keep_size"
 
 _KIND: Final = ("slot_type", "plugin", "database", "temporary")
 
@@ -222,20 +225,21 @@ class History:
 
 
 def budget(reading: Reading, slot: Slot, limits: Limits) -> Budget | None:
-    """Return how much more WAL a slot may retain; None if it is unlimited or lost."""
+    """Return a slot's smallest known budget; None if none is known, or it is lost."""
     retained = reading.retained_bytes(slot)
     if retained is None:
         return None
-    if slot.safe_wal_bytes is not None:
-        total = retained + slot.safe_wal_bytes
-        share = retained / total if total > 0 else 1.0
-        return Budget(slot.safe_wal_bytes, share, "max_slot_wal_keep_size")
-    if limits.disk is not None:
-        return Budget(limits.disk - retained, retained / limits.disk, "the disk limit")
-    free = reading.server.free_disk_bytes
-    if free is None:
-        return None
-    return Budget(free, retained / max(1, retained + free), DISK)
+    remaining = {
+        SERVER_LIMIT: slot.safe_wal_bytes,
+        "the disk limit": None if limits.disk is None else limits.disk - retained,
+        DISK: reading.server.free_disk_bytes,
+    }
+    known = [
+        Budget(safe, retained / (retained + safe) if retained + safe > 0 else 1.0, name)
+        for name, safe in remaining.items()
+        if safe is not None
+    ]
+    return min(known, key=lambda left: left.safe_bytes, default=None)
 
 
 def time_to_loss_s(left: Budget | None, trend: Trend) -> float | None:

@@ -80,7 +80,7 @@ class SlotSource(SourceKind):
 
     @override
     def setup(self) -> SourceSetup:
-        return ReplicationSetup(self.config)
+        return ReplicationSetup(self.config, self.settings.alarms.limits().disk)
 
     @override
     def probe(self) -> SourceProbe:

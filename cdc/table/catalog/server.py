@@ -9,12 +9,14 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from slots.state.parameters import CAN_ALTER_SYSTEM
+
 if TYPE_CHECKING:
     from datetime import datetime
 
     from slots.postgres import Connection
 
-_SERVER: Final = """
+_SERVER: Final = f"""
 SELECT pg_catalog.current_setting('server_version_num')::int AS version,
        pg_catalog.current_setting('server_version') AS version_text,
        COALESCE(pg_catalog.current_setting('effective_wal_level', true),
@@ -25,6 +27,7 @@ SELECT pg_catalog.current_setting('server_version_num')::int AS version,
        CURRENT_USER::text AS role,
        EXISTS (SELECT FROM pg_catalog.pg_roles WHERE rolname = 'rds_replication')
            AS has_rds_role,
+       {CAN_ALTER_SYSTEM} AS can_alter_system,
        pg_catalog.current_setting('max_replication_slots')::int AS max_slots,
        (SELECT pg_catalog.count(*) FROM pg_catalog.pg_replication_slots)::int
            AS used_slots,
@@ -46,7 +49,7 @@ SELECT pg_catalog.current_setting('server_version_num')::int AS version,
               ORDER BY prepared) AS old_prepared,
        pg_catalog.pg_backend_pid() AS backend_pid,
        pg_catalog.clock_timestamp() AS clock
-"""
+"""  # noqa: S608 - no input
 
 _OWN_WALSENDER: Final = """
 SELECT pg_catalog.pg_backend_pid(), pg_catalog.pg_postmaster_start_time()::text
@@ -85,6 +88,7 @@ class ServerInfo:
     old_prepared: list[str]
     backend_pid: int
     clock: datetime
+    can_alter_system: bool | None = True
 
 
 class Walsender(NamedTuple):

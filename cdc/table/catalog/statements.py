@@ -9,7 +9,8 @@ from psycopg import sql
 
 from cdc.outbox import TableName
 from slots.state.failover import WANTS_FAILOVER_FLAG
-from slots.text import alter_system, printable, sql_literal
+from slots.state.parameters import set_parameter
+from slots.text import printable, sql_literal
 from walferry import outbox
 
 if TYPE_CHECKING:
@@ -194,8 +195,10 @@ def _block(body: str) -> str:
     return f"DO {sql_literal(body)};" if "$" in body else f"DO $$ {body} $$;"
 
 
-def allow_plugin(plugin: str, allowed: Iterable[str] = ()) -> str:
-    """Return SQL that adds ``plugin`` to the server's ``output_plugin_libraries``.
+def allow_plugin(
+    plugin: str, allowed: Iterable[str] = (), *, can_alter_system: bool | None = True
+) -> str:
+    """Return how to add ``plugin`` to the server's ``output_plugin_libraries``.
 
     The new value also lists the default plugins and those in ``allowed``. The list is
     not quoted as a whole, because ALTER SYSTEM would read ``'a, b'`` as a single name.
@@ -204,12 +207,9 @@ def allow_plugin(plugin: str, allowed: Iterable[str] = ()) -> str:
     listed = ", ".join(
         name if name.isidentifier() else sql_literal(name) for name in names
     )
-    return alter_system("output_plugin_libraries", listed)
-
-
-def set_for_server(setting: str, value: str) -> str:
-    """Return the statements that change a server parameter without a restart."""
-    return alter_system(setting, sql_literal(value))
+    return set_parameter(
+        "output_plugin_libraries", listed, can_alter_system=can_alter_system
+    )
 
 
 def identifier(name: str) -> str:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 from cdc.check_result import CheckResult, warning
 from cdc.table.catalog.lookup import index_lookups
+from slots.state.parameters import CAN_ALTER_SYSTEM, set_parameter
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -51,13 +52,19 @@ async def lock_warnings(
         return []
     # A poll and the backlog monitor may hold their locks at the same time.
     enough = 2 ** math.ceil(math.log2(2 * locks / sessions))
+    ((can_alter,),) = await connection.rows(f"SELECT {CAN_ALTER_SYSTEM}")
+    remedy = set_parameter(
+        "max_locks_per_transaction",
+        str(enough),
+        can_alter_system=can_alter,
+        needs_restart=True,
+    )
     return [
         warning(
             "postgres.max_locks_per_transaction",
             f"reading the outbox tables takes {locks:,} locks, and the server's lock"
             f" table is sized for {capacity:,}: queries may fail with"
             ' "out of shared memory"',
-            f"ALTER SYSTEM SET max_locks_per_transaction = {enough}; then restart"
-            " Postgres, standbys first",
+            f"{remedy}, standbys first",
         )
     ]

@@ -28,6 +28,7 @@ from cdc.table.published.gaps import is_in_a_gap
 from cdc.table.published.receipts import is_unpolled
 from cdc.table.snapshot.order import Traits, bounding_order, publishing_order
 from cdc.wal.changes import Relation
+from slots.state.parameters import set_parameter
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Mapping
@@ -492,8 +493,8 @@ def _time_condition(
         raise RequirementMissing(
             f"{table.name} does not record when a row was written: it has no column"
             f" {selection.time_column} with a time, and track_commit_timestamp is off",
-            hint="use an event id or an LSN as the bound; for the future: ALTER SYSTEM"
-            " SET track_commit_timestamp = on, and a restart of Postgres",
+            hint="use an event id or an LSN as the bound; for the future: "
+            + set_parameter("track_commit_timestamp", "on", needs_restart=True),
         )
     if not selection.tracks_commits:
         return tests[0]  # an index cannot serve COALESCE

@@ -8,7 +8,7 @@ import pytest
 from psycopg import sql
 
 from slots import catalog
-from slots.state.alarm_rules import wal_limit
+from slots.state.parameters import set_wal_limit
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.postgres
@@ -57,7 +57,9 @@ async def test_names_from_the_server_are_escaped_and_remedies_run(stage, slots):
 
 
 async def test_each_printed_statement_runs_as_a_single_query(stage):
-    for statement in wal_limit("512MB").split("then, separately:"):
+    for statement in set_wal_limit(512 << 20, can_alter_system=True).split(
+        "then, separately:"
+    ):
         await stage.admin.execute(statement)
 
     applied = """SELECT setting FROM pg_catalog.pg_file_settings

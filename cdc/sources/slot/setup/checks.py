@@ -28,7 +28,7 @@ from cdc.table.catalog.statements import grant_replication, identifier
 from cdc.table.catalog.tables import read_tables
 from cdc.table.requirements.check import CONNECT_TIMEOUT_S
 from cdc.table.requirements.upgrade import is_upgraded
-from slots.catalog import create_slot, drop_slot, get_slot, read
+from slots.catalog import create_slot, drop_slot, get_slot, read, read_wal_directory
 from slots.errors import (
     PermissionDenied,
     QueryInterrupted,
@@ -40,6 +40,7 @@ from slots.errors import (
 from slots.postgres import connect
 from slots.state.causes import absent_standbys, waits_for_standbys
 from slots.state.synchronous import synchronous_risk
+from slots.state.wal_limit import most_retained, wal_space
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -74,12 +75,16 @@ _OBJECT_NOT_IN_STATE: Final = "55000"
 
 
 async def check_replication(
-    target: Target, config: SourceConfig, connection: Connection, server: ServerInfo
+    target: Target,
+    config: SourceConfig,
+    connection: Connection,
+    server: ServerInfo,
+    disk: int | None = None,
 ) -> AsyncIterator[CheckResult]:
     """Check the server, the replication privilege, the slot and the publication.
 
     Nothing is consumed from the slot. A temporary slot is created and dropped to prove
-    that the plugin loads.
+    that the plugin loads. ``disk`` is the configured space for WAL.
     """
     results = [_pooler(connection, server), *decoding_requirements(server, config)]
     results.append(await _replication_privilege(target, server))
@@ -88,9 +93,10 @@ async def check_replication(
     slot = await get_slot(connection, config.slot)
     is_free = slot is None or not slot.active
     results += capacity(server, needs_slot=slot is None, needs_wal_sender=is_free)
-    results += slot_requirements(slot, server, config)
+    reading = await read(connection, directory=await read_wal_directory(connection))
+    space = wal_space(reading, disk)
+    results += slot_requirements(slot, server, config, space)
     ours = connection.info.parameter_status("application_name") or ""
-    reading = await read(connection)
     results.append(_asynchronous(reading, ours))
     if slot is not None:
         results.append(slot_in_use(slot, ours))
@@ -105,7 +111,12 @@ async def check_replication(
     )
     for result in (
         *replication_coverage(tables, config, server.version),
-        *warnings(server, are_rows_ordered=await is_upgraded(connection, config)),
+        *warnings(
+            server,
+            are_rows_ordered=await is_upgraded(connection, config),
+            retained=most_retained(reading),
+            space=space,
+        ),
     ):
         yield result
 
@@ -161,7 +172,7 @@ async def _replication_privilege(target: Target, server: ServerInfo) -> CheckRes
             await connection.run("IDENTIFY_SYSTEM")
     except SlotError as exc:
         if exc.sqlstate == pg_errors.TooManyConnections.sqlstate:
-            remedy = limit_remedy("max_wal_senders", server.max_wal_senders)
+            remedy = limit_remedy(server, "max_wal_senders", server.max_wal_senders)
             return failure(name, f"no walsender is free: {exc}", remedy)
         if exc.hint and not isinstance(exc, PermissionDenied):
             detail = f"no replication connection for role {server.role}: {exc}"
@@ -254,7 +265,11 @@ async def publication_age(
     except SlotMissing:  # SQLSTATE 42704, here for the publication
         warned.append(_OBJECT_NOT_IN_STATE)
     except (QueryInterrupted, SlotBusy, PermissionDenied):
-        return ok(name, f"could not check whether {publication} is older than the slot")
+        return warning(
+            name,
+            f"could not check whether {publication} is older than the slot",
+            "`cdc run` stops with a remedy if it is not",
+        )
     finally:
         connection.remove_notice_handler(on_notice)
     if _OBJECT_NOT_IN_STATE not in warned:

@@ -256,7 +256,7 @@ async def _create_slot(
         if exc.sqlstate == pg_errors.ConfigurationLimitExceeded.sqlstate:
             raise RequirementMissing(
                 f"no replication slot is free: {exc}",
-                hint=limit_remedy("max_replication_slots", server.max_slots),
+                hint=limit_remedy(server, "max_replication_slots", server.max_slots),
             ) from exc
         refuse_failures([plugin_refused(exc, config.plugin, server.version)])
         if isinstance(exc, PermissionDenied):

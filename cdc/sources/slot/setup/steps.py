@@ -57,8 +57,9 @@ if TYPE_CHECKING:
 class ReplicationSetup:
     """Runs the parts of ``cdc check`` and ``cdc init`` that are specific to a slot."""
 
-    def __init__(self, config: RelayConfig) -> None:
+    def __init__(self, config: RelayConfig, disk: int | None = None) -> None:
         self._config = config
+        self._disk = disk
 
     async def check(
         self, connection: Connection, server: ServerInfo
@@ -67,7 +68,7 @@ class ReplicationSetup:
         config = self._config
         source = config.source
         async for result in check_replication(
-            config.target, source, connection, server
+            config.target, source, connection, server, self._disk
         ):
             yield result
         slot = await get_slot(connection, source.slot)

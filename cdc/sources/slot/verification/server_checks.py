@@ -12,14 +12,14 @@ from cdc.table.catalog.source_config import PGOUTPUT, WAL2JSON
 from cdc.table.catalog.statements import (
     allow_plugin,
     copy_slot_back,
-    set_for_server,
     statement,
 )
 from cdc.table.requirements.server import common_requirements
 from slots.state import WalStatus
-from slots.state.alarm_rules import WAL_LIMIT, raise_wal_limit_sql, wal_limit
 from slots.state.causes import describe_consumer
-from slots.state.limits import MB
+from slots.state.limits import MB, show_bytes
+from slots.state.parameters import set_parameter
+from slots.state.wal_limit import first_limit, higher_limit
 from slots.text import counted
 
 if TYPE_CHECKING:
@@ -42,6 +42,13 @@ _BECOMES_LOGICAL_SINCE: Final = 190000
 
 _SHORT_WAL_SENDER_TIMEOUT_S: Final = 10
 """Below this, a status update that is a few seconds late ends the connection."""
+
+
+_RECOVERY_WAL_SENDERS: Final = 2
+"""One holds the relay's lock, while the other exports the new slot's snapshot."""
+
+
+_NONE_LEFT: Final = "none is left for this relay"
 
 
 _TO_PRIMARY: Final = (
@@ -84,7 +91,9 @@ def decoding_requirements(
             detail = f"output_plugin_libraries lists {config.plugin}"
             yield ok("plugin.allowed", detail)
         else:
-            yield plugin_not_allowed(config.plugin, listed)
+            yield plugin_not_allowed(
+                config.plugin, listed, can_alter_system=server.can_alter_system
+            )
 
 
 def _primary(server: ServerInfo) -> CheckResult:
@@ -113,15 +122,21 @@ def _wal_level(server: ServerInfo) -> CheckResult:
         return failure(
             name,
             "a standby whose primary writes no logical WAL",
-            "create a logical slot on the primary, or ALTER SYSTEM SET wal_level ="
-            " 'logical' there; then restart it",
+            "create a logical slot on the primary, or there: "
+            + _with_restart(server, "wal_level", "'logical'"),
         )
     return failure(
         name,
         f"wal_level is {server.wal_level}, decoding needs logical",
-        "ALTER SYSTEM SET wal_level = 'logical'; then restart Postgres"
-        " (Amazon RDS, Aurora: rds.logical_replication = 1; Cloud SQL:"
+        _with_restart(server, "wal_level", "'logical'")
+        + " (Amazon RDS, Aurora: rds.logical_replication = 1; Cloud SQL:"
         f" cloudsql.logical_decoding = on; then restart); {OR_POLLING}",
+    )
+
+
+def _with_restart(server: ServerInfo, name: str, value_sql: str) -> str:
+    return set_parameter(
+        name, value_sql, can_alter_system=server.can_alter_system, needs_restart=True
     )
 
 
@@ -133,7 +148,12 @@ def listed_libraries(setting: str) -> list[str]:
     ]
 
 
-def plugin_not_allowed(plugin: str, listed: list[str] | None = None) -> CheckResult:
+def plugin_not_allowed(
+    plugin: str,
+    listed: list[str] | None = None,
+    *,
+    can_alter_system: bool | None = None,
+) -> CheckResult:
     """Return the failure for a plugin that the server refuses to load."""
     shown = "" if listed is None else f" ({', '.join(listed) or 'it is empty'})"
     return failure(
@@ -141,38 +161,47 @@ def plugin_not_allowed(plugin: str, listed: list[str] | None = None) -> CheckRes
         f"the server may not load {plugin}: output_plugin_libraries does not list it"
         + shown,
         # A list that was set as one quoted string is a single wrong name; omit it.
-        allow_plugin(plugin, [name for name in listed or [] if "," not in name]),
+        allow_plugin(
+            plugin,
+            [name for name in listed or [] if "," not in name],
+            can_alter_system=can_alter_system,
+        ),
     )
 
 
 def capacity(
     server: ServerInfo, *, needs_slot: bool, needs_wal_sender: bool
 ) -> Iterator[CheckResult]:
-    """Check that a replication slot and a walsender are available."""
-    for setting, used, limit, is_needed in (
-        ("max_replication_slots", server.used_slots, server.max_slots, needs_slot),
-        (
-            "max_wal_senders",
-            server.used_wal_senders,
-            server.max_wal_senders,
-            needs_wal_sender,
-        ),
-    ):
-        name = f"postgres.{setting}"
-        detail = f"{used} of {setting} = {limit} in use"
-        if is_needed and used >= limit:
-            detail = f"{detail}, none is left for this relay"
-            yield failure(name, detail, limit_remedy(setting, limit))
-        else:
-            yield ok(name, detail)
+    """Check that a slot is available, and walsenders for the relay and its recovery."""
+    setting, limit = "max_replication_slots", server.max_slots
+    detail = f"{server.used_slots} of {setting} = {limit} in use"
+    if needs_slot and server.used_slots >= limit:
+        remedy = limit_remedy(server, setting, limit)
+        yield failure(f"postgres.{setting}", f"{detail}, {_NONE_LEFT}", remedy)
+    else:
+        yield ok(f"postgres.{setting}", detail)
+    yield _wal_senders(server, is_streaming=not needs_wal_sender)
 
 
-def limit_remedy(setting: str, limit: int) -> str:
+def _wal_senders(server: ServerInfo, *, is_streaming: bool) -> CheckResult:
+    name, limit = "postgres.max_wal_senders", server.max_wal_senders
+    detail = f"{server.used_wal_senders} of max_wal_senders = {limit} in use"
+    available = limit - server.used_wal_senders + is_streaming
+    if available >= _RECOVERY_WAL_SENDERS:
+        return ok(name, detail)
+    remedy = limit_remedy(server, "max_wal_senders", limit)
+    if available <= 0:
+        return failure(name, f"{detail}, {_NONE_LEFT}", remedy)
+    # Another user of a walsender, such as a backup, may be gone when it matters.
+    report = warning if is_streaming or limit >= _RECOVERY_WAL_SENDERS else failure
+    detail += ", which leaves one for this relay; a recovery or a snapshot needs two"
+    return report(name, detail, remedy)
+
+
+def limit_remedy(server: ServerInfo, setting: str, limit: int) -> str:
     """Return the remedy for running out of slots or walsenders."""
-    return (
-        f"ALTER SYSTEM SET {setting} = {limit + 10}; then restart Postgres,"
-        " or free one (`slots list`)"
-    )
+    raising = _with_restart(server, setting, str(limit + 10))
+    return f"{raising}, or free one (`slots list`)"
 
 
 def missing_slot(config: SourceConfig) -> CheckResult:
@@ -180,11 +209,15 @@ def missing_slot(config: SourceConfig) -> CheckResult:
 
 
 def slot_requirements(
-    slot: Slot | None, server: ServerInfo, config: SourceConfig
+    slot: Slot | None,
+    server: ServerInfo,
+    config: SourceConfig,
+    space: int | None = None,
 ) -> Iterator[CheckResult]:
     """Check that this relay can stream from the slot.
 
     If the slot is missing or is a physical slot, the remaining checks are skipped.
+    ``space`` is how much WAL the disk can hold, if that is known.
     """
     if slot is None:
         yield missing_slot(config)
@@ -197,7 +230,7 @@ def slot_requirements(
         )
         return
     yield ok(SLOT_EXISTS, f"slot {config.slot} exists")
-    yield _slot_wal(slot, server)
+    yield _slot_wal(slot, server, space)
     yield from _slot_kind(slot, server, config)
     if slot.temporary:
         yield failure(
@@ -214,7 +247,7 @@ def slot_requirements(
         )
 
 
-def _slot_wal(slot: Slot, server: ServerInfo) -> CheckResult:
+def _slot_wal(slot: Slot, server: ServerInfo, space: int | None) -> CheckResult:
     if slot.wal_status is WalStatus.LOST:
         reason = f" ({slot.invalidation_reason})" if slot.invalidation_reason else ""
         return failure(
@@ -230,8 +263,10 @@ def _slot_wal(slot: Slot, server: ServerInfo) -> CheckResult:
             f"slot {slot.name} exceeds max_slot_wal_keep_size: the next checkpoint may"
             " remove its WAL",
             "start the relay now, or, if the disk has room: "
-            + raise_wal_limit_sql(
-                server.slot_wal_keep_mb * MB - (slot.safe_wal_bytes or 0)
+            + higher_limit(
+                server.slot_wal_keep_mb * MB - (slot.safe_wal_bytes or 0),
+                space,
+                can_alter_system=server.can_alter_system,
             ),
         )
     return ok(SLOT_WAL, f"the WAL of slot {slot.name} is retained")
@@ -296,36 +331,54 @@ def second_slot(name: str) -> str:
 
 
 def warnings(
-    server: ServerInfo, *, are_rows_ordered: bool = False
+    server: ServerInfo,
+    *,
+    are_rows_ordered: bool = False,
+    retained: int = 0,
+    space: int | None = None,
 ) -> Iterator[CheckResult]:
     """Check for server settings that work now but may cause trouble later.
 
     ``are_rows_ordered`` means that the outbox tables have ``txid`` and ``seq`` columns.
     Recovery can sort rows by these columns, so ``track_commit_timestamp`` may be off.
+    ``retained`` is the WAL that slots retain now, and ``space`` what the disk can hold.
     """
-    name = "postgres.max_slot_wal_keep_size"
-    if server.slot_wal_keep_mb < 0:
-        yield warning(
-            name,
-            "max_slot_wal_keep_size is -1: an inactive slot retains WAL"
-            " until the disk is full",
-            wal_limit(WAL_LIMIT),
-        )
-    else:
-        yield ok(name, f"a slot may retain {server.slot_wal_keep_mb} MB of WAL")
+    yield _wal_limit(server, retained, space)
     name = "postgres.idle_replication_slot_timeout"
     if server.idle_slot_timeout_s:
         yield warning(
             name,
             f"a slot without a consumer for {server.idle_slot_timeout_s} s is"
             " invalidated, even with unconfirmed changes",
-            set_for_server("idle_replication_slot_timeout", "0"),
+            set_parameter(
+                "idle_replication_slot_timeout",
+                "'0'",
+                can_alter_system=server.can_alter_system,
+            ),
         )
     elif server.idle_slot_timeout_s is not None:
         yield ok(name, "an idle slot is never invalidated")
     yield _wal_sender_timeout(server)
     yield _prepared_transactions(server)
     yield _commit_timestamps(server, are_rows_ordered=are_rows_ordered)
+
+
+def _wal_limit(server: ServerInfo, retained: int, space: int | None) -> CheckResult:
+    name = "postgres.max_slot_wal_keep_size"
+    detail = f"a slot may retain {server.slot_wal_keep_mb} MB of WAL"
+    if server.slot_wal_keep_mb < 0:
+        detail = (
+            "max_slot_wal_keep_size is -1: an inactive slot retains WAL until the disk"
+            " is full"
+        )
+    elif space is None:
+        return ok(name, f"{detail}; set CDC_ALARMS__DISK to check that this fits")
+    elif server.slot_wal_keep_mb * MB <= space:
+        return ok(name, detail)
+    else:
+        detail += f", but the disk has room for only {show_bytes(space)}"
+    remedy = first_limit(retained, space, can_alter_system=server.can_alter_system)
+    return warning(name, detail, remedy)
 
 
 def _wal_sender_timeout(server: ServerInfo) -> CheckResult:
@@ -371,6 +424,6 @@ def _commit_timestamps(server: ServerInfo, *, are_rows_ordered: bool) -> CheckRe
         name,
         "track_commit_timestamp is off: a resnapshot after a lost slot can only"
         " approximate the commit order unless all tables have txid and a shared seq",
-        "ALTER SYSTEM SET track_commit_timestamp = 'on'; then restart the server;"
-        " or, without a restart: cdc init --upgrade",
+        _with_restart(server, "track_commit_timestamp", "'on'")
+        + "; or, without a restart: cdc init --upgrade",
     )

@@ -130,6 +130,7 @@ class Stage:
             dsn or self.source.dsn, autocommit=True
         ) as connection:
             text = statements.replace("then, separately:", "")
+            text = text.partition("(managed Postgres:")[0]
             for statement in re.findall(r"(?s)(?:\$\$.*?\$\$|[^;])+", text):
                 if statement.strip():
                     await connection.execute(statement.encode())

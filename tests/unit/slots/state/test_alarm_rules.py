@@ -24,8 +24,8 @@ from slots.state import (
     most_urgent,
     server_health,
 )
-from slots.state.alarm_rules import raise_wal_limit_sql
 from slots.state.limits import GB, MB
+from slots.state.wal_limit import higher_limit
 from tests.unit.slots.readings import BEGIN, at, behind, idle, reading, slot
 
 GROWING = Trend(growth_bytes_s=1 * MB, is_settled=True)
@@ -109,7 +109,9 @@ def test_unreserved_slot_can_still_be_saved() -> None:
     ("retained", "size"), [(0, "1GB"), (512 * MB, "1GB"), (6 * GB + 1, "13GB")]
 )
 def test_suggested_limit_leaves_headroom(retained: int, size: str) -> None:
-    assert f"max_slot_wal_keep_size = '{size}';" in raise_wal_limit_sql(retained)
+    assert f"max_slot_wal_keep_size = '{size}';" in higher_limit(
+        retained, None, can_alter_system=True
+    )
 
 
 def test_slot_ahead_of_primarys_wal_is_critical() -> None:

@@ -246,7 +246,7 @@ def test_consumer_that_confirms_is_not_stuck() -> None:
 def test_remaining_wal_budget_is_the_servers_safe_wal_size() -> None:
     one = behind(250 * MB)
 
-    left = budget(reading(one), one, Limits(disk=1))
+    left = budget(reading(one), one, Limits(disk=2 * GB))
 
     assert left == Budget(
         safe_bytes=750 * MB, share=0.25, source="max_slot_wal_keep_size"

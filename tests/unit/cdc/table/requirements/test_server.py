@@ -192,4 +192,28 @@ def test_free_slots_and_wal_senders_are_required_only_when_needed() -> None:
     assert [each.status for each in needed] == [Status.FAILURE] * 2
     assert "max_replication_slots = 20" in needed[0].remedy
     assert "max_wal_senders = 20" in needed[1].remedy
-    assert [each.status for each in spared] == [Status.OK] * 2
+    assert [each.status for each in spared] == [Status.OK, Status.WARNING]
+
+
+@pytest.mark.parametrize(
+    ("used", "limit", "is_streaming", "status"),
+    [
+        (0, 1, False, Status.FAILURE),
+        (0, 2, False, Status.OK),
+        (1, 2, True, Status.OK),
+        (1, 2, False, Status.WARNING),
+    ],
+)
+def test_recovery_needs_a_second_walsender(used, limit, is_streaming, status):
+    server = replace(GOOD, used_wal_senders=used, max_wal_senders=limit)
+
+    _, found = capacity(server, needs_slot=False, needs_wal_sender=not is_streaming)
+
+    assert found.status is status
+
+
+def test_wal_limit_must_fit_the_disk():
+    fits, too_high = (next(warnings(GOOD, space=gb << 30)) for gb in (100, 20))
+
+    assert (fits.status, too_high.status) == (Status.OK, Status.WARNING)
+    assert "'10GB'" in too_high.remedy
