@@ -29,6 +29,8 @@ _GENERATED_SINCE: Final = 180000
 _EXCEPTIONS_SINCE: Final = 190000
 
 _SHOWN: Final = 3
+_NAME_PREFIX: Final = 56
+"""Leaves room for a suffix in an identifier of 63 bytes."""
 
 
 def coverage(
@@ -90,6 +92,17 @@ def _publication(
             "publication.inserts",
             f"{shown} does not publish inserts",
             set_publication(config.publication, "publish = 'insert'"),
+        )
+    if tables[0].all_tables:
+        narrow = f"{config.slot[:_NAME_PREFIX]}_outbox"
+        yield warning(
+            "publication.all_tables",
+            f"{shown} is FOR ALL TABLES: Postgres sends every table's rows, and the"
+            " relay discards them. That costs CPU time and bandwidth, and batch jobs"
+            " delay events",
+            f"{create_publication(narrow, config.tables)} once the relay has caught up"
+            " and older transactions have ended, wait a minute, and restart it with"
+            f" CDC_SLOT__PUBLICATION={narrow}",
         )
 
 

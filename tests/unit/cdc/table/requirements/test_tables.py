@@ -165,9 +165,13 @@ def test_inheritance_children_are_listed_up_to_a_limit(
 def test_postgres_19_all_tables_publication_may_have_exceptions() -> None:
     table = replace(GOOD, all_tables=True)
 
-    assert {each.status for each in judged(table)} == {Status.OK}
-    (warned,) = (each for each in judged(table, version=190000) if each.remedy)
-    assert warned.name == "publication.exceptions"
+    assert [each.name for each in judged(table) if each.remedy] == [
+        "publication.all_tables"
+    ]
+    assert [each.name for each in judged(table, version=190000) if each.remedy] == [
+        "publication.all_tables",
+        "publication.exceptions",
+    ]
     (excepted,) = (
         each
         for each in judged(replace(table, is_published=False), version=190000)
