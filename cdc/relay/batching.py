@@ -16,6 +16,7 @@ from cdc.errors import (
     MappingError,
     OperatorNeeded,
     RequirementMissing,
+    StreamingAbandoned,
 )
 from cdc.relay.source import TICK_S
 
@@ -125,6 +126,7 @@ class ReplicationSource:
             MappingError,
             OperatorNeeded,
             RequirementMissing,
+            StreamingAbandoned,
         ) as exc:
             # Publish the transactions that were complete before the error. Drop the
             # events read so far from the failing transaction, because every restart

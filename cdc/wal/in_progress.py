@@ -6,13 +6,19 @@ transactions, until a Stream Commit or Stream Abort. :class:`Demultiplexer` sepa
 them. Its caller keeps the blocks, and at the commit passes them through
 :func:`as_ordinary`, so the decoder sees only protocol version 1.
 
-Two behaviours of the server shape this module:
+Three behaviours of the server shape this module:
 
 - **A rolled-back savepoint does not always get a Stream Abort.** The server sends one
   only if the subtransaction had changes in memory at the end of a block
   (``ReorderBufferTruncateTXN``). That is not so after reading a large spill file. These
-  messages are therefore not used: at the commit, the caller asks the server which of
-  the :func:`subtransactions` were rolled back.
+  messages therefore drop no rows: at the commit, the caller asks the server which
+  savepoints were rolled back.
+- **A rolled-back savepoint can leave its transaction with an outdated catalog.** If the
+  server finds that the change it is streaming has been rolled back, it discards the
+  rest of the block, with the catalog snapshots that other transactions queued there
+  (``ReorderBufferResetTXN``). Later blocks may then lack rows or columns. They also
+  fill caches that other transactions use, so a check at the commit would be too late:
+  each is announced by :class:`AfterRollback`.
 - **A row has the layout of the last Relation message on the wire,** even one of a
   rolled-back savepoint (``maybe_send_schema``). Relation and Type messages are thus
   never dropped from a committed transaction. Holding them back reorders them, so any
@@ -26,21 +32,34 @@ such transaction from its beginning.
 from __future__ import annotations
 
 import struct
-from dataclasses import dataclass
+from array import array
+from collections import Counter
+from dataclasses import dataclass, field
 from operator import itemgetter
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final, TypeAlias, cast
 
 from cdc.errors import DecodeError
+from cdc.wal.changes import SkipKind
+from cdc.wal.pgoutput import Decoder
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator
+    from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
+    from cdc.wal.changes import Relation
     from cdc.wal.frames import Frame
 
 OPTIONS: Final = {"proto_version": "2", "streaming": "on"}
 """The START_REPLICATION options that turn streaming on, from Postgres 14."""
 
 _START, _STOP, _COMMIT, _ABORT, _RELATION, _TYPE, _ORIGIN = b"SEcARYO"
+_INSERT, _UPDATE, _DELETE = b"IUD"
+_ROWS: Final = {
+    _INSERT: SkipKind.FOREIGN_INSERT,
+    _UPDATE: SkipKind.UPDATE,
+    _DELETE: SkipKind.DELETE,
+}
+"""The messages that hold a row, and how each is counted if it is dropped."""
+
 _CONTROL: Final = frozenset({_START, _STOP, _COMMIT, _ABORT})
 _NOTABLE: Final = _CONTROL | {_RELATION}
 _CHANGES: Final = frozenset(b"IUDTM")
@@ -51,6 +70,8 @@ _STREAM_ABORT: Final = struct.Struct("!xII")
 _ORDINARY_BEGIN: Final = struct.Struct("!cQqI")
 _ORDINARY_COMMIT: Final = struct.Struct("!cxQQq")
 _first: Final = itemgetter(0)
+_head: Final[Callable[[bytes], bytes]] = itemgetter(slice(9))
+"""Returns the type, xid and table oid with which a row in a block begins."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,12 +90,17 @@ class Committed:
         xid: the transaction's id.
         begin: the pgoutput Begin message, to be decoded before the buffered messages.
         end: the messages to be decoded after the buffered messages, ending with Commit.
+        savepoints: for each block, the subtransactions that wrote its buffered
+            changes, in order. Blocks without any are omitted.
+        dropped: counts the rows that were not buffered.
 
     """
 
     xid: int
     begin: bytes
     end: list[bytes]
+    savepoints: Sequence[Sequence[int]]
+    dropped: Mapping[SkipKind, int]
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,8 +110,64 @@ class Aborted:
     xid: int
 
 
-Part: TypeAlias = "list[Frame] | Uncommitted | Committed | Aborted"
+@dataclass(frozen=True, slots=True)
+class AfterRollback:
+    """Precedes each block of a transaction that has rolled back a streamed savepoint.
+
+    Nothing that follows can be trusted if the outbox was altered meanwhile.
+    """
+
+    xid: int
+
+
+Part: TypeAlias = "list[Frame] | Uncommitted | Committed | Aborted | AfterRollback"
 """A list holds frames that the relay can use as they are."""
+
+
+@dataclass(slots=True)
+class _Transaction:
+    """What is known of an open transaction, apart from its buffered messages."""
+
+    xid: int
+    relations: dict[bytes, bytes] = field(default_factory=dict)  # the last, by oid
+    savepoints: list[array[int]] = field(default_factory=list)
+    dropped: Counter[SkipKind] = field(default_factory=Counter)
+    kept_types: set[int] = field(default_factory=set)
+    has_rolled_back: bool = False
+
+    def begin_block(self) -> None:
+        if not self.savepoints or self.savepoints[-1]:
+            self.savepoints.append(array("I"))
+
+    def keep(self, messages: list[bytes], foreign: Collection[bytes]) -> list[bytes]:
+        """Return the messages to buffer, and note which savepoints wrote them."""
+        heads = dict.fromkeys(map(_head, messages))
+        if unexpected := set(map(_first, heads)) - _IN_BLOCK:
+            raise _out_of_sequence(min(unexpected), self.xid)
+        if any(head[0] != _INSERT or head[5:] in foreign for head in heads):
+            messages = list(self._without_other_rows(messages, foreign))
+            heads = dict.fromkeys(map(_head, messages))
+        writers = (_writer(head) for head in heads if head[0] in _CHANGES)
+        self.savepoints[-1].extend(xid for xid in writers if xid != self.xid)
+        return messages
+
+    def _without_other_rows(
+        self, messages: list[bytes], foreign: Collection[bytes]
+    ) -> Iterator[bytes]:
+        """Drop and count the rows that cannot become events.
+
+        The outbox's first update and first delete stay, without their values, so that
+        the relay warns of them.
+        """
+        for message in messages:
+            tag, is_ours = message[0], message[5:9] not in foreign
+            if tag not in _ROWS or (is_ours and tag == _INSERT):
+                yield message
+            elif is_ours and tag not in self.kept_types:
+                self.kept_types.add(tag)
+                yield _head(message)
+            else:
+                self.dropped[_ROWS[tag]] += 1
 
 
 class Demultiplexer:
@@ -95,13 +177,19 @@ class Demultiplexer:
     other transactions. The relay must hold those pieces back until the commit.
 
     Each replication connection needs its own instance.
+
+    Args:
+        is_needed: says whether the relay needs the rows of a table. A publication may
+            have other tables, whose uncommitted rows are dropped as they arrive.
+
     """
 
-    def __init__(self) -> None:
-        self._block_xid: int | None = None
-        # Relation messages by oid: each open transaction's last, and the last of all.
-        self._open: dict[int, dict[bytes, bytes]] = {}
-        self._newest: dict[bytes, bytes] = {}
+    def __init__(self, is_needed: Callable[[Relation], bool]) -> None:
+        self._is_needed = is_needed
+        self._open: dict[int, _Transaction] = {}
+        self._block: _Transaction | None = None
+        self._newest: dict[bytes, bytes] = {}  # the last Relation message, by oid
+        self._foreign: set[bytes] = set()  # the oids of the tables that are not needed
 
     @property
     def is_in_block(self) -> bool:
@@ -109,7 +197,7 @@ class Demultiplexer:
 
         The changes between these two messages may still be rolled back.
         """
-        return self._block_xid is not None
+        return self._block is not None
 
     def split(self, frames: list[Frame]) -> Iterator[Part]:
         """Separate the frames of in-progress transactions from ordinary frames.
@@ -123,17 +211,18 @@ class Demultiplexer:
         """
         if not all(frames):
             raise DecodeError("pgoutput: empty message at offset 0")
-        if self._block_xid is None and _NOTABLE.isdisjoint(map(_first, frames)):
+        if self._block is None and _NOTABLE.isdisjoint(map(_first, frames)):
             yield frames
             return
         start = 0
         for index, frame in enumerate(frames):
             if frame[0] not in _NOTABLE or not isinstance(frame, bytes):
                 continue
+            yield from self._content(frames[start:index])
             if frame[0] == _RELATION:
                 self._note_relation(frame)
+                start = index
                 continue
-            yield from self._content(frames[start:index])
             start = index + 1
             try:
                 yield from self._control(frame)
@@ -153,64 +242,78 @@ class Demultiplexer:
         The caller must already have split the stream at the pgoutput messages Stream
         Start, Stop, Commit and Abort, and must not pass those messages.
         """
-        if self._block_xid is not None:
+        if self._block is not None:
             messages = [frame for frame in frames if isinstance(frame, bytes)]
-            if unexpected := set(map(_first, messages)) - _IN_BLOCK:
-                raise _out_of_sequence(min(unexpected), self._block_xid)
-            if messages:
-                yield Uncommitted(self._block_xid, messages)
+            if kept := self._block.keep(messages, self._foreign):
+                yield Uncommitted(self._block.xid, kept)
             frames = [frame for frame in frames if not isinstance(frame, bytes)]
         if frames:
             yield frames
 
     def _note_relation(self, message: bytes) -> None:
-        if self._block_xid is not None:
+        if not self._open:
+            return
+        if self._block is not None:
             message = _without_xid(message)
-            self._open[self._block_xid][message[1:5]] = message
-        if self._open:
-            self._newest[message[1:5]] = message
+            self._block.relations[message[1:5]] = message
+        oid = message[1:5]
+        self._newest[oid] = message
+        if self._is_needed(cast("Relation", Decoder().decode(message))):
+            self._foreign.discard(oid)
+        else:
+            self._foreign.add(oid)
 
     def _control(self, message: bytes) -> Iterator[Part]:
         tag = message[0]
         if self.is_in_block != (tag == _STOP):
-            raise _out_of_sequence(tag, self._block_xid)
+            raise _out_of_sequence(tag, self._block.xid if self._block else None)
         if tag == _STOP:
-            self._block_xid = None
+            self._block = None
         elif tag == _START:
-            xid, is_first = _STREAM_START.unpack(message)
-            if is_first == (xid in self._open):
-                raise _out_of_sequence(tag, xid)
-            self._open.setdefault(xid, {})
-            self._block_xid = xid
+            yield from self._start(message)
         elif tag == _COMMIT:
             yield self._commit(message)
         else:
-            xid, aborted_xid = _STREAM_ABORT.unpack(message)
-            # Postgres 18 also aborts transactions of which it has sent nothing.
-            if xid == aborted_xid and self._open.pop(xid, None) is not None:
-                yield Aborted(xid)
-            yield [message]  # the decoder counts it
+            yield from self._abort(message)
         if not self._open:
             self._newest.clear()
+            self._foreign.clear()
+
+    def _start(self, message: bytes) -> Iterator[Part]:
+        xid, is_first = _STREAM_START.unpack(message)
+        if is_first == (xid in self._open):
+            raise _out_of_sequence(_START, xid)
+        self._block = self._open.setdefault(xid, _Transaction(xid))
+        self._block.begin_block()
+        if self._block.has_rolled_back:
+            yield AfterRollback(xid)
+
+    def _abort(self, message: bytes) -> Iterator[Part]:
+        xid, aborted_xid = _STREAM_ABORT.unpack(message)
+        # Postgres 18 also aborts transactions of which it has sent nothing.
+        if xid in self._open:
+            if xid == aborted_xid:
+                del self._open[xid]
+                yield Aborted(xid)
+            else:
+                self._open[xid].has_rolled_back = True
+        yield [message]  # the decoder counts it
 
     def _commit(self, message: bytes) -> Committed:
         xid, commit_lsn, end_lsn, committed_at = _STREAM_COMMIT.unpack(message)
         if xid not in self._open:
             raise _out_of_sequence(_COMMIT, xid)
+        ended = self._open.pop(xid)
         newer_relations = [
             self._newest[oid]
-            for oid, relation in self._open.pop(xid).items()
+            for oid, relation in ended.relations.items()
             if relation != self._newest[oid]
         ]
         begin = _ORDINARY_BEGIN.pack(b"B", commit_lsn, committed_at, xid)
         commit = _ORDINARY_COMMIT.pack(b"C", commit_lsn, end_lsn, committed_at)
-        return Committed(xid, begin, [*newer_relations, commit])
-
-
-def subtransactions(xid: int, messages: list[bytes]) -> set[int]:
-    """Return the subtransactions of ``xid`` that have changes among these messages."""
-    writers = {message[1:5] for message in messages if message[0] in _CHANGES}
-    return set(map(int.from_bytes, writers)) - {xid}
+        savepoints = [block for block in ended.savepoints if block]
+        end = [*newer_relations, commit]
+        return Committed(xid, begin, end, savepoints, ended.dropped)
 
 
 def as_ordinary(messages: list[bytes], rolled_back: Collection[int]) -> list[Frame]:
@@ -223,13 +326,17 @@ def as_ordinary(messages: list[bytes], rolled_back: Collection[int]) -> list[Fra
     dropped.
     """
     if rolled_back:
-        undone = {xid.to_bytes(4) for xid in rolled_back}
         messages = [
             message
             for message in messages
-            if message[0] not in _CHANGES or message[1:5] not in undone
+            if message[0] not in _CHANGES or _writer(message) not in rolled_back
         ]
     return list(map(_without_xid, messages))
+
+
+def _writer(change: bytes) -> int:
+    """Return the xid of the transaction or subtransaction that made a change."""
+    return int.from_bytes(change[1:5])
 
 
 def _without_xid(message: bytes) -> bytes:

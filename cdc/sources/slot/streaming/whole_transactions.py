@@ -1,8 +1,9 @@
 """Holds streamed transactions back until their commit; see ``wal/in_progress``.
 
-Streaming is only an optimization. Whatever goes wrong with it ends the session, and the
-next one reads the same transactions without it. That includes a change that the server
-cannot decode: it may yet be rolled back, and must not block what commits before it.
+In-progress streaming is only an optimization. Whatever goes wrong with it ends the
+session, and the next one reads the same transactions without it. That includes a change
+that the server cannot decode: it may yet be rolled back, and must not block what
+commits before it.
 """
 
 from __future__ import annotations
@@ -10,7 +11,8 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from itertools import repeat
+from typing import TYPE_CHECKING, Final, TypeVar
 
 import structlog
 
@@ -21,25 +23,33 @@ from cdc.errors import (
     StreamingAbandoned,
     StreamLost,
 )
+from cdc.runtime_state import RuntimeState
 from cdc.sources.slot.queries.rolled_back import rolled_back
 from cdc.sources.slot.streaming.spool import Spool
 from cdc.wal.in_progress import (
     Aborted,
+    AfterRollback,
     Committed,
     Demultiplexer,
     Uncommitted,
     as_ordinary,
-    subtransactions,
 )
+from slots.errors import ServerUnavailable, SlotError
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Awaitable, Callable, Iterator
 
     from cdc.relay.source import FrameStream
+    from cdc.wal.changes import Relation
     from cdc.wal.frames import Frame
     from cdc.wal.in_progress import Part
     from slots.lsn import Lsn
     from slots.postgres import Connection
+
+T = TypeVar("T")
+
+ANSWER_LIMIT_S: Final = 10.0
+"""How long all events may wait for the queries about one streamed transaction."""
 
 _log = structlog.get_logger("cdc.relay")
 
@@ -70,21 +80,36 @@ class WholeTransactions:
         connection: an ordinary connection to the same server.
         streaming: the switch that asks Postgres for uncommitted transactions. This
             class turns the switch off if it cannot handle such a transaction.
+        runtime: holds the counters of changes that are not published.
+        is_needed: says whether the relay needs the rows of a table.
+        recently_altered: names what has lately changed in the outbox's definition.
 
     """
 
     def __init__(
-        self, stream: FrameStream, connection: Connection, streaming: Streaming
+        self,
+        stream: FrameStream,
+        connection: Connection,
+        streaming: Streaming,
+        runtime: RuntimeState | None = None,
+        *,
+        is_needed: Callable[[Relation], bool] = lambda _: True,
+        recently_altered: Callable[[], Awaitable[str | None]] = lambda: asyncio.sleep(
+            0
+        ),
     ) -> None:
         self._stream = stream
         self._connection = connection
         self._streaming = streaming
-        self._demultiplexer = Demultiplexer()
+        self._runtime = runtime or RuntimeState()
+        self._recently_altered = recently_altered
+        self._is_catalog_checked = False  # since the last frames arrived
+        self._demultiplexer = Demultiplexer(is_needed)
         self._spool = Spool()
         self._parts: deque[Part] = deque()
         # The committed transaction that is being handed on. The parts after it wait,
         # keepalives included, so that the position cannot pass it.
-        self._due: tuple[Committed, Iterator[list[bytes]]] | None = None
+        self._due: Iterator[list[Frame]] | None = None
         self.ended = stream.ended
 
     async def read(self) -> list[Frame]:
@@ -100,7 +125,8 @@ class WholeTransactions:
         try:
             if frames:
                 self._parts += self._demultiplexer.split(frames)
-            return await self._hand_on(*self._due) if self._due else self._take_parts()
+                self._is_catalog_checked = False
+            return await self._take_parts()
         except OSError as exc:
             reason = f"cannot keep an open transaction in a temporary file: {exc}"
             raise self._abandon(reason, _NEEDS_DISK) from exc
@@ -115,15 +141,12 @@ class WholeTransactions:
                 raise self._abandon(str(exc)) from exc
             raise
 
-    def _take_parts(self) -> list[Frame]:
-        """Return the received frames that are ready for the relay.
-
-        Frames of uncommitted transactions are buffered instead. When a buffered
-        transaction commits, the result ends with that transaction's Begin frame.
-        :meth:`_hand_on` then supplies the rest of the transaction.
-        """
+    async def _take_parts(self) -> list[Frame]:
+        """Return the next frames that are ready, and buffer uncommitted ones."""
         ready: list[Frame] = []
         while self._parts and self._due is None:
+            if ready and not isinstance(self._parts[0], list):
+                break  # hand these on before a step that may wait or fail
             match self._parts.popleft():
                 case list() as frames:
                     ready += frames
@@ -131,26 +154,50 @@ class WholeTransactions:
                     self._spool.append(xid, messages)
                 case Aborted(xid):
                     self._spool.discard(xid)
-                case Committed() as committed:
-                    self._due = committed, self._spool.chunks(committed.xid)
-                    ready.append(committed.begin)
-        return ready
+                case AfterRollback(xid):
+                    await self._check_catalog(xid)
+                case Committed(xid, savepoints=blocks) as committed:
+                    # Ask first: a fallback would repeat what has been handed on.
+                    undone = await self._ask(xid, rolled_back(self._connection, blocks))
+                    self._due = self._hand_on(committed, undone)
+        return next(self._due) if self._due else ready
 
-    async def _hand_on(
-        self, committed: Committed, chunks: Iterator[list[bytes]]
-    ) -> list[Frame]:
-        """Return the next chunk of frames of a spooled transaction that has committed.
+    def _hand_on(self, committed: Committed, undone: set[int]) -> Iterator[list[Frame]]:
+        """Yield a spooled transaction in chunks, without its ``undone`` savepoints."""
+        yield [committed.begin]
+        # Unlike a loop variable, map() does not keep a second copy of a large row.
+        yield from map(as_ordinary, self._spool.chunks(committed.xid), repeat(undone))
+        self._spool.discard(committed.xid)
+        for kind, count in committed.dropped.items():
+            self._runtime.totals.skipped[kind.value] += count
+        self._due = None
+        yield list(committed.end)
 
-        Changes of rolled-back savepoints are dropped. Once ``chunks`` is exhausted,
-        returns the closing frames, which end with the Commit.
+    async def _check_catalog(self, xid: int) -> None:
+        """Give up if the server may be decoding ``xid`` with an outdated catalog."""
+        if self._is_catalog_checked:
+            return
+        if altered := await self._ask(xid, self._recently_altered()):
+            raise self._abandon(
+                f"transaction {xid} has rolled back a savepoint, and {altered} was"
+                " altered at about that time: Postgres might omit rows or columns"
+            )
+        self._is_catalog_checked = True
+
+    async def _ask(self, xid: int, question: Awaitable[T]) -> T:
+        """Await queries about a transaction; give up if they are slow or refused.
+
+        A lost connection says nothing about in-progress streaming, which stays on.
         """
-        messages = next(chunks, None)
-        if messages is None:
-            self._spool.discard(committed.xid)
-            self._due = None
-            return list(committed.end)
-        savepoints = subtransactions(committed.xid, messages)
-        return as_ordinary(messages, await rolled_back(self._connection, savepoints))
+        try:
+            async with asyncio.timeout(ANSWER_LIMIT_S):
+                return await question
+        except ServerUnavailable:
+            raise
+        except (TimeoutError, SlotError) as exc:
+            why = str(exc) or f"no answer within {ANSWER_LIMIT_S:g} s"
+            reason = f"cannot check the savepoints of transaction {xid}: {why}"
+            raise self._abandon(reason) from exc
 
     def _abandon(
         self, reason: str, remedy: str = StreamingAbandoned.hint
@@ -158,7 +205,7 @@ class WholeTransactions:
         self._streaming.is_on = False
         _log.warning("streaming_turned_off", reason=reason, remedy=remedy)
         return StreamingAbandoned(
-            f"reconnecting without streaming of in-progress transactions: {reason}",
+            f"reconnecting without in-progress streaming: {reason}",
             hint=remedy,
         )
 

@@ -9,14 +9,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cdc.errors import DecodeError
+from cdc.wal.changes import SkipKind
 from cdc.wal.frames import Keepalive
 from cdc.wal.in_progress import (
     Aborted,
+    AfterRollback,
     Committed,
     Demultiplexer,
     Uncommitted,
     as_ordinary,
-    subtransactions,
 )
 from slots.lsn import Lsn
 from tests.unit.cdc.wal.messages import begin, commit, insert, relation
@@ -55,8 +56,17 @@ def whole(xid, *messages):
     ]
 
 
+def is_outbox(table):
+    return table.name == "outbox"
+
+
+def parts_of(frames, kind):
+    parts = Demultiplexer(is_outbox).split(frames)
+    return [part for part in parts if isinstance(part, kind)]
+
+
 def handed_on(frames, read_size=100):
-    demultiplexer, kept, result = Demultiplexer(), {}, []
+    demultiplexer, kept, result = Demultiplexer(is_outbox), {}, []
     for at in range(0, len(frames), read_size):
         for part in demultiplexer.split(frames[at : at + read_size]):
             match part:
@@ -66,7 +76,7 @@ def handed_on(frames, read_size=100):
                     del kept[xid]
                 case Committed(xid, first, end):
                     result += [first, *as_ordinary(kept.pop(xid, []), ()), *end]
-                case _:
+                case list():
                     result += part
     assert not kept
     return result
@@ -105,8 +115,43 @@ def test_commit_does_not_bring_back_an_outdated_layout(read_size):
 def test_rolled_back_savepoint_loses_its_changes_but_not_its_definitions():
     messages = [ORIGIN, *by(2, TYPE, OLD, A, b"T"), *by(1, B), *by(3, C), *by(4, NEW)]
 
-    assert subtransactions(1, messages) == {2, 3}
     assert as_ordinary(messages, {2}) == [ORIGIN, TYPE, OLD, B, C, NEW]
+
+
+def test_commit_lists_the_savepoints_that_wrote_each_block():
+    frames = [
+        *(start(1), ORIGIN, *by(3, OLD, A, B), *by(2, b"T"), *by(1, C), STOP),
+        *(start(1, is_first=False), *by(1, A), *by(4, NEW), STOP),
+        *(start(1, is_first=False), *by(5, A), STOP, stream_commit(1)),
+    ]
+
+    (committed,) = parts_of(frames, Committed)
+
+    assert list(map(list, committed.savepoints)) == [[3, 2], [5]]
+
+
+@given(st.integers(1, 20))
+def test_rows_that_cannot_become_events_are_counted_and_not_kept(read_size):
+    other, row = relation(2, "public", "users", [("id", 25)]), insert(2, ["secret"])
+    renamed = relation(2, "public", "outbox", [("id", 25)])
+    update, delete = b"U" + row[1:], b"D" + A[1:]
+    sent = OLD, other, row, A, update, delete, delete, row, renamed, row
+    frames = [start(1), *by(1, *sent), STOP, stream_commit(1)]
+
+    kept = OLD, other, A, delete[:5], renamed, row
+    assert handed_on(frames, read_size) == whole(1, *kept)
+    assert parts_of(frames, Committed)[0].dropped == {
+        SkipKind.FOREIGN_INSERT: 2,
+        SkipKind.UPDATE: 1,
+        SkipKind.DELETE: 1,
+    }
+
+
+def test_each_block_after_a_rollback_is_announced():
+    later = start(1, is_first=False), STOP, start(2, is_first=False), STOP
+    frames = [start(1), STOP, start(2), STOP, *later, abort(1, 3), *later, *later]
+
+    assert parts_of(frames, AfterRollback) == [AfterRollback(1)] * 2
 
 
 @pytest.mark.parametrize(

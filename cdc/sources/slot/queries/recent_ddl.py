@@ -1,0 +1,73 @@
+"""Finds changes to the outbox's definition that an open transaction may have missed.
+
+``wal/in_progress`` explains how it can miss them. Whatever committed during a
+transaction that the slot has yet to pass has an xid from the slot's ``catalog_xmin``
+on. So may a slightly earlier change, which errs on the cautious side.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from cdc.table.catalog.source_config import SourceConfig, SourceInfo
+    from slots.postgres import Connection
+
+_SCHEMAS_SINCE: Final = 150000
+
+# A frozen row keeps its xmin, whose age turns negative after two billion transactions.
+_IS_RECENT: Final = "pg_catalog.age(changed.xmin) BETWEEN 0 AND (TABLE slot_age)"
+
+# Partitions are recognized by their columns, since nothing else links a detached one to
+# the outbox. VACUUM and ANALYZE update pg_class in place, and leave its xmin alone.
+_CHANGED: Final = f"""
+WITH slot_age AS (
+    SELECT pg_catalog.age(catalog_xmin) FROM pg_catalog.pg_replication_slots
+     WHERE slot_name = %(slot)s),
+publication AS (
+    SELECT oid, xmin FROM pg_catalog.pg_publication WHERE pubname = %(publication)s),
+columns AS (
+    SELECT attrelid, attname, atttypid, attisdropped, xmin FROM pg_catalog.pg_attribute
+     WHERE attrelid = ANY (%(tables)s::oid[]) AND attnum > 0),
+partition_columns AS MATERIALIZED (
+    SELECT DISTINCT pg_catalog.array_agg(attname) AS names FROM columns
+     WHERE attrelid = ANY (%(partitioned)s::oid[]) AND NOT attisdropped
+     GROUP BY attrelid)
+SELECT 'table ' || oid::pg_catalog.regclass FROM pg_catalog.pg_class changed
+ WHERE relkind IN ('r', 'p') AND relpersistence <> 't' AND {_IS_RECENT}
+   AND (oid = ANY (%(tables)s::oid[]) OR EXISTS (
+        SELECT FROM partition_columns WHERE names <@ ARRAY(
+            SELECT attname FROM pg_catalog.pg_attribute WHERE attrelid = changed.oid)))
+UNION ALL
+SELECT 'table ' || attrelid::pg_catalog.regclass FROM columns changed WHERE {_IS_RECENT}
+UNION ALL
+SELECT 'type ' || enumtypid::pg_catalog.regtype FROM pg_catalog.pg_enum changed
+ WHERE enumtypid IN (SELECT atttypid FROM columns) AND {_IS_RECENT}
+UNION ALL
+SELECT 'the publication' FROM publication changed WHERE {_IS_RECENT}
+UNION ALL
+SELECT 'the publication' FROM pg_catalog.pg_publication_rel changed
+ WHERE prpubid = (SELECT oid FROM publication) AND {_IS_RECENT}
+"""  # noqa: S608 - made of constants
+_CHANGED_SCHEMAS: Final = f"""
+UNION ALL
+SELECT 'the publication' FROM pg_catalog.pg_publication_namespace changed
+ WHERE pnpubid = (SELECT oid FROM publication) AND {_IS_RECENT}
+"""  # noqa: S608 - made of constants
+
+
+async def recently_altered(
+    connection: Connection, source: SourceConfig, info: SourceInfo
+) -> str | None:
+    """Name a recently altered object on which events depend, if there is one."""
+    has_schemas = connection.info.server_version >= _SCHEMAS_SINCE
+    row = await connection.row(
+        _CHANGED + (_CHANGED_SCHEMAS if has_schemas else "") + "LIMIT 1",
+        {
+            "slot": source.slot,
+            "publication": source.publication,
+            "tables": list(info.tables.values()),
+            "partitioned": [info.tables[table] for table in info.partitioned],
+        },
+    )
+    return None if row is None else str(row[0])
