@@ -282,10 +282,10 @@ class TableAltered(StreamLost):
 
 
 class StreamingAbandoned(StreamLost):
-    """Reconnecting without streaming of in-progress transactions."""
+    """Reconnecting without in-progress streaming."""
 
-    section = "streaming-was-turned-off"
-    hint = "none needed: delivery continues, and a restart turns streaming on again"
+    section = "in-progress-streaming-was-turned-off"
+    hint = "none needed: delivery continues, and a restart turns it on again"
 
 
 class Paused(CdcError):

@@ -18,6 +18,7 @@ from cdc.errors import (
     MappingError,
     RecordRefused,
 )
+from cdc.outbox import TableName
 from cdc.outbox.event import commit_lsn_in
 from cdc.position import FailedTransaction, ResumeFilter, SourceMismatch
 from cdc.relay.assembler import Assembler
@@ -32,6 +33,7 @@ from cdc.sources.slot.queries.former_tables import (
     read_former_tables,
     require_same_tables,
 )
+from cdc.sources.slot.queries.recent_ddl import recently_altered
 from cdc.sources.slot.streaming.backfill import Backfill
 from cdc.sources.slot.streaming.publication_monitor import PublicationMonitor
 from cdc.sources.slot.streaming.relations import RelationCache
@@ -233,7 +235,17 @@ class Session(Attempt):
             elif self.streaming is not None and self.streaming.is_on:
                 options |= in_progress.OPTIONS
                 frames = whole = WholeTransactions(
-                    stream, lease.connection, self.streaming
+                    stream,
+                    lease.connection,
+                    self.streaming,
+                    self._runtime,
+                    is_needed=lambda table: (
+                        relations.is_outbox(table)
+                        or TableName(table.schema, table.name) in former.left
+                    ),
+                    recently_altered=partial(
+                        recently_altered, lease.connection, source, info
+                    ),
                 )
                 cleanup.callback(whole.close)
             self._parking.check_before_writing(lease.check)
