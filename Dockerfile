@@ -15,7 +15,7 @@ COPY walferry ./walferry
 # Of all that is not ours, wheels only: what was tested, or nothing.
 RUN python -m venv --without-pip /opt/walferry \
     && pip --python /opt/walferry/bin/python install --no-cache-dir --only-binary=:all: \
-        -c constraints.txt ".[compression,http,rabbitmq,redis,sqs]"
+        -c constraints.txt ".[compression,http,notify,rabbitmq,redis,sqs]"
 
 FROM python:3.13-slim
 COPY --from=build /opt/walferry /opt/walferry

@@ -115,6 +115,7 @@ SENTENCES: Final[Mapping[str, str]] = {
     "endpoint_failed": "A request for {path} failed: {error}",
     "webhook_not_delivered": "{changes} alarms were not delivered to the webhook",
     "webhook_too_slow": "The webhook at {host} is too slow: an alarm was dropped",
+    "heartbeat_url_failed": "The heartbeat could not be sent to {host}: {reason}",
     "webhook_failed": "An alarm could not be sent to {host}: {reason}",
 }
 """Message templates by log event name. An event that lacks one of its template's fields

@@ -12,6 +12,8 @@ from typing import TYPE_CHECKING, Final
 
 import structlog
 
+from cdc.app.alerting.delivery import Sample
+from cdc.app.alerting.relay import Alerting, Observation
 from cdc.app.logs import is_console
 from cdc.app.mismatch_report import screen
 from cdc.app.primary_watch import PrimaryWatch
@@ -42,7 +44,7 @@ from cdc.sources.slot.streaming.stream_errors import standby_remedy
 from cdc.wiring import retention_of, sink_of
 from slots.endpoint import Endpoint
 from slots.errors import ServerRefused, ServerUnavailable
-from slots.notify import AlarmLog, Webhook
+from slots.notify import AlarmLog
 from slots.postgres import address
 from slots.program import echo
 from slots.text import printable
@@ -56,7 +58,6 @@ if TYPE_CHECKING:
     from cdc.settings import Settings
     from cdc.sinks import Sink
     from cdc.sources.kind import AutomaticRecovery
-    from slots.notify import AlarmSink
     from slots.page import Page
 
 _PROGRESS_S: Final = 10.0
@@ -78,18 +79,42 @@ _log = structlog.get_logger("cdc.app")
 
 async def run_relay(settings: Settings) -> ExitCode:
     """Run until a signal, or until the supervisor gives up; return the exit code."""
-    service = Service(settings, sink_of(settings), RuntimeState())
+    service: Service | None = None
+
+    def observe() -> Observation:
+        unstarted = Observation(Sample(state=State.STARTING))
+        return service.observation() if service else unstarted
+
+    async with Alerting(settings, observe) as alerting:
+        try:
+            service = Service(settings, sink_of(settings), RuntimeState())
+            _on_signals(service.stop)
+            code = await service.run()
+        except Exception as exc:
+            await _send_last_alarm(alerting, exc)
+            raise
+        if code is ExitCode.OPERATOR:
+            echo(*service.screen(), err=True)
+        if service.supervisor.failure and not service.was_asked_to_stop:
+            await _send_last_alarm(alerting, service.supervisor.failure)
+    return code
+
+
+def _on_signals(stop: Callable[[str], object]) -> None:
     loop = asyncio.get_running_loop()
     # The handlers stay until the loop closes, so a late signal cannot change the exit
     # code.
     for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, service.stop, number.name)
+        loop.add_signal_handler(number, stop, number.name)
     if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # as it is under nohup
-        loop.add_signal_handler(signal.SIGHUP, service.stop, "SIGHUP")
-    code = await service.run()
-    if code is ExitCode.OPERATOR:
-        echo(*service.screen(), err=True)
-    return code
+        loop.add_signal_handler(signal.SIGHUP, stop, "SIGHUP")
+
+
+async def _send_last_alarm(alerting: Alerting, failure: Exception) -> None:
+    """Report the error that ends the process. A signal cuts the retries short."""
+    await alerting.report_stop(failure)
+    async with asyncio.TaskGroup() as group:
+        _on_signals(group.create_task(alerting.flush(), name="last alarm").cancel)
 
 
 class Service:
@@ -150,6 +175,10 @@ class Service:
             retention_stalled_s=self._pruning.stalled_s if self._pruning else lambda: 0,
         )
 
+    @property
+    def was_asked_to_stop(self) -> bool:
+        return bool(self._stop_signals)
+
     def stop(self, signal_name: str = "") -> None:
         """Handle a signal: stop gracefully the first time, immediately the second."""
         streams = self.supervisor.state is State.STREAMING
@@ -170,7 +199,7 @@ class Service:
         """Run the relay, and serve the HTTP endpoint if one is configured."""
         progress = Progress(self._runtime)
         async with AsyncExitStack() as stack:
-            watch = self._source_watch = await self._watch(stack)
+            watch = self._source_watch = self._watch()
             if self._settings.http.listen is not None:
                 endpoint = await stack.enter_async_context(
                     Endpoint(
@@ -335,20 +364,16 @@ class Service:
             return False
         return state is State.RESNAPSHOT or self._settings.on_slot_loss == "resnapshot"
 
-    async def _watch(self, stack: AsyncExitStack) -> SourceWatch:
+    def _watch(self) -> SourceWatch:
         """Create the monitor that watches the replication slot or the polling backlog.
 
-        The monitor reports to the log, the metrics and any configured webhook.
+        The monitor reports to the log and the metrics.
         """
-        alarms = self._settings.alarms
-        sinks: list[AlarmSink] = [AlarmLog()]
-        if alarms.notify is not None:
-            sinks.append(await stack.enter_async_context(Webhook(alarms.notify)))
         monitoring = Monitoring(
             self._runtime,
             self.metrics.registry,
-            alarms.limits(),
-            sinks,
+            self._settings.alarms.limits(),
+            [AlarmLog()],
             lambda: self.health().own_alarms,
             self._source_must_exist,
             self._is_recovering,
@@ -398,6 +423,20 @@ class Service:
             retention=self._pruning.alarm() if self._pruning else None,
         )
         return assess(evidence)
+
+    def observation(self) -> Observation:
+        """Return what decides the notifications and the heartbeat."""
+        found, runtime, watch = self._readiness(), self._runtime, self._source_watch
+        sample = Sample(
+            state=self.supervisor.state,
+            sessions=runtime.totals.sessions,
+            acknowledged_events=runtime.totals.events,
+            oldest_event_s=runtime.oldest_event_age_s(),
+            obstacle=Problem(found.cause, found.remedy) if found.cause else None,
+            runbook=self.supervisor.runbook,
+        )
+        view = watch.latest if watch else None
+        return Observation(sample, view, self.health().own_alarms)
 
     def ready(self) -> tuple[bool, str]:
         """Return the answer to /readyz, and its reason."""

@@ -13,6 +13,7 @@ from cdc.cli.startup import (
     Json,
     configure_logging,
     load_settings_and_warn,
+    print_warning,
     run_to_end,
     tune_garbage_collector,
 )
@@ -22,6 +23,7 @@ from slots.program import echo
 
 if TYPE_CHECKING:
     from cdc.audit.report import Report
+    from cdc.settings import Settings
     from cdc.table.snapshot.bounds import Since
 
 commands = typer.Typer()
@@ -60,6 +62,13 @@ def audit(
         Path | None,
         typer.Option(metavar="FILE", help="Write Prometheus metrics; - is stdout."),
     ] = None,
+    notify: Annotated[
+        bool,
+        typer.Option(
+            "--notify",
+            help="Send findings to CDC_ALARMS__NOTIFY, as --metrics also does.",
+        ),
+    ] = False,
     strict: Annotated[
         bool,
         typer.Option(
@@ -99,7 +108,7 @@ def audit(
     from cdc.audit.files import require_writable
     from cdc.wiring import relay_name
 
-    has_other_options = bool(incremental or state or metrics or strict)
+    has_other_options = bool(incremental or state or metrics or notify or strict)
     _check_mode(
         shadow=shadow,
         has_other_options=has_other_options,
@@ -114,6 +123,7 @@ def audit(
             "--metrics - and --json both need stdout", hint="choose one"
         )
     settings = load_settings_and_warn()
+    _check_destination(settings, is_needed=notify)
     if incremental and state is None:
         state = Path(f".cdc-audit-{quote(relay_name(settings), safe='')}.json")
     if state:
@@ -128,15 +138,32 @@ def audit(
     with step_progress() as on_progress:
         report = run_to_end(audit_outbox(settings, request, on_progress))
     _print_report(report, metrics, as_json=as_json)
+    if notify or metrics:
+        _notify(settings, report)
     if report.violations:
         raise typer.Exit(int(ExitCode.FINDINGS))
+
+
+def _check_destination(settings: Settings, *, is_needed: bool) -> None:
+    if is_needed and settings.alarms.notify is None:
+        raise SettingsError(
+            "--notify has no destination",
+            hint="set CDC_ALARMS__NOTIFY to a webhook URL",
+        )
+
+
+def _notify(settings: Settings, report: Report) -> None:
+    from cdc.app.alerting.audit import notify_of_audit
+
+    if not run_to_end(notify_of_audit(settings, report)):
+        print_warning("the result was not delivered; `cdc test-alarm` shows why")
 
 
 def _check_mode(*, shadow: bool, has_other_options: bool, ignores: bool) -> None:
     if shadow and has_other_options:
         raise SettingsError(
-            "--shadow cannot be combined with --incremental, --state, --metrics or"
-            " --strict",
+            "--shadow cannot be combined with --incremental, --state, --metrics,"
+            " --notify or --strict",
             hint="use --since to compare fewer rows",
         )
     if ignores and not shadow:

@@ -13,17 +13,22 @@ import threading
 import time
 from contextlib import suppress
 from contextvars import Context, copy_context
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 
 import structlog
 from prometheus_client import generate_latest
 
+from cdc.app.alerting.relay import Alerting, Observation
 from cdc.app.logs import masked
 from cdc.app.service import Service
 from cdc.embedded.first_start import set_up_once
 from cdc.embedded.logs import log_to_application, logger
 from cdc.errors import CdcError, ExitCode, SettingsError
+from cdc.relay.health import Problem
+from cdc.relay.last_stop import stop_of
 from cdc.relay.reconnect_backoff import delays
+from cdc.relay.supervisor import is_transient
 from cdc.relay_states import State
 from cdc.runtime_state import BEHIND_S, RuntimeState
 from cdc.settings.loading import read_raw_settings, validated
@@ -285,7 +290,19 @@ class _Run(threading.Thread):
         self._service = Service(self._settings, sink, self._runtime, parks=True)
         self.metrics = self._service.metrics
 
+    def _observe(self) -> Observation:
+        seen, failure = self._service.observation(), self.failure
+        if seen.sample.obstacle or not isinstance(failure, Exception):
+            return seen
+        stop = stop_of(failure, term=0)
+        obstacle = Problem(stop.cause, stop.remedy)
+        return seen._replace(sample=replace(seen.sample, obstacle=obstacle))
+
     async def _serve(self) -> None:
+        async with Alerting(self._settings, self._observe) as alerting:
+            await self._keep_running(alerting)
+
+    async def _keep_running(self, alerting: Alerting) -> None:
         if self._inits:
             await self._set_up()
         self._let_application_start()
@@ -294,6 +311,10 @@ class _Run(threading.Thread):
             await self._run_service()
             if self._stopping.is_set():
                 return
+            failure = self._last_failure
+            # An outage is reported once it lasts, since a restart may get past it.
+            if isinstance(failure, Exception) and not is_transient(failure):
+                await alerting.report_stop(failure)
             if time.monotonic() - self._began_at > _RESTART_S[1]:
                 pauses = delays(*_RESTART_S, chance=random.random)
             pause_s = next(pauses)

@@ -275,8 +275,27 @@ class AlarmSettings(Group):
     interval_s: PositiveSeconds = Field(10.0, description="sampling interval")
     notify: Annotated[SecretStr | None, UNSET] = Field(
         None,
-        description="webhook URL; receives a POST when an alarm is raised or cleared",
+        description="where to [send alarms](alerting.md#chat-or-pager): URLs of"
+        " webhooks, chat services or PagerDuty, separated by commas or spaces",
     )
+    page_after_s: PositiveSeconds = Field(
+        180.0,
+        description="how long a problem that may heal by itself must last before it is"
+        " sent as critical",
+    )
+    heartbeat: Annotated[SecretStr | None, UNSET] = Field(
+        None,
+        description="URL that the leader [requests](alerting.md#heartbeat) while it"
+        " delivers",
+    )
+    heartbeat_interval_s: PositiveSeconds = Field(
+        20.0, description="time between those requests"
+    )
+
+    @field_validator("notify", mode="before")
+    @classmethod
+    def _join_list(cls, urls: Any) -> Any:
+        return " ".join(map(str, urls)) if isinstance(urls, list | tuple) else urls
 
     @field_validator(*LIMIT_NAMES)
     @classmethod

@@ -25,7 +25,9 @@ from cdc.sinks import BUILT_IN
 from cdc.sources.registry import setup_of
 from cdc.table.requirements.check import check
 from cdc.wiring import constant_topics, relay_of, sink_of
-from slots.errors import SlotError
+from slots.errors import BadWebhook, SlotError
+from slots.notify.destinations import destinations_of
+from slots.notify.heartbeat import Heartbeat
 from slots.postgres import connect
 from slots.postgres.connecting import find_split_brains
 
@@ -81,7 +83,18 @@ async def check_all(
         results += await check_delayed(config)
     if position is not None:
         results += await _check_last_stop(position, sink, config.on_refused)
-    return list(dict.fromkeys(results))
+    return list(dict.fromkeys(results + _check_alarm_urls(settings)))
+
+
+def _check_alarm_urls(settings: Settings) -> list[CheckResult]:
+    """Return a failure if `cdc run` would refuse one of them. Sends nothing."""
+    try:
+        destinations_of(settings.alarms.notify)
+        if settings.alarms.heartbeat is not None:
+            Heartbeat(settings.alarms.heartbeat)
+    except BadWebhook as exc:
+        return [failure("alarms.urls", str(exc), exc.hint)]
+    return []
 
 
 def _passed(results: Iterable[CheckResult]) -> bool:

@@ -1,50 +1,43 @@
-"""``slots watch``: a live view or plain lines, with optional metrics and a webhook."""
+"""The commands ``slots watch`` and ``slots test-alarm``."""
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
-import logging
-import signal
-import sys
-from contextlib import AsyncExitStack
-from functools import partial
-from importlib.metadata import version
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
-import structlog
 import typer
-from prometheus_client import CollectorRegistry, Gauge
-from pydantic import SecretStr
-from rich.live import Live
 
-from slots.cli import render
 from slots.cli.options import (
     BadUsage,
     LimitTexts,
     Names,
+    app,
     command,
     read_limits,
     read_seconds,
-    relay_slots,
 )
-from slots.endpoint import Endpoint
-from slots.metrics import SlotMetrics
-from slots.notify import AlarmLog, Webhook
-from slots.page import slots_page
 from slots.program import echo
-from slots.state import diagnoses
-from slots.watch import Watch
 
 if TYPE_CHECKING:
-    from collections.abc import Collection
+    from pydantic import SecretStr
 
-    from slots.notify import AlarmSink
     from slots.postgres import Target
-    from slots.state import Limits
 
-_SHORTEST_INTERVAL_S = 0.1
-_BASELINE_S = 1.0
+_Notify = Annotated[
+    list[str] | None,
+    typer.Option(
+        envvar="SLOTS_NOTIFY",
+        metavar="URL",
+        help="Send alarms to this webhook, chat service or pager. Can be repeated.",
+    ),
+]
+_Heartbeat = Annotated[
+    str | None,
+    typer.Option(
+        envvar="SLOTS_HEARTBEAT",
+        metavar="URL",
+        help="URL that is requested regularly while the slots can be read.",
+    ),
+]
 
 
 @command("watch", example="slots watch --listen 127.0.0.1:9187 --limit lag=1GB:5GB")
@@ -65,148 +58,51 @@ def _watch(
             " address.",
         ),
     ] = None,
-    notify: Annotated[
-        str | None,
-        typer.Option(
-            envvar="SLOTS_NOTIFY",
-            metavar="URL",
-            help="Webhook that receives a POST when an alarm is raised or cleared.",
-        ),
-    ] = None,
+    notify: _Notify = None,
+    heartbeat: _Heartbeat = None,
     limit: LimitTexts = None,
 ) -> None:
     """Monitor slots continuously, with alarms, metrics and a status page."""
+    from slots.cli.watching import SHORTEST_INTERVAL_S, watch
+
     interval_s = read_seconds(interval, "--interval")
-    if interval_s < _SHORTEST_INTERVAL_S:
-        raise BadUsage(f"--interval: must be at least {_SHORTEST_INTERVAL_S} s")
-    webhook = SecretStr(notify) if notify else None
-    limits = read_limits(limit)
-    watch(target, names, limits, interval_s, once=once, listen=listen, notify=webhook)
-
-
-def watch(
-    target: Target,
-    names: Collection[str] | None,
-    limits: Limits,
-    interval_s: float,
-    *,
-    once: bool = False,
-    listen: str | None = None,
-    notify: SecretStr | None = None,
-) -> None:
-    """Monitor slots until SIGINT or SIGTERM, or for a single poll with ``once``.
-
-    Pending alarm notifications are sent before this returns.
-    """
-    _log_to_stderr()
-    names = names or ()
-    registry = CollectorRegistry()
-    text = "Always 1; the version is the label"
-    build = Gauge("walferry_build_info", text, ["version"], registry=registry)
-    build.labels(version("walferry")).set(1)
-    is_live = sys.stdout.isatty() and not once
-
-    async def watching() -> None:
-        async with AsyncExitStack() as stack:
-            sinks: list[AlarmSink] = [] if is_live or once else [AlarmLog()]
-            if notify is not None:
-                sinks.append(await stack.enter_async_context(Webhook(notify)))
-            metrics = SlotMetrics(registry, limits=limits, names=names)
-            watch = Watch(
-                target,
-                limits=limits,
-                names=names,
-                relay_slots=relay_slots(),
-                sinks=sinks,
-                metrics=metrics,
-            )
-            stack.push_async_callback(watch.close)
-            if listen is not None:
-                ready = partial(_ready, watch)
-                status = partial(_status, watch, limits, names)
-                endpoint = Endpoint(
-                    listen,
-                    registry=registry,
-                    ready=ready,
-                    status=status,
-                    page=lambda: slots_page(watch.latest, limits, names, watch.server),
-                )
-                await stack.enter_async_context(endpoint)
-            show = _show_live_view if is_live else _print_lines
-            pause_s = None if once else max(interval_s, _SHORTEST_INTERVAL_S)
-            sample_s = min(_BASELINE_S, interval_s)
-            await watch.take_baseline(sample_s, is_continuous=not once)
-            await show(watch, limits, names, pause_s)
-
-    async def until_signal() -> None:
-        task = asyncio.create_task(watching(), name="watch")
-        for number in (signal.SIGINT, signal.SIGTERM):
-            asyncio.get_running_loop().add_signal_handler(number, task.cancel)
-        with contextlib.suppress(asyncio.CancelledError):
-            await task
-
-    asyncio.run(until_signal())
-
-
-async def _show_live_view(
-    watch: Watch, limits: Limits, names: Collection[str], interval_s: float | None
-) -> None:
-    console = render.console()
-    with Live(console=console, auto_refresh=False, screen=True) as live:
-        while True:
-            view, width = await watch.poll(), console.width
-            picture = render.picture(view, limits, names, watch.server, width=width)
-            live.update(picture, refresh=True)
-            await asyncio.sleep(interval_s or 0)
-
-
-async def _print_lines(
-    watch: Watch, limits: Limits, names: Collection[str], interval_s: float | None
-) -> None:
-    while True:
-        view = await watch.poll()
-        for line in render.plain_lines(view, limits, names):
-            echo(line)
-        sys.stdout.flush()
-        if interval_s is not None:
-            await asyncio.sleep(interval_s)
-        elif view.error is not None:
-            raise view.error
-        else:
-            return
-
-
-def _ready(watch: Watch) -> tuple[bool, str]:
-    view = watch.latest
-    if view is None:
-        return False, "not polled yet"
-    if view.error is None:
-        return True, "watching"
-    reason = str(view.error)
-    return False, reason if watch.server in reason else f"{watch.server}: {reason}"
-
-
-def _status(watch: Watch, limits: Limits, names: Collection[str]) -> dict[str, Any]:
-    view = watch.latest
-    if view is None or view.reading is None:
-        return {"error": str(view.error) if view else None}
-    found = diagnoses(view.reading, view.history, limits, names)
-    document = render.listing(view.reading, found, limits)
-    del document["schema_version"]
-    return document
-
-
-def _log_to_stderr() -> None:
-    """Send logs to stderr, since stdout shows the view."""
-    is_terminal = sys.stderr.isatty()
-    structlog.configure(
-        processors=[
-            structlog.stdlib.add_log_level,
-            structlog.processors.TimeStamper(fmt="iso", utc=True),
-            structlog.dev.ConsoleRenderer(colors=True, repr_native_str=True)
-            if is_terminal
-            else structlog.processors.JSONRenderer(),
-        ],
-        wrapper_class=structlog.make_filtering_bound_logger(logging.INFO),
-        logger_factory=structlog.PrintLoggerFactory(sys.stderr),
+    if interval_s < SHORTEST_INTERVAL_S:
+        raise BadUsage(f"--interval: must be at least {SHORTEST_INTERVAL_S} s")
+    watch(
+        target,
+        names,
+        read_limits(limit),
+        interval_s,
+        once=once,
+        listen=listen,
+        notify=_secret(*notify or ()),
+        heartbeat=_secret(heartbeat),
     )
+
+
+@app.command("test-alarm", epilog="Example: slots test-alarm")
+def _test_alarm(notify: _Notify = None, heartbeat: _Heartbeat = None) -> None:
+    """Send a test alarm to each destination, and show each answer.
+
+    Also requests the heartbeat URL once. On PagerDuty, it opens and resolves an
+    incident.
+    """
+    import asyncio
+
+    from slots.notify.trial import send_test_alarm
+
+    trials = asyncio.run(send_test_alarm(_secret(*notify or ()), _secret(heartbeat)))
+    if not trials:
+        raise BadUsage(
+            "alarms have no destination", hint="use --notify URL, or set SLOTS_NOTIFY"
+        )
+    echo(*map(str, trials))
+    if not all(trial.answer.is_accepted for trial in trials):
+        raise typer.Exit(1)
+
+
+def _secret(*urls: str | None) -> SecretStr | None:
+    from pydantic import SecretStr
+
+    text = " ".join(filter(None, urls))
+    return SecretStr(text) if text else None

@@ -1,21 +1,22 @@
-"""Webhooks receive each alarm change once and in order, without delaying monitoring."""
+"""Webhooks learn the current alarms, without delaying monitoring."""
 
 from __future__ import annotations
 
 import asyncio
 import base64
-import time
+from datetime import datetime
 from typing import TYPE_CHECKING
 
 import pytest
 from pydantic import SecretStr
 
-from slots import notify
+from cdc.local import PortLease
 from slots.alarm_tracker import Alarm, AlarmState, Change
 from slots.errors import BadWebhook
-from slots.notify import AlarmLog, Webhook, sentence
+from slots.notify import AlarmLog, Webhook, notifier, sentence
 from slots.state import Kind, Level
 from tests.integration.slots.webhook_receiver import WebhookReceiver
+from tests.servers.alert_services import AlertServices
 from tests.unit.slots.readings import at
 from tests.waiting import eventually
 
@@ -50,9 +51,16 @@ def receiver() -> Iterator[WebhookReceiver]:
         yield running
 
 
+@pytest.fixture
+def _redirected():
+    with AlertServices():
+        yield
+
+
 @pytest.fixture(autouse=True)
 def no_delays(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(notify, "RETRY_DELAYS_S", (0.01, 0.01))
+    monkeypatch.setattr(notifier, "RETRY_DELAYS_S", (0.01,))
+    monkeypatch.setattr(notifier, "REFUSED_DELAY_S", 0.01)
 
 
 @pytest.mark.parametrize(
@@ -79,6 +87,7 @@ async def test_alarm_is_posted_as_one_json_object_with_a_text_summary(
         webhook.deliver(change(), SERVER)
 
     (body,) = receiver.bodies
+    assert datetime.fromisoformat(body.pop("at")).tzinfo
     assert body == {
         "text": "CRITICAL lag: slot orders at db:5432/shop as ops: 6 GB behind."
         " look at the consumer",
@@ -94,7 +103,6 @@ async def test_alarm_is_posted_as_one_json_object_with_a_text_summary(
         "remedy": "look at the consumer",
         "runbook": "docs/runbook.md#walferryslotlag",
         "since": "2026-12-01T12:00:00+00:00",
-        "at": "2026-12-01T12:00:05+00:00",
     }
 
 
@@ -112,73 +120,75 @@ async def test_alarm_changes_arrive_in_order(receiver: WebhookReceiver) -> None:
     ]
 
 
-@pytest.mark.parametrize("code", [500, 503, 429])
-async def test_transient_failure_is_retried(
-    receiver: WebhookReceiver, code: int
-) -> None:
-    receiver.answers = [code, code]
+@pytest.mark.parametrize("code", [500, 503, 429, 404, 302])
+async def test_alarm_outlasts_any_number_of_failures(receiver, code, capsys):
+    receiver.answers = [code] * 20
 
     async with Webhook(SecretStr(receiver.url)) as webhook:
         webhook.deliver(change(), SERVER)
+        await eventually(lambda: not webhook.unsent())
 
-    assert len(receiver.bodies) == 3
-    assert webhook.failed == 0
+    assert (len(receiver.bodies), webhook.failed) == (21, 20)
+    logged = "".join(capsys.readouterr())
+    assert logged.count("webhook_failed") == 5
+    assert SECRET not in logged
 
 
-@pytest.mark.parametrize(("code", "tries"), [(404, 1), (302, 1), (500, 3)])
-async def test_retries_are_bounded(
-    receiver: WebhookReceiver,
-    code: int,
-    tries: int,
-    capsys: pytest.CaptureFixture[str],
-) -> None:
-    receiver.answers = [code] * 10
+async def test_refusal_does_not_delay_the_exit(receiver, monkeypatch):
+    monkeypatch.setattr(notifier, "REFUSED_DELAY_S", 3600)
+    monkeypatch.setattr(notifier, "SHUTDOWN_GRACE_S", 3600)
+    receiver.answers = [404] * 10
 
-    async with Webhook(SecretStr(receiver.url)) as webhook:
+    async with asyncio.timeout(30), Webhook(SecretStr(receiver.url)) as webhook:
         webhook.deliver(change(), SERVER)
 
-    assert len(receiver.bodies) == tries
-    assert webhook.failed == 1
-    assert SECRET not in "".join(capsys.readouterr())
+    assert len(receiver.bodies) == 1
 
 
+@pytest.fixture
+def no_grace(monkeypatch):
+    monkeypatch.setattr(notifier, "SHUTDOWN_GRACE_S", 0.0)
+
+
+@pytest.mark.usefixtures("no_grace")
 async def test_unreachable_webhook_is_counted_without_logging_its_url(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    async with Webhook(SecretStr(f"http://127.0.0.1:1/{SECRET}")) as webhook:
-        webhook.deliver(change(), SERVER)
+    with PortLease() as closed:
+        url = SecretStr(f"http://127.0.0.1:{closed.port}/{SECRET}")
+        async with Webhook(url) as webhook:
+            webhook.deliver(change(), SERVER)
+            await eventually(lambda: webhook.failed)
 
-    assert webhook.failed == 1
     shown = "".join(capsys.readouterr())
     assert "127.0.0.1" in shown
     assert SECRET not in shown + repr(webhook.__dict__)
 
 
-async def test_slow_webhook_never_blocks_and_drops_overflow(
-    receiver: WebhookReceiver, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(notify, "SHUTDOWN_GRACE_S", 0.05)
+async def test_hung_webhook_does_not_delay_another(receiver: WebhookReceiver) -> None:
     receiver.gate.clear()
 
-    async with Webhook(SecretStr(receiver.url)) as webhook:
-        begun = time.monotonic()
-        for _ in range(notify.QUEUE_LIMIT + 10):
+    with WebhookReceiver(SECRET).serving() as other:
+        async with Webhook(SecretStr(f"{receiver.url}, {other.url}")) as webhook:
             webhook.deliver(change(), SERVER)
-        assert time.monotonic() - begun < 1
-        assert webhook.failed == 10
-        receiver.gate.set()
+            await eventually(lambda: other.bodies)
+            assert not receiver.bodies
+            receiver.gate.set()
+
+    assert receiver.bodies
 
 
 async def test_shutdown_waits_for_queued_notifications(
     receiver: WebhookReceiver,
 ) -> None:
     async with Webhook(SecretStr(receiver.url)) as webhook:
-        for _ in range(20):
-            webhook.deliver(change(), SERVER)
+        for number in range(20):
+            webhook.deliver(change(name=f"s{number}"), SERVER)
 
     await eventually(lambda: len(receiver.bodies) == 20)
 
 
+@pytest.mark.usefixtures("no_grace")
 async def test_malformed_response_is_retried_and_not_logged(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
@@ -190,14 +200,15 @@ async def test_malformed_response_is_retried_and_not_logged(
     port = server.sockets[0].getsockname()[1]
     async with server, Webhook(SecretStr(f"http://127.0.0.1:{port}/")) as webhook:
         webhook.deliver(change(), SERVER)
+        await eventually(lambda: webhook.failed > 1)
 
-    assert webhook.failed == 1
     assert SECRET not in "".join(capsys.readouterr())
 
 
 @pytest.mark.parametrize(
-    "url", ["", "file:///etc/passwd", f"ftp://h/{SECRET}", "http://", SECRET]
+    "url", ["", "file:///no/such/file", f"ftp://h/{SECRET}", "http://", SECRET]
 )
+@pytest.mark.usefixtures("_redirected")
 def test_invalid_url_is_rejected_and_not_quoted(url: str) -> None:
     with pytest.raises(BadWebhook) as caught:
         Webhook(SecretStr(url))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import threading
+import time
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import TYPE_CHECKING, Any
@@ -20,6 +21,7 @@ class WebhookReceiver:
     Attributes:
         answers: the status codes of the next responses; 200 after those.
         bodies: the request bodies received.
+        heartbeats: the Unix times of the GET requests.
         gate: responses wait until this is set.
         url: its URL, with a secret in the path.
 
@@ -29,11 +31,17 @@ class WebhookReceiver:
         self.answers: list[int] = []
         self.bodies: list[dict[str, Any]] = []
         self.logins: list[str | None] = []
+        self.heartbeats: list[float] = []
         self.gate = threading.Event()
         self.gate.set()
         receiver = self
 
         class Handler(BaseHTTPRequestHandler):
+            def do_GET(self) -> None:
+                receiver.heartbeats.append(time.time())
+                self.send_response(204)
+                self.end_headers()
+
             def do_POST(self) -> None:
                 body = self.rfile.read(int(self.headers["Content-Length"]))
                 receiver.gate.wait(_GATE_LIMIT_S)
@@ -54,7 +62,7 @@ class WebhookReceiver:
     @contextmanager
     def serving(self) -> Iterator[WebhookReceiver]:
         """Serve during the block."""
-        thread = threading.Thread(target=self._server.serve_forever)
+        thread = threading.Thread(target=self._server.serve_forever, args=[0.05])
         thread.start()
         try:
             yield self

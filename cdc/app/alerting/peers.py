@@ -1,0 +1,44 @@
+"""Finds out whether another process of the same relay delivers."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+from typing import TYPE_CHECKING, Final
+
+from cdc.audit.heartbeat import STALE_S, read_heartbeats
+from cdc.relay_states import State
+from slots.errors import SlotError
+from slots.postgres import connect
+
+if TYPE_CHECKING:
+    from cdc.relay.config import RelayConfig
+
+_LIMIT_S: Final = 5.0
+
+
+async def other_delivers(config: RelayConfig, late_s: float) -> bool | None:
+    """Return whether another process streams, with no event older than ``late_s``.
+
+    Returns None if Postgres shows no other process, or cannot be asked.
+    """
+    try:
+        async with asyncio.timeout(_LIMIT_S):
+            connection = await connect(config.target, timeout_s=_LIMIT_S)
+        try:
+            async with connection.within(_LIMIT_S):
+                reports = await read_heartbeats(connection, config)
+        finally:
+            await connection.close()
+    except (SlotError, TimeoutError):
+        return None
+    verdicts = [
+        report.state == State.STREAMING
+        and report.ready
+        and report.oldest_unacked_s < late_s
+        and report.age_s < STALE_S
+        for report in reports
+        if (report.host, report.pid) != (socket.gethostname(), os.getpid())
+    ]
+    return any(verdicts) if verdicts else None

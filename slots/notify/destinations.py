@@ -1,0 +1,65 @@
+"""Turns the configured URLs into destinations."""
+
+from __future__ import annotations
+
+import json
+from typing import TYPE_CHECKING, Protocol
+
+from pydantic import SecretStr
+
+from slots.errors import BadWebhook
+from slots.notify import urls
+from slots.notify.services import AppriseService
+from slots.notify.transport import host_of, request
+
+if TYPE_CHECKING:
+    from slots.notify.notice import Message
+    from slots.notify.transport import Answer
+
+
+class Destination(Protocol):
+    """Where alarms go.
+
+    Attributes:
+        name: its host or service, which is safe to show.
+        is_pager: whether it opens and resolves incidents.
+
+    """
+
+    url: SecretStr
+    name: str
+    is_pager: bool
+
+    def send(self, message: Message, origin: str) -> Answer:
+        """Make one blocking attempt. Processes of one ``origin`` share incidents."""
+        ...
+
+
+class JsonWebhook:
+    """A URL that receives walferry's own JSON."""
+
+    is_pager = False
+
+    def __init__(self, url: str, what: str) -> None:
+        self.name = host_of(url, what)
+        self.url = SecretStr(url)
+
+    def send(self, message: Message, origin: str) -> Answer:  # noqa: ARG002
+        return request(self.url, json.dumps(message.document()).encode())
+
+
+def destinations_of(setting: SecretStr | None) -> list[Destination]:
+    """Return a destination for each URL, or raise BadWebhook. Sends nothing."""
+    if setting is None:
+        return []
+    listed = urls.split(setting.get_secret_value())
+    if not listed:
+        raise BadWebhook("the webhook address is empty")
+    found: list[Destination] = []
+    for number, url in enumerate(listed, 1):
+        what = f"webhook address {number}" if listed[1:] else "the webhook address"
+        if service_url := urls.for_apprise(url):
+            found.append(AppriseService(service_url, what))
+        else:
+            found.append(JsonWebhook(url.removeprefix(urls.AS_JSON), what))
+    return found

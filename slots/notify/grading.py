@@ -1,0 +1,91 @@
+"""Decides how urgently a watch's alarms are sent, and which it can rule out. No I/O.
+
+The log and the metrics show an alarm at once, and Prometheus waits before it pages. A
+chat or pager cannot wait, so what often heals by itself is a warning until it lasts.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final
+
+from slots.notify.notice import Key, Notice
+from slots.state import Kind, Level
+from slots.state.alarm_rules import RESNAPSHOT
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from slots.alarm_tracker import Alarm
+    from slots.state import Slot
+    from slots.view import View
+
+PAGE_AFTER_S: Final = 180.0
+"""Outlasts a restart or a failover, like the ``for`` of most Prometheus rules."""
+
+_CATCHING_UP: Final = {Kind.TIME_TO_LOSS: 10 / 3, Kind.LAG: 10.0}
+"""How long a connected consumer gets after a batch job, in multiples of that time."""
+
+_OF_SERVER: Final = (Kind.SLOT_COUNT, Kind.NO_WAL_LIMIT, Kind.READING_FAILED)
+_OF_SLOT: Final = (
+    *(Kind.LOST, Kind.MISSING, Kind.UNRESERVED, Kind.AHEAD, Kind.RETAINED, Kind.LAG),
+    *(Kind.BUDGET, Kind.TRANSACTION_GAP, Kind.TRANSACTION_AGE, Kind.XMIN_AGE),
+    Kind.SYNCHRONOUS_STANDBY,
+)
+_TIMED: Final = (Kind.INACTIVE, Kind.NO_PROGRESS, Kind.TIME_TO_LOSS)
+"""A restart resets the clocks of these alarms, so their absence proves nothing."""
+
+
+class Grading:
+    """Turns the alarms of successive polls into notices."""
+
+    def __init__(self, server: str, page_after_s: float) -> None:
+        self._server = server
+        self._page_after_s = page_after_s
+        self._pages_at: dict[Key, float] = {}
+
+    def notices(self, view: View, now_s: float) -> list[Notice]:
+        """Return the view's alarms; a new critical one may still be a warning."""
+        found, pages_at = [], {}
+        for alarm in view.alarms:
+            notice = Notice.of(alarm, self._server)
+            if alarm.level is Level.CRITICAL:
+                slot = view.reading.slot(alarm.slot_name) if view.reading else None
+                due_s = now_s + self._page_after_s * _patience(alarm, slot)
+                pages_at[notice.key] = self._pages_at.get(notice.key, due_s)
+                if now_s < pages_at[notice.key]:
+                    notice = replace(notice, level=Level.WARNING)
+            found.append(notice)
+        self._pages_at = pages_at
+        return found
+
+    def judged(
+        self, view: View, names: Iterable[str], own: Iterable[Key] = ()
+    ) -> list[Key]:
+        """Return the alarms that the latest view shows not to be critical.
+
+        ``names`` are the watched slots, and ``own`` the alarms that the caller judges.
+        """
+        keys = list(own)
+        if view.reading is not None:
+            keys += [Key("", kind) for kind in _OF_SERVER]
+            for name in filter(None, names):
+                keys += [Key(name, kind) for kind in _OF_SLOT]
+                slot = view.reading.slot(name)
+                if slot is None or _is_consumed(slot, view):
+                    keys += [Key(name, kind) for kind in _TIMED]
+        return [key for key in keys if key not in self._pages_at]
+
+
+def _is_consumed(slot: Slot, view: View) -> bool:
+    trend = view.history.trend(slot)
+    return (slot.active or trend.reads_in_batches) and not trend.stuck_s
+
+
+def _patience(alarm: Alarm, slot: Slot | None) -> float:
+    if alarm.kind is Kind.MISSING:
+        # A relay may replace the slot that it had before a failover.
+        return float(bool(alarm.slot_type) and RESNAPSHOT in alarm.remedy)
+    if alarm.kind in (Kind.SPLIT_BRAIN, Kind.DELAYED_EVENTS):
+        return 1.0
+    return _CATCHING_UP.get(alarm.kind, 0.0) if slot and slot.active else 0.0

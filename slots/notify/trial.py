@@ -1,0 +1,72 @@
+"""Sends a test alarm to each destination, for ``test-alarm`` of both commands."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from datetime import UTC, datetime
+from functools import partial
+from typing import TYPE_CHECKING, NamedTuple
+
+from slots.alarm_tracker import AlarmState
+from slots.notify.destinations import destinations_of
+from slots.notify.heartbeat import Heartbeat
+from slots.notify.notice import Message, Notice
+from slots.notify.transport import RequestThread
+from slots.state import Level
+
+if TYPE_CHECKING:
+    from pydantic import SecretStr
+
+    from slots.notify.destinations import Destination
+    from slots.notify.transport import Answer
+
+
+class Trial(NamedTuple):
+    """What one destination answered."""
+
+    name: str
+    answer: Answer
+
+    def __str__(self) -> str:
+        if self.answer.is_accepted:
+            return f"ok      {self.name}: {self.answer.text}"
+        advice = "check that the service is up, and that this host can reach it"
+        if self.answer.is_refusal:
+            advice = "check that the URL is complete and still valid"
+        return f"FAILED  {self.name}: {self.answer.text}; {advice}"
+
+
+async def send_test_alarm(
+    notify: SecretStr | None, heartbeat: SecretStr | None
+) -> list[Trial]:
+    """Make one attempt for each destination, and request the heartbeat URL once."""
+    destinations = destinations_of(notify)
+    monitors = [] if heartbeat is None else [Heartbeat(heartbeat)]
+    names = [f"destination {n} ({one.name})" for n, one in enumerate(destinations, 1)]
+    names += [f"heartbeat ({one.name})" for one in monitors]
+    answers = await asyncio.gather(
+        *(RequestThread().run(partial(_send, one)) for one in destinations),
+        *(one.send() for one in monitors),
+    )
+    return list(map(Trial, names, answers))
+
+
+def _send(destination: Destination) -> Answer:
+    now = datetime.now(UTC)
+    notice = Notice(
+        kind="test",
+        level=Level.CRITICAL if destination.is_pager else Level.WARNING,
+        since=now,
+        server=socket.gethostname(),
+        detail="this is a test of walferry's alarms",
+        remedy="No action is needed",
+        runbook="docs/alerting.md",
+    )
+    answer = destination.send(Message(AlarmState.RAISED, notice, Level.OK, now), "test")
+    if not (destination.is_pager and answer.is_accepted):
+        return answer
+    clear = Message(AlarmState.CLEARED, notice, notice.level, now)
+    answer = destination.send(clear, "test")
+    outcome = "and resolved" if answer.is_accepted else f"not resolved: {answer.text}"
+    return answer._replace(text=f"an incident was opened, {outcome}")
