@@ -14,6 +14,7 @@ import typer
 
 from cdc.cli import (
     adopt,
+    alarm,
     audit,
     delayed,
     destroy,
@@ -52,6 +53,7 @@ app.add_typer(status.commands)
 app.add_typer(audit.commands)
 app.add_typer(trace.commands)
 app.add_typer(runbook.commands)
+app.add_typer(alarm.commands)
 app.add_typer(recover.commands)
 app.add_typer(adopt.commands)
 app.add_typer(resnapshot.commands)

@@ -40,6 +40,7 @@ _DEFAULTS: Final = {
     "CDC_POSTGRES__PASSWORD_FILE": "",
     "CDC_POSTGRES__PASSWORD_COMMAND": "",
     "CDC_ALARMS__NOTIFY": "",
+    "CDC_ALARMS__HEARTBEAT": "",
     "CDC_RETENTION__KEEP_S": "",
     "CDC_SNAPSHOT": "never",
     "CDC_ON_REFUSED": "stop",

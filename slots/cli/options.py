@@ -43,7 +43,12 @@ _LIBPQ_SERVER: Final = {
     "PGDATABASE": "dbname",
     "PGSERVICE": "service",
 }
-_OTHER_VARIABLES: Final = ("SLOTS_DSN", "SLOTS_NOTIFY", "SLOTS_LISTEN")
+_OTHER_VARIABLES: Final = (
+    "SLOTS_DSN",
+    "SLOTS_NOTIFY",
+    "SLOTS_HEARTBEAT",
+    "SLOTS_LISTEN",
+)
 _KUBERNETES: Final = re.compile(r"SLOTS_(\w+_)?(SERVICE_HOST|SERVICE_PORT\w*|PORT\w*)")
 """Variables that Kubernetes injects for any service whose name starts with "slots"."""
 

@@ -63,7 +63,7 @@ def _list(
     """List slots with their consumers, retained WAL and health."""
     if is_watching:
         # Help lists the commands in the order in which their modules are imported.
-        from slots.cli.watch import watch
+        from slots.cli.watching import watch
 
         watch(target, names, read_limits(limit), read_seconds(sample, "--sample"))
         raise typer.Exit(_INTERRUPTED)
