@@ -17,6 +17,7 @@ from weakref import WeakKeyDictionary
 
 from walferry.callers import is_in_test, warn
 from walferry.errors import NoTransaction, NoTransactionWarning, UsageError
+from walferry.private_names import private
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Mapping, Sequence
@@ -119,8 +120,10 @@ def in_test_transaction(connection: Any) -> bool:
 
     It would not exist in production. Django's ``atomic(durable=True)`` ignores it too.
     """
-    blocks = getattr(connection, "atomic_blocks", None)
-    return bool(blocks and getattr(blocks[-1], "_from_testcase", False))
+    if not getattr(connection, "in_atomic_block", False):
+        return False
+    blocks = private(connection, "atomic_blocks", "Django")
+    return bool(blocks and private(blocks[-1], "_from_testcase", "Django"))
 
 
 def warn_of_test_transaction(connection: Any) -> None:
@@ -314,7 +317,8 @@ async def _asyncpg(connection: Any, steps: Steps[T], *, autocommit: bool | None)
     async def execute(query: Query) -> Rows:
         return [tuple(row) for row in await connection.fetch(query.sql, *query.values)]
 
-    owner = getattr(connection, "_con", connection)  # pools return temporary proxies
+    is_proxy = type(connection).__name__ == "PoolConnectionProxy"  # new at each use
+    owner = private(connection, "_con", "asyncpg") if is_proxy else connection
     return await _async_loop(_cached(steps, owner), execute)
 
 

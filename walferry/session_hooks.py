@@ -10,10 +10,13 @@ from __future__ import annotations
 
 import sys
 import weakref
+from functools import cache
 from typing import Any, Final
 
 from walferry.callers import calling_object
+from walferry.private_names import require_method
 
+_MODULE: Final = "sqlalchemy.orm.session"
 # An AsyncSession runs these in a greenlet, where its synchronous session can query.
 _RUN_HOOKS: Final = frozenset({"flush", "commit", "rollback", "close"})
 
@@ -69,10 +72,20 @@ def keep_for_hooks(connection: Any) -> None:
 
 def session_in_hook() -> Any:
     """Return the SQLAlchemy ``Session`` whose event hook is running, or None."""
-    if "sqlalchemy.orm.session" not in sys.modules:
+    if not hasattr(sys.modules.get("sqlalchemy.orm"), "SessionTransaction"):
         return None
-    caller = calling_object("sqlalchemy.orm.session", _RUN_HOOKS)
+    _require_hook_runners()
+    caller = calling_object(_MODULE, _RUN_HOOKS)
     return getattr(caller, "session", caller)  # a SessionTransaction has one
+
+
+@cache
+def _require_hook_runners() -> None:
+    from sqlalchemy.orm import Session, SessionTransaction
+
+    for name in _RUN_HOOKS:
+        owner = Session if name == "flush" else SessionTransaction
+        require_method(owner, name, _MODULE, "SQLAlchemy")
 
 
 def kept_session(session: Any) -> Any:

@@ -8,9 +8,12 @@ queries back to that thread, and a task's row has to take the same way.
 from __future__ import annotations
 
 import sys
-from typing import TYPE_CHECKING, Final, TypeVar
+from contextvars import Context
+from functools import cache
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from walferry.errors import UsageError
+from walferry.private_names import private, unsupported
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -40,16 +43,53 @@ def in_sync_thread(function: Callable[[], T]) -> T:
     )
 
 
-def _submit(function: Callable[[], T]) -> Future[T] | None:
-    if (asgiref := sys.modules.get("asgiref.sync")) is None:
-        return None
+def in_new_thread(function: Callable[[], T]) -> T:
+    """Call ``function`` in a thread that has no event loop and no Django connection."""
+    from concurrent.futures import ThreadPoolExecutor
+
+    with ThreadPoolExecutor(1) as pool:
+        return pool.submit(Context().run, function).result()
+
+
+def is_in_event_loop() -> bool:
     import asyncio
 
-    if (executor := getattr(asgiref.AsyncToSync.executors, "current", None)) is None:
-        return None
     try:
         asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True
+
+
+def _submit(function: Callable[[], T]) -> Future[T] | None:
+    if "django.db" not in sys.modules or not is_in_event_loop():
+        return None
+    if (executor := _executor()) is None:
+        _require_executor()
+        return None
+    try:
         future: Future[T] = executor.submit(function)
-    except RuntimeError:  # this is no coroutine, or the thread no longer waits for it
+    except RuntimeError:  # the thread no longer waits for this coroutine
         return None
     return future
+
+
+def _executor() -> Any:
+    from asgiref.sync import AsyncToSync
+
+    return getattr(private(AsyncToSync, "executors", "asgiref"), "current", None)
+
+
+@cache
+def _require_executor() -> None:
+    """Check that a waiting thread would have been found.
+
+    The attribute is also absent when no thread waits, so only a trial can tell.
+    """
+    from asgiref.sync import async_to_sync
+
+    async def look() -> Any:
+        return _executor()
+
+    if in_new_thread(lambda: async_to_sync(look)()) is None:  # noqa: PLW0108 - it notes the thread that creates it
+        raise unsupported("asgiref", "AsyncToSync.executors.current")

@@ -11,17 +11,25 @@ from __future__ import annotations
 import uuid
 from typing import Any, Final
 
+from django.core.management.commands import dumpdata
 from django.db import connections, models
+from django.db.backends.base.creation import BaseDatabaseCreation
 
 from walferry.callers import is_called_by
+from walferry.private_names import private, require_method
 
-_SERIALIZERS: Final = (
-    "django.core.management.commands.dumpdata",
-    "django.db.backends.base.creation",  # for serialized_rollback
+_DUMPDATA: Final = "django.core.management.commands.dumpdata"
+_SERIALIZED_ROLLBACK: Final = "django.db.backends.base.creation"
+
+# Without these, a fixture would carry outbox rows, and the relay would send them again.
+private(models.Model, "_save_table", "Django")
+require_method(dumpdata.Command, "handle", _DUMPDATA, "Django")
+require_method(
+    BaseDatabaseCreation, "serialize_db_to_string", _SERIALIZED_ROLLBACK, "Django"
 )
 
 
-class _Manager(models.Manager):
+class DumpManager(models.Manager):
     """A manager that keeps outbox rows out of ``dumpdata``.
 
     The relay would publish the rows again if they were loaded. The manager also makes a
@@ -30,7 +38,7 @@ class _Manager(models.Manager):
 
     def using(self, alias: str | None) -> Any:
         rows = super().using(alias)
-        if not is_called_by(_SERIALIZERS):
+        if not is_called_by((_DUMPDATA, _SERIALIZED_ROLLBACK)):
             return rows
         existing = connections[rows.db].introspection.table_names()
         table = self.model._meta.db_table  # noqa: SLF001 - documented
@@ -48,7 +56,7 @@ class OutboxEvent(models.Model):
     headers = models.JSONField(null=True)
     created_at = models.DateTimeField(auto_now_add=True)
 
-    objects = _Manager()
+    objects = DumpManager()
 
     class Meta:
         base_manager_name = "objects"
@@ -74,7 +82,7 @@ class _InboxRow(models.Model):
 
     consumer = models.TextField()
 
-    objects = _Manager()
+    objects = DumpManager()
 
     class Meta:
         abstract = True
