@@ -29,7 +29,7 @@ from sqlalchemy.dialects.postgresql import JSONB, UUID
 from sqlalchemy.dialects.postgresql.base import ischema_names
 from sqlalchemy.types import UserDefinedType
 
-from walferry.delayed import table_of
+from walferry.delayed import SUFFIX, table_of
 from walferry.outbox import create_delayed_table
 from walferry.sqlalchemy_ddl import (
     DELAYED_MARK,
@@ -58,7 +58,14 @@ class XID8(UserDefinedType[Any]):
         return "xid8"
 
 
+def _extend_alembic() -> None:
+    """Register the autogenerate hook, unless that would be the first use of Alembic."""
+    if "alembic" in sys.modules:
+        import walferry.alembic  # noqa: F401
+
+
 ischema_names.setdefault("xid8", XID8)
+_extend_alembic()
 
 
 def outbox_table(
@@ -77,8 +84,7 @@ def outbox_table(
     relay orders rows. The returned ``Table`` omits these columns, so that queries and
     ORM inserts also work on an older outbox that lacks them.
     """
-    if "alembic" in sys.modules:
-        import walferry.alembic  # noqa: F401 - registers its autogenerate hook
+    _extend_alembic()
     # The variants let create_all() build a test database on SQLite.
     uuid = UUID().with_variant(Uuid(), "sqlite")
     json = JSONB().with_variant(JSON(), "sqlite")
@@ -141,4 +147,10 @@ def include_name(
     a migration that drops them.
     """
     del parent_names
-    return type_ != "table" or name is None or not name.startswith(_PREFIX)
+    if type_ != "table" or name is None:
+        return True
+    # The hook recognizes a table of delayed events by its columns. If this module was
+    # imported before Alembic, there is no hook, and only the name can tell.
+    if "walferry.alembic" not in sys.modules and name.endswith(SUFFIX):
+        return "outbox" not in name.lower()
+    return not name.startswith(_PREFIX)

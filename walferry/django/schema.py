@@ -38,15 +38,16 @@ def _place(connection: Any, table: str) -> tuple[str, bool, bool]:
 class _OnPostgres(Operation):
     """A migration operation that runs SQL on Postgres, and skips other databases.
 
-    It also skips a database on which Django's database routers forbid the migration.
+    It also skips a database on which Django's database routers forbid the app
+    ``walferry``. That also decides for delayed events, which belong next to the outbox.
     """
 
     def statements(self, connection: Any) -> list[str]:
         raise NotImplementedError
 
-    def database_forwards(self, app_label: str, editor: Any, *_states: Any) -> None:
+    def database_forwards(self, _app_label: str, editor: Any, *_states: Any) -> None:
         connection = editor.connection
-        is_allowed = router.allow_migrate(connection.alias, app_label)
+        is_allowed = router.allow_migrate(connection.alias, "walferry")
         if is_allowed and connection.vendor == POSTGRES:
             for statement in self.statements(connection):
                 editor.execute(statement, params=None)

@@ -2,6 +2,8 @@
 
 from django.db import models
 
+from walferry.django.models import DumpManager
+
 
 class DelayedEvent(models.Model):
     """An event that waits until it is due. Write it with ``walferry.emit``."""
@@ -15,7 +17,10 @@ class DelayedEvent(models.Model):
     payload = models.JSONField(null=True)
     headers = models.JSONField(null=True)
 
+    objects = DumpManager()
+
     class Meta:
+        base_manager_name = "objects"
         db_table = "outbox_delayed"
 
     def __str__(self) -> str:

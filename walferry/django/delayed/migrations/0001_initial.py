@@ -32,7 +32,10 @@ class Migration(migrations.Migration):
                         ("payload", models.JSONField(null=True)),
                         ("headers", models.JSONField(null=True)),
                     ],
-                    options={"db_table": "outbox_delayed"},
+                    options={
+                        "db_table": "outbox_delayed",
+                        "base_manager_name": "objects",
+                    },
                 )
             ],
         ),
