@@ -20,7 +20,7 @@ from walferry.errors import UsageError
 from walferry.event import outbox_row
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Collection, Iterator
 
     from walferry.event import OutboxRow
 
@@ -65,19 +65,22 @@ class Message(NamedTuple):
     is_mandatory: bool = True
 
 
-def message_row(
+def message_row(  # noqa: PLR0913 - one argument per part of the header
     task_id: str,
     task: str,
     message: Message,
     virtual_host: str | None = None,
     redis: Mapping[str, object] | None = None,
     sqs: Mapping[str, object] | None = None,
+    *,
+    result_ids: Collection[str] = (),
 ) -> OutboxRow:
     """Build the outbox row from which the relay will send a Celery or Dramatiq task.
 
     ``task`` is the task's name. If the broker is Redis or SQS, the argument of that
     name tells the relay where to put the message. :mod:`walferry.celery_redis` and
-    :mod:`walferry.celery_sqs` build those arguments.
+    :mod:`walferry.celery_sqs` build those arguments. ``result_ids`` are the ids that
+    cancel a held task, apart from its name.
 
     Raises UsageError if the relay could not publish the message unchanged.
     """
@@ -104,6 +107,8 @@ def message_row(
         header["redis"] = redis
     if sqs is not None:
         header["sqs"] = sqs
+    if result_ids:
+        header["result_ids"] = sorted(result_ids)
     if "headers" in properties:
         typed: list[object] = []
         properties["headers"] = _for_jsonb(properties["headers"], [], typed)

@@ -3,7 +3,7 @@
 Enable it with ``Celery("shop", amqp="walferry.celery:OutboxAMQP")``. Inside a
 transaction, ``delay()`` writes the prebuilt message to the outbox, and the relay
 publishes it as Celery would have. Outside one, the task goes directly to the broker
-(with publisher confirms on RabbitMQ).
+(with publisher confirms on RabbitMQ), unless it is held until it is due.
 """
 
 from __future__ import annotations
@@ -15,20 +15,25 @@ from typing import TYPE_CHECKING, Any, Final
 
 from celery import __version__ as celery_version
 from celery.app.amqp import AMQP
+from celery.app.task import Context
 from celery.signals import before_task_publish
-from celery.utils.time import maybe_iso8601, maybe_make_aware
 from kombu import Producer, pools
 from kombu.exceptions import OperationalError
 from kombu.transport import TRANSPORT_ALIASES, resolve_transport
 
 from walferry.amqp import MOST_MS, Message, message_row
 from walferry.bypass_guard import warn_of_bypass
-from walferry.callers import is_called_by
+from walferry.callers import is_called_by, warn
+from walferry.celery_message import TaskMessage
 from walferry.celery_redis import redis_route, refuse_broadcast
 from walferry.celery_sqs import sqs_route
+from walferry.connections import in_test_transaction
 from walferry.errors import UsageError
+from walferry.held_tasks import NAME_OPTION, checked_name, holding_connection
 from walferry.outbox import TABLE
-from walferry.schedule import Schedule, schedule_of
+from walferry.private_names import private
+from walferry.schedule import schedule_of
+from walferry.task_row import TaskRow
 from walferry.tasks import task_connection, tasks_in, write_task
 
 if TYPE_CHECKING:
@@ -61,6 +66,8 @@ _CELERY_SENDERS: Final = (
 )
 _NATIVE_DELAY_EXCHANGE: Final = "celery_delayed_27"
 """With quorum queues, Celery sends a countdown here, and RabbitMQ delays the task."""
+_CALL: Final = "walferry_call"
+"""A message property that lasts only until the message is sent."""
 
 before_task_publish.connect(warn_of_bypass)
 
@@ -68,6 +75,7 @@ before_task_publish.connect(warn_of_bypass)
 def check_broker(app: Any) -> None:
     """Raise UsageError if the app's broker or this Celery release is unsupported."""
     _require_hooks()
+    private(Context, "replaced_task_nesting", "Celery")
     if not app.conf.task_always_eager:
         _require_supported(app)
 
@@ -77,7 +85,12 @@ def _require_hooks() -> None:
 
     An override that nothing calls would send every task directly, without an error.
     """
-    names = "_create_task_sender", "_producer_pool", "send_task_message"
+    names = (
+        "_create_task_sender",
+        "_producer_pool",
+        "send_task_message",
+        "create_task_message",
+    )
     missing = [name for name in names if not hasattr(AMQP, name)]
     if not missing:
         sender = object()
@@ -157,45 +170,109 @@ class OutboxAMQP(AMQP):  # type: ignore[misc]
             self._producer_pool.limit = self.app.pool.limit
         return self._producer_pool
 
+    @cached_property
+    def create_task_message(self) -> Callable[..., Any]:
+        """Celery's function, extended to note the arguments that a message omits."""
+        create = super().create_task_message
+
+        def noting(*arguments: Any, **options: Any) -> Any:
+            message = create(*arguments, **options)
+            countdown, *_ = arguments[4:] or [options.get("countdown")]
+            message.properties[_CALL] = {
+                "has_countdown": countdown is not None,
+                "nesting": options.get("replaced_task_nesting") or 0,
+            }
+            return message
+
+        return noting
+
     # Celery sends every task through the function that this method returns.
     def _create_task_sender(self) -> Callable[..., Any]:
         send: Callable[..., Any] = super()._create_task_sender()
 
         def send_task(producer: Any, name: str, message: Any, **options: Any) -> Any:
-            _, properties, body, _ = message
-            task_id = properties["correlation_id"]
-            given, connection = options.pop("outbox", None), None
-            if not self._ends_running_task(task_id, body):
-                connection = task_connection(
-                    self.using, given, task=name, is_required=self._is_required
-                )
+            sent = TaskMessage(message, **message.properties.pop(_CALL, {}))
+            task, broker = name, producer.connection
+            connection, held_as = self._destination(sent, broker, options)
             if connection is None:
                 options.setdefault("timeout", CONFIRM_TIMEOUT_S)
                 try:
-                    return send(producer, name, message, **options)
+                    return send(producer, task, message, **options)
                 except (OSError, OperationalError):
                     # A broker that withholds confirms also ignores a close request, and
                     # the pool would wait for the reply forever.
-                    producer.connection.collect()
+                    broker.collect()
                     raise
-
-            broker = producer.connection
-            driver, virtual_host = self._own_broker(name, broker)
+            driver, virtual_host = self._own_broker(task, broker)
 
             def write(prebuilt: Message, declared: list[Any]) -> None:
                 if driver == "sqs" and not prebuilt.is_mandatory:
                     return  # Celery has no monitoring events on SQS
-                route = self._route(broker, name, prebuilt, declared, options)
-                row = message_row(task_id, name, prebuilt, virtual_host, **route)
-                schedule = _schedule(task_id, prebuilt, body) if self.delayed else None
-                write_task(connection, row, self.table, schedule)
+                route = self._route(broker, task, prebuilt, declared, options)
+                # A monitoring event has its task's id, but must not replace it.
+                own = held_as if prebuilt.is_mandatory else None
+                schedule = schedule_of(own, at=sent.eta) if own else None
+                ids = sent.result_ids - {schedule.name} if schedule else set()
+                row = message_row(
+                    sent.id, task, prebuilt, virtual_host, result_ids=ids, **route
+                )
+                write_task(connection, TaskRow(row, self.table, schedule, own))
 
             # Celery's retry reconnects to the broker, which is not involved here.
             options["retry"] = False
             channel = _OutboxChannel(write, self.app.conf.event_exchange)
-            return send(_OutboxProducer(channel), name, message, **options)
+            return send(_OutboxProducer(channel), task, message, **options)
 
         return send_task
+
+    def _destination(
+        self, sent: TaskMessage, broker: Any, options: dict[str, Any]
+    ) -> tuple[Any, str | None]:
+        """Return a task's connection and name, and remove our own ``options``.
+
+        A task without a connection goes directly to the broker. One without a name is
+        not held, and replaces no other.
+        """
+        given, name = options.pop("outbox", None), options.pop(NAME_OPTION, None)
+        # Task.retry() and Task.replace() send a message and then raise. That rolls the
+        # enclosing transaction back, so a message in the outbox would be lost.
+        running = self.app.current_worker_task
+        if running is not None and sent.ends(running.request):
+            return None, None
+        connection = task_connection(
+            self.using, given, task=sent.task, is_required=self._is_required
+        )
+        may_hold = self.delayed and given is not False
+        if (name is None and not sent.has_delay) or self._is_sent_by_celery():
+            # Outside a TestCase, the task would have no connection to replace with.
+            is_named = may_hold and not in_test_transaction(connection)
+            return connection, sent.default_name if is_named else None
+        name = checked_name(sent.task, name, may_hold=may_hold)
+        if name and sent.group_ids:
+            raise UsageError(
+                f"task {sent.task} is in a group or chord, whose members would replace"
+                f" each other: omit {NAME_OPTION}, and cancel the result or its id"
+            )
+        if not may_hold:
+            return connection, None
+        if obstacle := self._obstacle_to_holding(broker, options):
+            problem = f"task {sent.task} cannot be held or cancelled: {obstacle}"
+            if name:
+                raise UsageError(problem)
+            warn(UserWarning(problem))
+            return connection, None
+        connection = holding_connection(
+            connection, self.using, sent.task, is_named=bool(name)
+        )
+        return connection, name or sent.default_name
+
+    def _obstacle_to_holding(self, broker: Any, options: dict[str, Any]) -> str:
+        exchange = options.get("exchange")
+        if getattr(exchange, "name", exchange) == _NATIVE_DELAY_EXCHANGE:
+            return "RabbitMQ delays it. Bind its quorum queue to a direct exchange"
+        if _address(broker) not in self._brokers:
+            return "it is for another broker. If that is intended, pass outbox=False"
+        return ""
 
     def _route(
         self,
@@ -220,11 +297,12 @@ class OutboxAMQP(AMQP):  # type: ignore[misc]
         return {}
 
     def _is_required(self) -> bool:
-        if not self.strict:
-            return False
+        return self.strict and not self._is_sent_by_celery()
+
+    def _is_sent_by_celery(self) -> bool:
         running = self.app.current_worker_task
         body = running and inspect.unwrap(running.run)
-        return not is_called_by(_CELERY_SENDERS, unless_inside=body)
+        return is_called_by(_CELERY_SENDERS, unless_inside=body)
 
     @cached_property
     def _brokers(self) -> set[tuple[str, str, int, str]]:
@@ -251,20 +329,6 @@ class OutboxAMQP(AMQP):  # type: ignore[misc]
         # rejects a task for another virtual host, so none will publish them.
         return driver, {"amqp": virtual_host, **_MADE_UP_HOSTS}.get(driver)
 
-    def _ends_running_task(self, task_id: str, body: Any) -> bool:
-        """Return whether a message retries or replaces the task that is running.
-
-        Celery's ``Task.retry()`` and ``Task.replace()`` send a message and then raise
-        an exception. The exception rolls back the enclosing transaction, so a message
-        in the outbox would be lost.
-        """
-        running = self.app.current_worker_task
-        if running is None:
-            return False
-        # When a canvas replaces a task, its last task inherits the id.
-        following = body[2] if isinstance(body, tuple) else body
-        return task_id == running.request.id or _has_task(following, running.request.id)
-
 
 class StrictOutboxAMQP(OutboxAMQP):
     """Raises NoTransaction for a task that is sent outside a transaction."""
@@ -276,32 +340,6 @@ class DelayedOutboxAMQP(OutboxAMQP):
     """Holds a task with a countdown or ETA in Postgres, where it can be cancelled."""
 
     delayed = True
-
-
-def _schedule(task_id: str, message: Message, body: Any) -> Schedule | None:
-    """Return when a message is due, or None to publish it at once."""
-    is_monitoring_event = not message.is_mandatory
-    if is_monitoring_event or message.exchange == _NATIVE_DELAY_EXCHANGE:
-        return None
-    # Version 1 of Celery's protocol has the ETA in the body.
-    eta = (body if isinstance(body, dict) else message.properties["headers"]).get("eta")
-    if not eta:
-        return None
-    try:
-        # As a worker reads it: a time without a zone is in UTC.
-        at = maybe_make_aware(maybe_iso8601(eta))
-    except ValueError:
-        raise UsageError(f"eta must be a datetime, not {eta!r:.80}") from None
-    return schedule_of(task_id, at=at)
-
-
-def _has_task(part: Any, task_id: str) -> bool:
-    """Return whether a piece of a Celery message has this ``task_id`` at any depth."""
-    if isinstance(part, dict):
-        return part.get("task_id") == task_id or _has_task([*part.values()], task_id)
-    return isinstance(part, list | tuple) and any(
-        _has_task(item, task_id) for item in part
-    )
 
 
 class _OutboxProducer(Producer):  # type: ignore[misc]

@@ -37,14 +37,20 @@ if TYPE_CHECKING:
     from walferry.connections import Steps
 
 # Locks last until their transaction ends or their savepoint is rolled back, so they
-# show which tables have uncommitted writes.
+# show which tables have uncommitted writes. A cancellation that finds nothing takes
+# such a lock too, so a table of delayed events counts only if it is among the outboxes.
 _WRITTEN_TABLES: Final = """
-SELECT DISTINCT coalesce(pg_partition_root(c.oid), c.oid) IN (
-    SELECT to_regclass(name) FROM unnest(CAST($1 AS text[])) AS name
-)
-FROM pg_catalog.pg_locks AS l JOIN pg_catalog.pg_class AS c ON c.oid = l.relation
+SELECT DISTINCT is_outbox
+FROM pg_catalog.pg_locks AS l JOIN pg_catalog.pg_class AS c ON c.oid = l.relation,
+    LATERAL (SELECT coalesce(pg_partition_root(c.oid), c.oid) IN (
+        SELECT to_regclass(name) FROM unnest(CAST($1 AS text[])) AS name
+    )) AS kind (is_outbox)
 WHERE l.pid = pg_backend_pid() AND c.relkind IN ('r', 'p', 'f')
     AND l.mode NOT IN ('AccessShareLock', 'RowShareLock')
+    AND (is_outbox OR NOT EXISTS (
+        SELECT FROM pg_catalog.pg_attribute
+        WHERE attrelid = c.oid AND attname = 'due_seq'
+    ))
 """
 _REMEDY: Final = (
     "Send tasks and events before the commit, or commit again after them. To discard"

@@ -25,4 +25,11 @@ LOOP
 END LOOP;
 CREATE INDEX ON {table} (due_at, due_seq) WHERE due_error IS NULL;
 CREATE INDEX ON {table} (due_seq) WHERE due_error IS NOT NULL;
+IF EXISTS (
+    SELECT FROM pg_catalog.pg_attribute
+    WHERE attrelid = pg_catalog.to_regclass($name${table}$name$) AND attname = 'headers'
+        AND pg_catalog.format_type(atttypid, NULL) IN ('json', 'jsonb')
+) THEN
+    CREATE INDEX ON {table} {result_index};
+END IF;
 END $$;

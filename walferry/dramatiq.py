@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from datetime import timedelta
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from dramatiq import Actor
 from dramatiq.brokers.rabbitmq import RabbitmqBroker
@@ -18,9 +18,14 @@ from dramatiq.common import current_millis, dq_name
 
 from walferry.amqp import Message, message_row
 from walferry.callers import is_called_by
+from walferry.held_tasks import NAME_OPTION, checked_name, holding_connection
 from walferry.outbox import TABLE
 from walferry.schedule import schedule_of
+from walferry.task_row import TaskRow
 from walferry.tasks import task_connection, tasks_in, write_task
+
+if TYPE_CHECKING:
+    from walferry.event import OutboxRow
 
 __all__ = ["OutboxBroker", "tasks_in"]
 
@@ -55,24 +60,40 @@ class OutboxBroker(RabbitmqBroker):  # type: ignore[misc]
     def enqueue(self, message: Any, *, delay: int | None = None) -> Any:
         """Write a message to the outbox, or send it directly outside a transaction."""
         options = dict(message.options)
-        given = options.pop("outbox", None)
-        if "outbox" in message.options:
+        given, name = options.pop("outbox", None), options.pop(NAME_OPTION, None)
+        if len(options) < len(message.options):
             message = replace(message, options=options)
+        may_hold = self._holds_delayed and given is not False
+        is_scheduled = (name is not None or delay is not None) and not _is_from_worker()
+        name = checked_name(
+            message.actor_name, name if is_scheduled else None, may_hold=may_hold
+        )
         connection = task_connection(
             self._using, given, task=message.actor_name, is_required=self._is_required
         )
+        if may_hold and is_scheduled:
+            connection = holding_connection(
+                connection, self._using, message.actor_name, is_named=bool(name)
+            )
         if connection is None:
             return super().enqueue(message, delay=delay)
         schedule = None
         if delay is not None and self._holds_delayed:
             wait = timedelta(milliseconds=delay)
-            schedule = schedule_of(message.message_id, delay=wait)
+            schedule = schedule_of(message.message_id, delay=wait, name=name)
         elif delay is not None:
             message = message.copy(
                 queue_name=dq_name(message.queue_name),
                 options={"eta": current_millis() + delay},
             )
         self.emit_before("enqueue", message, delay)
+        row = self._row(message, is_named=bool(name))
+        replaces = (name or message.message_id) if may_hold else None
+        write_task(connection, TaskRow(row, self._table, schedule, replaces))
+        self.emit_after("enqueue", message, delay)
+        return message
+
+    def _row(self, message: Any, *, is_named: bool) -> OutboxRow:
         properties = {
             "delivery_mode": 2,
             "priority": message.options.get("broker_priority"),
@@ -80,15 +101,18 @@ class OutboxBroker(RabbitmqBroker):  # type: ignore[misc]
         finished = Message("", message.queue_name, message.encode(), properties)
         nodes = self.parameters
         node = nodes[0] if isinstance(nodes, list) else nodes
-        row = message_row(
-            message.message_id, message.actor_name, finished, node.virtual_host
+        return message_row(
+            message.message_id,
+            message.actor_name,
+            finished,
+            node.virtual_host,
+            result_ids=[message.message_id] if is_named else [],
         )
-        write_task(connection, row, self._table, schedule)
-        self.emit_after("enqueue", message, delay)
-        return message
 
     def _is_required(self) -> bool:
-        # A worker enqueues retries, delayed messages and pipelines by itself.
-        return self._is_strict and not is_called_by(
-            ("dramatiq.worker",), unless_inside=Actor.__call__
-        )
+        return self._is_strict and not _is_from_worker()
+
+
+def _is_from_worker() -> bool:
+    """Return whether a worker enqueues a retry, a due message or a pipeline's step."""
+    return is_called_by(("dramatiq.worker",), unless_inside=Actor.__call__)

@@ -14,7 +14,8 @@ from walferry.close_guard import run_after_pending_rows, watch_row
 from walferry.connections import Query, is_sqlite, run
 from walferry.errors import UsageError
 from walferry.event import BINARY, is_serialized, outbox_row, raw_payload
-from walferry.schedule import event_name, schedule_of
+from walferry.schedule import schedule_of
+from walferry.task_results import names_of
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine, Mapping
@@ -164,7 +165,7 @@ def emit(  # noqa: PLR0913 - one argument per part of an event
 @overload
 def cancel(
     connection: AsyncConnection,
-    name: str | UUID,
+    name: object,
     *,
     table: str = TABLE,
     autocommit: bool = False,
@@ -173,32 +174,39 @@ def cancel(
 
 @overload
 def cancel(
-    connection: Any, name: str | UUID, *, table: str = TABLE, autocommit: bool = False
+    connection: Any, name: object, *, table: str = TABLE, autocommit: bool = False
 ) -> bool: ...
 
 
 def cancel(
-    connection: Any, name: str | UUID, *, table: str = TABLE, autocommit: bool = False
+    connection: Any, name: object, *, table: str = TABLE, autocommit: bool = False
 ) -> Any:
     """Cancel a delayed event or task, in the connection's current transaction.
 
     Args:
         connection: as for :func:`emit`. Await the call if it is asynchronous.
-        name: the ``name`` that was passed to :func:`emit`. For an unnamed event or a
-            task, pass its id.
+        name: the ``name`` that was passed to :func:`emit`, or the id of an unnamed
+            event. For a task, chain, group or chord: its result, the id of that, or
+            its ``outbox_name``.
         table: the schema-qualified outbox table.
         autocommit: allow the call outside a transaction.
 
     Returns:
         True if the event was still waiting. It is then never published, provided that
         the transaction commits. False if it has left for the outbox, or is unknown.
+        For a group, True means that at least one member was still waiting.
 
     """
     table = delayed.table_of(quoted(table))
-    steps = delayed.delete(table, event_name(name))
-    result = run_after_pending_rows(connection, steps, autocommit=autocommit)
-    watch_row(connection, table)
-    return result
+    steps = _cancel(connection, table, names_of(name))
+    return run_after_pending_rows(connection, steps, autocommit=autocommit)
+
+
+def _cancel(connection: Any, table: str, names: list[str]) -> Steps[bool]:
+    was_waiting = yield from delayed.cancel(table, names)
+    if was_waiting:
+        watch_row(connection, table)
+    return was_waiting
 
 
 def checked_row(
@@ -391,6 +399,7 @@ def create_delayed_table(table: str = TABLE, *, age_column: str = "created_at") 
         table=delayed.table_of(outbox),
         outbox=outbox,
         age_column=age_column,
+        result_index=delayed.RESULT_INDEX,
     )
 
 

@@ -3,7 +3,7 @@
 ``delay()`` cannot await an INSERT. The session writes the object at its next flush
 instead, and discards it if the enclosing savepoint is rolled back.
 
-A delayed task replaces a waiting one with the same id, but a flush cannot upsert. So
+A delayed task replaces a waiting one with the same name, but a flush cannot upsert. So
 the session inserts a placeholder under a unique name, and a hook exchanges that for the
 real row during the same flush.
 """
@@ -14,6 +14,7 @@ import re
 from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any, Final
 from uuid import UUID
+from weakref import WeakValueDictionary
 
 from sqlalchemy import (
     Column,
@@ -39,37 +40,39 @@ from walferry.connections import (
     require_transaction,
     run,
 )
-from walferry.outbox import insert, quoted
 from walferry.sqlalchemy import outbox_table
 
 if TYPE_CHECKING:
-    from walferry.event import OutboxRow
-    from walferry.schedule import Schedule
+    from walferry.task_row import TaskRow
 
 _QUOTED: Final = re.compile(r'"((?:[^"]|"")+)"')
 
 
-def add_row(
-    session: Any, row: OutboxRow, table: str, schedule: Schedule | None = None
-) -> None:
+def add_row(session: Any, task: TaskRow) -> None:
     """Add a row to the session, to be inserted at its next flush."""
-    is_delayed = schedule is not None
-    mapped = _mapped(quoted(table), is_delayed=is_delayed)
+    row, is_delayed = task.row, task.schedule is not None
+    mapped = _mapped(task.table, is_delayed=is_delayed)
     dialect = session.sync_session.get_bind(inspect(mapped)).dialect.name
     require_dialect(dialect)
     if dialect == SQLITE:
-        mapped = _mapped(sqlite.without_schema(quoted(table)), is_delayed=is_delayed)
+        mapped = _mapped(sqlite.without_schema(task.table), is_delayed=is_delayed)
     added = mapped()
-    values: dict[str, Any] = row._asdict() | {"id": UUID(row.id)}
+    values: dict[str, Any] = row._asdict() | {"id": UUID(row.id), "task": task}
     # Cast in SQL, to bypass any custom JSON serializer of the engine.
     for name in ("payload", "headers"):
         text = literal(values[name], Text)
         values[name] = cast(text, JSONB) if dialect == POSTGRES else text
     if is_delayed:
-        values |= {"due_name": row.id, "due_at": func.now(), "task": (row, schedule)}
+        values |= {"due_name": row.id, "due_at": func.now()}
     for name, value in values.items():
         setattr(added, name, value)
     session.add(added)
+    if task.name is not None:
+        # A flush goes table by table, so note which task of a name was sent last.
+        latest = session.info.setdefault("walferry.tasks", WeakValueDictionary())
+        if (earlier := latest.get((task.outbox, task.name))) is not None:
+            earlier.is_replaced = True
+        latest[task.outbox, task.name] = added
 
 
 @lru_cache(maxsize=64)
@@ -79,7 +82,7 @@ def _mapped(table: str, *, is_delayed: bool) -> type:
         quoted_name(part.replace('""', '"'), quote=True)
         for part in _QUOTED.findall(table)
     )
-    mapped = type("OutboxRow", (PendingRow,), {})
+    mapped = type("OutboxRow", (PendingRow,), {"is_replaced": False})
     definition = outbox_table(MetaData(), name, *schema)
     if is_delayed:
         definition.append_column(Column("due_name", Text))
@@ -99,10 +102,12 @@ def _mapped(table: str, *, is_delayed: bool) -> type:
     return mapped
 
 
-def _before_insert(table: str, _mapper: object, connection: Any, _row: object) -> None:
+def _before_insert(table: str, _mapper: object, connection: Any, added: Any) -> None:
     require_transaction(connection)
     if connection.dialect.name == SQLITE:
         run(connection, sqlite.create(sqlite.outbox_statement(table)))
+    if not added.is_replaced:
+        run(connection, added.task.discard_replaced())
 
 
 def _before_placeholder(
@@ -114,6 +119,6 @@ def _before_placeholder(
 def _exchange_placeholder(
     table: str, _mapper: object, connection: Any, placeholder: Any
 ) -> None:
-    row, schedule = placeholder.task
-    run(connection, delayed.delete(table, row.id))
-    run(connection, insert(row, table, schedule))
+    run(connection, delayed.delete(table, placeholder.task.row.id))
+    if not placeholder.is_replaced:
+        run(connection, placeholder.task.store())

@@ -8,6 +8,7 @@ Their columns are stored as Django and SQLAlchemy expect them on SQLite.
 # ruff: noqa: S608 - table names arrive quoted
 from __future__ import annotations
 
+import json
 import re
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Final
@@ -118,10 +119,20 @@ def read_delayed(table: str) -> Steps[Rows]:
     )
 
 
-def delete_delayed(table: str, name: str) -> Steps[bool]:
-    """Delete a delayed event, and return whether there was one."""
-    statement = f"DELETE FROM {without_schema(table)} WHERE due_name = $1 RETURNING 1"
-    return bool((yield Query(statement, (name,), dialect=SQLITE)))
+def cancel_delayed(table: str, names: list[str]) -> Steps[bool]:
+    """Delete delayed events as :func:`walferry.delayed.cancel` describes."""
+    statement = (
+        f"DELETE FROM {without_schema(table)}"
+        " WHERE due_name IN (SELECT value FROM json_each($1)) OR $2 IN ("
+        """SELECT value FROM json_each(headers, '$."amqp.message".result_ids')"""
+        ") RETURNING 1"
+    )
+    return bool((yield Query(statement, (json.dumps(names), names[0]), dialect=SQLITE)))
+
+
+def delete_delayed(table: str, name: str) -> Steps[None]:
+    statement = f"DELETE FROM {without_schema(table)} WHERE due_name = $1"
+    yield Query(statement, (name,), has_rows=False, is_logged=False, dialect=SQLITE)
 
 
 def move_delayed(table: str, outbox: str, name: str) -> Steps[None]:

@@ -24,8 +24,9 @@ from walferry.connections import (
     warn_of_test_transaction,
 )
 from walferry.errors import NoTransaction, UsageError
+from walferry.held_tasks import OwnTransaction
 from walferry.no_relay import warn_without_relay
-from walferry.outbox import TABLE, insert, quoted, table_for
+from walferry.private_names import private
 from walferry.session_hooks import (
     can_commit,
     is_session,
@@ -40,8 +41,7 @@ from walferry.sync_thread import in_sync_thread
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from walferry.event import OutboxRow
-    from walferry.schedule import Schedule
+    from walferry.task_row import TaskRow
 
 # A mutable list, so that code running in a copy of the request's context can append a
 # connection that the request sees too. The last entry applies.
@@ -236,12 +236,7 @@ def _with_test_transaction(connections: list[Any]) -> Any:
     )
 
 
-def write_task(
-    connection: Any,
-    row: OutboxRow,
-    table: str = TABLE,
-    schedule: Schedule | None = None,
-) -> None:
+def write_task(connection: Any, task: TaskRow) -> None:
     """Write a task's row in the connection's transaction.
 
     Raises:
@@ -249,33 +244,35 @@ def write_task(
         UsageError: the connection is asynchronous and not an ``AsyncSession``.
 
     """
-    # Django's connection may be used only by the thread that has created it.
-    if getattr(connection, "_thread_ident", None) in {None, get_ident()}:
-        _write(connection, row, table, schedule)
+    if isinstance(connection, OwnTransaction):
+        connection.commit(lambda own: _write(own, task))
+    elif _belongs_to_another_thread(connection):
+        in_sync_thread(lambda: _write(connection, task))
     else:
-        in_sync_thread(lambda: _write(connection, row, table, schedule))
+        _write(connection, task)
 
 
-def _write(
-    connection: Any, row: OutboxRow, table: str, schedule: Schedule | None
-) -> None:
+def _belongs_to_another_thread(connection: Any) -> bool:
+    # Django's connection may be used only by the thread that has created it.
+    is_django = hasattr(connection, "in_atomic_block")
+    return is_django and private(connection, "_thread_ident", "Django") != get_ident()
+
+
+def _write(connection: Any, task: TaskRow) -> None:
     if hasattr(connection, "registry"):  # a scoped session
         connection = connection()
     # SQLAlchemy would begin a transaction implicitly, and nobody would commit it.
     if hasattr(connection, "in_transaction") and not connection.in_transaction():
         raise NoTransaction(_NOT_OPEN)
-    table = table_for(table, schedule)
     if is_session(connection):
-        _write_in_session(connection, row, table, schedule)
+        _write_in_session(connection, task)
     else:
-        _insert_now(connection, row, table, schedule)
-    watch_row(connection, quoted(table))
+        _insert_now(connection, task)
+    watch_row(connection, task.table)
     warn_without_relay(connection)
 
 
-def _write_in_session(
-    given: Any, row: OutboxRow, table: str, schedule: Schedule | None
-) -> None:
+def _write_in_session(given: Any, task: TaskRow) -> None:
     session = sync_session(given)
     if not can_commit(session):
         raise NoTransaction(_NOT_OPEN)
@@ -284,22 +281,20 @@ def _write_in_session(
         # ended cannot query through the session.
         outermost = session.get_transaction()
         usable = session if session.is_active else outermost.connection(None)
-        _insert_now(usable, row, table, schedule)
+        _insert_now(usable, task)
     elif session is given:
-        _insert_now(session, row, table, schedule)
+        _insert_now(session, task)
     else:
         from walferry.sqlalchemy_row import add_row
 
-        add_row(given, row, table, schedule)
+        add_row(given, task)
 
 
-def _insert_now(
-    connection: Any, row: OutboxRow, table: str, schedule: Schedule | None
-) -> None:
+def _insert_now(connection: Any, task: TaskRow) -> None:
     # For a TestCase, task_connection() has already decided whether to warn.
     is_test = in_test_transaction(connection)
     try:
-        pending = run(connection, insert(row, table, schedule), autocommit=is_test)
+        pending = run(connection, task.store(), autocommit=is_test)
     except NoTransaction:
         raise NoTransaction(_NOT_OPEN) from None
     if inspect.iscoroutine(pending):

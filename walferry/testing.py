@@ -15,7 +15,7 @@ from walferry.close_guard import run_after_pending_rows, unwatch
 from walferry.connections import Query, is_sqlite
 from walferry.event_ids import Moment, note_use
 from walferry.outbox import TABLE, has_bytea_payload, quoted
-from walferry.schedule import event_name
+from walferry.task_results import names_of
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -70,7 +70,7 @@ class Scheduled(Emitted):
     """A delayed event or task that has not been moved into the outbox yet.
 
     ``name`` is the name under which the event was scheduled. For a task, ``name`` is
-    the task id.
+    its ``outbox_name``, or else its id.
     """
 
     name: str
@@ -153,14 +153,14 @@ def assert_cancelled(connection: Any, event: Scheduled, *, table: str = TABLE) -
 
 def make_due(
     connection: Any,
-    name: str | UUID | None = None,
+    name: object = None,
     *,
     table: str = TABLE,
     since: Moment | None = None,
 ) -> Any:
     """Move delayed events into the outbox now, as if they were due, and return them.
 
-    To move only one event, pass the ``name`` under which it was scheduled.
+    To move only one event, pass a ``name`` as for ``cancel()``.
 
     No relay is needed. The events are moved in the connection's current transaction,
     which is not committed.
@@ -280,12 +280,16 @@ def _assert_gone(event: Scheduled, table: str) -> Steps[None]:
             raise AssertionError(f"already in the outbox: {published}")
 
 
-def _move(
-    name: str | UUID | None, outbox: str, since: Moment | None
-) -> Steps[list[Scheduled]]:
+def _move(name: object, outbox: str, since: Moment | None) -> Steps[list[Scheduled]]:
     events = waiting = yield from _read_delayed(outbox, since)
     if name is not None:
-        events = [event for event in waiting if event.name == event_name(name)]
+        wanted = names_of(name)
+        events = [
+            event
+            for event in waiting
+            if event.name in wanted
+            or wanted[0] in event.headers.get(PREBUILT_HEADER, {}).get("result_ids", ())
+        ]
         if not events:
             names = [event.name for event in waiting]
             raise AssertionError(f"nothing is scheduled as {name!r}, only {names}")

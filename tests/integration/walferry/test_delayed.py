@@ -109,6 +109,17 @@ async def test_closing_reports_an_uncommitted_cancellation(shop, caplog):
     assert [record.levelname for record in caplog.records] == ["ERROR"]
 
 
+async def test_cancelling_nothing_is_no_write(shop, caplog):
+    with Session(engine_of(shop)) as session:
+        assert not cancel(session, NAME)
+    assert caplog.records == []
+
+    with Session(engine_of(shop)) as session:
+        assert not cancel(session, NAME)
+        remind(session)
+    assert [record.levelname for record in caplog.records] == ["ERROR"]
+
+
 async def test_custom_outbox_keeps_binary_payloads(database):
     table = """public."It's $$ ""100%"" :box\""""
     await database.execute(create_table(table))
@@ -196,6 +207,66 @@ def test_django_app_creates_the_table(database, tmp_path, kind):
 
     assert code == 0, output
     assert "Ran 3 tests" in output
+
+
+@pytest.mark.parametrize("first", ["alembic", "walferry.sqlalchemy"])
+async def test_alembic_keeps_the_table_of_a_services_own_model(shop, tmp_path, first):
+    await shop.execute("CREATE TABLE flights_delayed (id int)")
+    script = f"""
+import {first}
+import sqlalchemy
+from walferry.sqlalchemy import include_name
+from alembic.autogenerate import compare_metadata
+from alembic.migration import MigrationContext
+
+with sqlalchemy.create_engine({uri(shop.dsn, "postgresql+psycopg")!r}).begin() as link:
+    own = sqlalchemy.Table("outbox", sqlalchemy.MetaData(), autoload_with=link)
+    context = MigrationContext.configure(link, opts=dict(include_name=include_name))
+    print(*(change[1].name for change in compare_metadata(context, own.metadata)))
+"""
+    assert python(tmp_path, "-c", script) == (0, "flights_delayed\n")
+
+
+async def test_django_project_with_two_databases(source_of, tmp_path):
+    main, orders = await source_of(), await source_of()
+    script = f"""
+import django, pytest, settings, unittest
+settings.INSTALLED_APPS = ["walferry.django", "walferry.django.delayed"]
+name = {await orders.value("SELECT current_database()")!r}
+settings.DATABASES["orders"] = settings.default | dict(NAME=name)
+django.setup()
+from celery import Celery
+from django.core.management import call_command
+from django.db import router
+from django.test import TestCase
+
+class Router:
+    def allow_migrate(self, alias, label, **hints):
+        return alias == "orders" if label == "walferry" else None
+
+router.routers = [Router()]
+for alias in "default", "orders":
+    call_command("migrate", database=alias)
+    call_command("dumpdata", database=alias, all=True)
+app = Celery(broker="memory://", amqp="walferry.celery:DelayedOutboxAMQP")
+app.send_task("routed", countdown=60)
+
+class Ambiguous(TestCase):
+    databases = ["orders"]
+
+    def runTest(self):
+        with pytest.warns(match="using"):
+            app.send_task("ambiguous", countdown=60)
+
+router.routers = []
+Ambiguous().runTest()
+unittest.TestSuite([Ambiguous()]).debug()
+"""
+    code, output = python(tmp_path, "-c", script, SHOP_DATABASE=main.dsn)
+
+    assert code == 0, output
+    assert await main.value("SELECT to_regclass('outbox_delayed')") is None
+    assert await orders.fetch("SELECT type FROM outbox_delayed") == [{"type": "routed"}]
 
 
 async def test_sql_in_the_manual_works(shop):

@@ -1,27 +1,34 @@
 """Tasks with a countdown wait in Postgres, if the service opts in."""
 
+import gc
 import json
-from contextlib import suppress
+import sys
+from collections import Counter
+from contextlib import nullcontext, suppress
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from importlib import import_module
 
 import dramatiq
 import pytest
-from celery import current_app
+from celery import chord, current_app, group
 from django.test import override_settings
+from sqlalchemy import create_engine
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
+from tests.integration.walferry.test_django_project import python
 from tests.relays.harness import Relay
 from tests.servers.redis import redis_server
 from tests.services.celery_worker import CeleryWorker
 from tests.services.shop import DONE, OUTBOX, make_app
-from tests.services.transactions import opened, result
+from tests.services.transactions import opened, result, uri
 from tests.waiting import eventually
-from walferry import UsageError, cancel
+from walferry import NoTransaction, UsageError, cancel
 from walferry.celery import tasks_in
 from walferry.dramatiq import OutboxBroker
+from walferry.errors import NoTransactionWarning
 from walferry.outbox import create_delayed_table
-from walferry.testing import assert_scheduled, emitted, scheduled
+from walferry.testing import assert_scheduled, emitted, make_due, scheduled
 
 pytestmark = pytest.mark.postgres
 
@@ -38,7 +45,7 @@ async def shop(database):
 @pytest.fixture
 def app():
     before = current_app._get_current_object()
-    with make_app("memory://", amqp=DELAYED) as made:
+    with make_app("memory://", amqp=DELAYED, backend="cache+memory://") as made:
         made.set_current()
         yield made
     before.set_current()
@@ -107,7 +114,12 @@ async def test_eta_is_read_as_a_worker_reads_it(shop, app, protocol, eta):
 async def test_task_is_not_held(shop, amqp, route):
     with make_app("memory://", amqp=amqp) as app:
         async with opened("Django", shop.dsn) as connection:
-            sent = app.tasks["shop.ship"].apply_async(("a", 1), countdown=60, **route)
+            with (
+                pytest.warns(UserWarning, match="RabbitMQ") if route else nullcontext()
+            ):
+                sent = app.tasks["shop.ship"].apply_async(
+                    ("a", 1), countdown=60, **route
+                )
 
             assert not cancel(connection, sent.id)
             assert [task.key for task in emitted(connection)] == [sent.id]
@@ -129,7 +141,7 @@ async def test_djangos_run_after_is_held(shop):
             sent = tasks.ship.using(run_after=NOON).enqueue(1)
 
         assert [task.due_at for task in scheduled(connection)] == [NOON]
-        assert cancel(connection, sent.id)
+        assert cancel(connection, sent)
 
 
 async def test_dramatiq_message_is_held_for_its_ordinary_queue(shop):
@@ -143,6 +155,227 @@ async def test_dramatiq_message_is_held_for_its_ordinary_queue(shop):
     assert round((task.due_at - datetime.now(UTC)) / timedelta(hours=1)) == 1
     assert task.headers["amqp.message"]["routing_key"] == "orders"
     assert "eta" not in json.loads(task.payload)["options"]
+
+
+async def test_dramatiq_message_is_replaced_by_name(shop):
+    broker = OutboxBroker(url="amqp://127.0.0.1:1", delayed=True)  # never connects
+    send = dramatiq.actor(broker=broker, actor_name="ship")(print).send_with_options
+    async with opened("Django", shop.dsn) as connection:
+        send(delay=60_000, outbox_name="a")
+        assert cancel(connection, send(delay=60_000, outbox_name="a"))
+        send(delay=60_000, outbox_name="b")
+        at_once = send(outbox_name="b")
+
+        assert scheduled(connection) == []
+        assert [task.key for task in emitted(connection)] == [at_once.message_id]
+
+
+def canvases(app, label="a", **delay):
+    """Return a canvas of each shape, whose first tasks are delayed."""
+
+    def then():
+        return app.tasks["shop.ship"].si(label, 0)
+
+    def first():
+        return then().set(**delay or {"eta": NOON})
+
+    return {
+        "chain": first() | then() | then(),
+        "chain into a group": first() | group(then(), then()),
+        "chain into a chord": first() | group(then(), then()) | then(),
+        "group": group(first(), first()),
+        "group of chains": group(first() | then(), first() | then()),
+        "chord": chord([first(), first()], then()),
+        "chord of chains": chord([first() | then(), first() | then()], then()),
+        "chord into a chain": chord([first(), first()], then() | then()),
+    }
+
+
+@pytest.mark.parametrize("table", ["indexed", "unindexed", "sqlite"])
+async def test_canvas_is_cancelled_by_its_result_or_id(shop, app, table):
+    if table == "unindexed":
+        await shop.execute("DROP INDEX outbox_delayed_expr_idx")
+    engine = create_engine(
+        "sqlite://" if table == "sqlite" else uri(shop.dsn, "postgresql+psycopg")
+    )
+    with engine.begin() as connection, tasks_in(connection):
+        other = canvases(app)["group of chains"].delay()
+        others = scheduled(connection)
+        for shape in canvases(app):
+            by_id, by_result = (canvases(app)[shape].delay() for _ in range(2))
+
+            assert cancel(connection, by_id.id), shape
+            assert cancel(connection, by_result), shape
+
+            assert scheduled(connection) == others, shape
+            assert not cancel(connection, by_id)
+        assert emitted(connection) == []
+        assert make_due(connection, other.id) == others
+    engine.dispose()
+
+
+async def test_result_cancels_a_canvas_that_an_earlier_release_has_held(shop, app):
+    async with opened("psycopg", shop.dsn) as connection:
+        with tasks_in(connection):
+            results = [canvas.delay() for canvas in canvases(app).values()]
+        connection.execute(
+            "UPDATE outbox_delayed SET headers = headers #- '{amqp.message,result_ids}'"
+        )
+
+        assert all(cancel(connection, sent) for sent in results)
+        assert scheduled(connection) == []
+
+
+async def test_cancelling_does_not_scan_the_table(shop):
+    await shop.execute(
+        "INSERT INTO outbox_delayed (aggregatetype, aggregateid, type, due_at)"
+        " SELECT 'amqp.message', n, 'a', now() FROM generate_series(1, 20000) AS n;"
+        " ANALYZE outbox_delayed"
+    )
+    async with opened("psycopg", shop.dsn) as connection:
+        assert not any(cancel(connection, name) for name in range(20))
+
+        scans = "SELECT pg_stat_get_xact_numscans('outbox_delayed'::regclass)"
+        assert connection.execute(scans).fetchone() == (0,)
+
+
+@pytest.mark.parametrize("library", ["Django", "SQLAlchemy async session"])
+@pytest.mark.parametrize("option", ["outbox_name", "task_id"])
+async def test_last_task_of_a_name_wins_whatever_its_delay(shop, app, library, option):
+    app.conf.task_send_sent_event = True
+    histories = {"zero": [0], "none": [60, None], "later": [None, 90], "past": [-5]}
+
+    def send(name, countdown):
+        options = {option: name, "countdown": countdown, "outbox": connection}
+        app.tasks["shop.ship"].apply_async((name, countdown), **options)
+
+    async with opened(library, shop.dsn) as connection:
+        for name in histories:
+            send(name, 3600)
+    async with opened(library, shop.dsn) as connection:
+        for name, countdowns in histories.items():
+            for countdown in countdowns:
+                send(name, countdown)
+
+        waiting = await result(scheduled(connection))
+        assert [task.args for task in waiting] == [["past", -5], ["later", 90]]
+        assert len(await result(emitted(connection))) == 3
+
+
+async def test_chain_can_have_a_name_but_a_group_cannot(shop, app):
+    async with opened("Django", shop.dsn) as connection:
+        canvases(app)["chain"].apply_async(task_id="a")
+        for shape, canvas in canvases(app).items():
+            if shape.startswith("chain"):
+                last = canvas.apply_async(outbox_name="a")
+            else:
+                with pytest.raises(UsageError, match="outbox_name"):
+                    canvas.apply_async(outbox_name="a")
+
+        assert [task.name for task in scheduled(connection)] == ["a"]
+        assert cancel(connection, last.id)
+
+
+async def test_task_without_a_delay_needs_no_table(database, app):
+    async with opened("Django", database.dsn) as connection:
+        app.tasks["shop.ship"].delay("a", 1)
+        assert len(emitted(connection)) == 1
+
+
+def test_task_that_cannot_be_held_says_so(app, monkeypatch):
+    monkeypatch.delitem(sys.modules, "django.conf")  # a service without Django
+    send = partial(app.tasks["shop.ship"].apply_async, ("a", 1), countdown=60)
+
+    with pytest.warns(NoTransactionWarning, match="outbox=False"):
+        send()
+    send(outbox=False)
+    with pytest.raises(NoTransaction):
+        send(outbox_name="a")
+    with pytest.raises(UsageError, match="outbox_name"):
+        send(outbox_name="a", outbox=False)
+
+
+OUTSIDE_ATOMIC = """
+import asyncio, django, os
+django.setup()
+from asgiref.sync import async_to_sync
+from celery import Celery
+from django.db import connection, transaction
+from walferry import cancel
+
+app = Celery(broker=os.environ["SHOP_BROKER"], amqp="walferry.celery:DelayedOutboxAMQP")
+sent = []
+
+def send():
+    for label in "cancelled", "autocommit":
+        sent.append(app.send_task("shop.ship", (label, 0), countdown=0.1))
+
+async def view():
+    send()
+
+send()
+asyncio.run(view())
+async_to_sync(view)()
+with transaction.atomic():
+    transaction.on_commit(send)
+transaction.set_autocommit(False)
+send()
+transaction.rollback()
+transaction.set_autocommit(True)
+assert all(cancel(connection, task, autocommit=True) for task in sent[::2])
+app.send_task("shop.ship", ("cancelled", 0), countdown=0.1, task_id="fixed")
+app.send_task("shop.ship", ("autocommit", 0), countdown=0, task_id="fixed")
+"""
+
+
+@pytest.mark.redis
+async def test_worker_runs_what_was_not_cancelled_or_replaced(shop, tmp_path):
+    await shop.execute(DONE)
+    expected = {
+        "kept": 28,
+        "autocommit": 6,
+        "task_id": 2,
+        "outbox_name": 2,
+        "falter": 1,
+    }
+
+    async def runs():
+        return Counter(row["sent_by"] for row in await shop.fetch("TABLE done"))
+
+    async def has_run_all():
+        return await runs() >= Counter(expected)
+
+    with (
+        redis_server("debian") as server,
+        make_app(server.url, amqp=DELAYED, backend=server.url) as app,
+    ):
+        environment = {"SHOP_BROKER": server.url, "SHOP_DATABASE": shop.dsn}
+        settings = {"CDC_SINK": "redis", "CDC_REDIS__URL": server.url}
+        relay = Relay(source=shop, overrides=settings | {"CDC_OUTBOX__DELAYED": "true"})
+        await relay.succeeds("init")
+        code, output = python(tmp_path, "-c", OUTSIDE_ATOMIC, **environment)
+        assert code == 0, output
+        async with opened("Django", shop.dsn) as connection:
+            for canvas in canvases(app, "cancelled", countdown=0.1).values():
+                assert cancel(connection, canvas.delay().id)
+            for canvas in canvases(app, "kept", countdown=0.1).values():
+                canvas.delay()
+            for option in ("task_id", "outbox_name"):
+                app.send_task("remind", (option, 1), countdown=0.1, **{option: option})
+            app.send_task("falter", [1])
+        gc.collect()  # results unsubscribe from Redis when they are collected
+
+        worker = CeleryWorker(
+            "tests.services.reminding_shop", tmp_path / "log", environment
+        )
+        async with relay.process(), worker:
+            await eventually(has_run_all, 90)
+
+    assert await runs() == expected
+    async with opened("psycopg", shop.dsn) as connection:
+        assert cancel(connection, "task_id")
+        assert cancel(connection, "outbox_name")
+        assert scheduled(connection) == []
 
 
 @pytest.mark.slow

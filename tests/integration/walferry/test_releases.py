@@ -14,6 +14,7 @@ ROOT = Path(__file__).parents[3]
 OLDEST = [
     "alembic==1.13.0",
     "amqp==5.1.1",
+    "asgiref==3.6.0",
     "celery==5.3.0",
     "django==4.2",
     "dramatiq==1.17.0",
@@ -31,6 +32,11 @@ TESTS = [
     "celery_workers",
     "django_tasks",
     "dramatiq",
+    "session_hooks",
+    "close_guard",
+    "delayed",
+    "delayed_tasks",
+    "private_names",
 ]
 RELEASES = {"oldest": OLDEST}
 if sys.version_info >= (3, 12):
