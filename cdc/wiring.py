@@ -16,7 +16,7 @@ from cdc.retention import Retention
 from cdc.settings import column_names
 from cdc.settings.redacted import by_name
 from cdc.sinks import BUILT_IN, custom
-from cdc.sinks.kind import Location, OutboxNaming
+from cdc.sinks.kind import Location, OutboxNaming, TaskAddress
 from cdc.sinks.registry import sink_kinds
 from cdc.table.catalog.source_config import NO_PLUGIN, SourceConfig
 from slots.errors import BadConnectionSettings
@@ -88,6 +88,8 @@ def relay_of(settings: Settings) -> RelayConfig:
             time_zone=settings.retention.time_zone,
             is_takeover=settings.slot.takeover,
             moves_delayed=settings.outbox.delayed,
+            timestamp_columns=mapping.columns.timestamp,
+            task_address=_task_address(settings),
         ),
         mapping=mapping,
         first_snapshot=settings.snapshot == "outbox",
@@ -106,6 +108,20 @@ def relay_of(settings: Settings) -> RelayConfig:
             backoff_max_s=settings.backoff.max_s,
         ),
     )
+
+
+def _task_address(settings: Settings) -> TaskAddress | None:
+    if _naming(settings).no_finished:
+        # A relay that passes over tasks may share its outbox with one that sends them.
+        stops = settings.on_refused == "stop"
+        return TaskAddress("the sink", settings.sink, "true") if stops else None
+    kind = sink_kinds().get(settings.sink)
+    if kind is None or kind.task_address is None:
+        return None
+    try:
+        return kind.task_address(getattr(settings, kind.group))
+    except ValueError:  # some commands run without a configured sink
+        return None
 
 
 def _destination(settings: Settings) -> Destination | None:

@@ -23,6 +23,7 @@ _HAPPENED: Final = {
     MismatchCause.REPLACED: "An outbox table was replaced",
     MismatchCause.UNFINISHED: "An earlier recovery was interrupted",
 }
+_COPIES: Final = (MismatchCause.CLUSTER, MismatchCause.DATABASE)
 _NOT_AS_LEFT: Final = "The database is not as the relay left it"
 
 
@@ -36,6 +37,7 @@ def plan_facts(plan: RecoveryPlan) -> dict[str, object]:
         "events": 0 if plan.skips else counts.published,
         "skipped": counts.published if plan.skips else 0,
         "present": counts.present,
+        "delayed_events": plan.delayed_events,
         "may_repeat": list(_may_repeat(plan)),
         "unknown": list(_unknown(plan)),
         "notes": list(_notes(plan)),
@@ -64,6 +66,7 @@ def plan_lines(plan: RecoveryPlan) -> list[str]:
         "Plan (running relays pause for it, and resume by themselves):",
         *(f"  {n}. {step.effect}" for n, step in enumerate(plan.steps, 1)),
         *([f"{events}."] if has_rows else []),
+        *_delayed(plan),
         *(f"May repeat: {events}." for events in _may_repeat(plan)),
         *(f"Cannot know: {question}." for question in _unknown(plan)),
         *notes,
@@ -99,6 +102,19 @@ def _happened(plan: RecoveryPlan) -> str:
     )
 
 
+def _delayed(plan: RecoveryPlan) -> Iterator[str]:
+    if (count := plan.delayed_events) == 0:
+        return
+    events = counted(count, "delayed event") if count else "any delayed events"
+    yield f"Waiting: {events}, to be published when due (cdc delayed list)."
+    found = plan.assessment
+    if found.lacks_published or found.diagnosis.cause in _COPIES:
+        yield (
+            "  The original database may have published or cancelled them since. In a"
+            " staging copy, delete them first."
+        )
+
+
 def _may_repeat(plan: RecoveryPlan) -> Iterator[str]:
     if plan.skips or not plan.counts.published:
         return
@@ -118,7 +134,7 @@ def _unknown(plan: RecoveryPlan) -> Iterator[str]:
         yield "whether consumers have seen events that this database has lost"
     if not found.diagnosis.slot_has_all:
         yield "whether unpublished rows were deleted from the outbox in the meantime"
-    if found.diagnosis.cause in (MismatchCause.CLUSTER, MismatchCause.DATABASE):
+    if found.diagnosis.cause in _COPIES:
         yield "whether this is a staging copy, which needs its own CDC_NAME and broker"
     if found.diagnosis.cause is MismatchCause.MOVED and not plan.skips:
         yield "whether another program still needs this slot"

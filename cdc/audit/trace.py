@@ -19,6 +19,8 @@ from cdc.audit.report import MEANINGS
 from cdc.audit.rows import RowReader
 from cdc.audit.search import Search, Start
 from cdc.audit.verdicts import WITHHELD, Dating, Verdict
+from cdc.delayed.events import find_events
+from cdc.delayed.requirements import ENABLE
 from cdc.errors import SettingsError
 from cdc.outbox.times import time_text
 from cdc.parking.entry import Outcome
@@ -40,6 +42,7 @@ if TYPE_CHECKING:
     from cdc.audit.inboxes import ConsumerState
     from cdc.audit.rows import TableRow
     from cdc.audit.search import Scan
+    from cdc.delayed.events import DelayedEvent
     from cdc.position import Position
     from cdc.position.record import LastStop
     from cdc.relay.config import RelayConfig
@@ -48,6 +51,7 @@ if TYPE_CHECKING:
     from cdc.table.snapshot.query import OutboxTable
     from slots.postgres import Connection, Target
 
+DELAYED: Final = "delayed"
 NOT_FOUND: Final = "not_found"
 REJECTED: Final = "rejected"
 """The state of the event at which the relay has stopped."""
@@ -118,6 +122,7 @@ class TracedEvent:
     earliest_ms: int = 0
     column_ms: int | None = None
     committed: str | None = None
+    due_at: str | None = None
     records: list[Location] = field(default_factory=list)
     consumers: list[ConsumerState] = field(default_factory=list)
 
@@ -127,6 +132,7 @@ class Trace:
 
     Attributes:
         events: the findings for each event, oldest first.
+        delayed_tables: the tables of delayed events that were searched.
         scans: the ranges of the sink that were searched; None if the sink could not be
             read.
         problems: the reasons why the findings may be incomplete, such as an unreachable
@@ -140,6 +146,7 @@ class Trace:
         self.config = config
         self.request = request
         self.events: list[TracedEvent] = []
+        self.delayed_tables: list[str] = []
         self.scans: list[Scan] | None = None
         self.records_read = 0
         self.problems: list[Problem] = []
@@ -182,8 +189,12 @@ class Trace:
         async with reporting("the sink", problems, limit_s), remedies_of(sink):
             position = await probe.position(sink.positions)
             self._outcomes = await load_outcomes(sink, self.config.name, position)
+        # In this order, an event that is being moved is found in at least one table.
+        waiting = await self._read_delayed()
         await self._read_rows()
         self._add_withheld()
+        if self.request.key is None:  # spares a search of every topic
+            self._add_delayed(waiting)
         if (reader := sink.record_reader) is not None:
             async with (
                 reporting("the sink", problems, limit_s),
@@ -195,6 +206,7 @@ class Trace:
         for target in self.request.inboxes:
             async with reporting("an inbox database", problems, limit_s):
                 await self._add_consumers(target)
+        self._add_delayed(waiting)
         self.problems = list(dict.fromkeys(problems))
 
     def explain_stop(self, stop: LastStop) -> None:
@@ -213,6 +225,25 @@ class Trace:
             if stop.is_at_row(event.table or "", event.id):
                 event.state = REJECTED
                 event.reason = f"the relay has stopped at this event: {stop.reason}"
+
+    async def _read_delayed(self) -> list[DelayedEvent]:
+        request = self.request
+        waiting: list[DelayedEvent] = []
+        async with reporting("Postgres", self.problems, request.limit_s):
+            self.delayed_tables, waiting = await find_events(
+                self.config, sorted(self._ids), request.key, request.last
+            )
+        return waiting
+
+    def _add_delayed(self, waiting: list[DelayedEvent]) -> None:
+        """Move the events of ``waiting`` to ``events``, unless they have left since."""
+        moved = {event.id for event in self.events if event.table}
+        self.events += [
+            _of_delayed(event, self.config)
+            for event in waiting
+            if event.error or event.id not in moved
+        ]
+        waiting.clear()
 
     async def _read_rows(self) -> None:
         config = self.config
@@ -454,6 +485,21 @@ class Trace:
                     event = TracedEvent(id=event_id, key=None, state=Outcome.PUBLISHED)
                     event.reason, event.consumers = "according to an inbox", states
                     self.events.append(event)
+
+
+def _of_delayed(event: DelayedEvent, config: RelayConfig) -> TracedEvent:
+    reason = f"it waits under the name {event.name}"
+    if event.error:
+        reason += f", and could not be moved: {event.error}"
+    return TracedEvent(
+        id=event.id or "",
+        key=None if event.key is None else event.key.encode(),
+        state=DELAYED,
+        reason=reason,
+        remedy="" if config.source.moves_delayed else ENABLE,
+        table=event.table,
+        due_at=event.due_at,
+    )
 
 
 def _of_row(

@@ -33,13 +33,14 @@ def trace_document(trace: Trace) -> dict[str, Any]:
                 "topic": event.topic,
                 "written_at": iso_time(event.written_ms) if event.written_ms else None,
                 "committed_at": event.committed,
+                "due_at": event.due_at,
                 "records": event.records,
                 "consumers": event.consumers,
             }
             for event in trace.events
         ],
         "searched": {
-            "tables": [str(table) for table in trace.config.source.tables],
+            "tables": _tables(trace),
             "partitions": trace.scans,
             "records_read": trace.records_read,
         },
@@ -62,7 +63,7 @@ def trace_lines(trace: Trace) -> Iterator[str]:
     elif request.key is not None and len(trace.events) >= request.last:
         yield from ("There may be older events; raise --last to see them.", "")
     yield "Searched"
-    yield field("tables", ", ".join(map(str, trace.config.source.tables)))
+    yield field("tables", ", ".join(_tables(trace)))
     if trace.has_outcomes:
         yield field("relay", "its position, and parked, skipped and discarded events")
     yield from _scans(trace)
@@ -70,6 +71,10 @@ def trace_lines(trace: Trace) -> Iterator[str]:
     if trace.relay_problems:
         yield from ("", f"Relay {trace.config.name}: NOT HEALTHY")
         yield from problem_lines(trace.relay_problems)
+
+
+def _tables(trace: Trace) -> list[str]:
+    return [*map(str, trace.config.source.tables), *trace.delayed_tables]
 
 
 def _event(event: TracedEvent) -> Iterator[str]:
@@ -82,6 +87,9 @@ def _event(event: TracedEvent) -> Iterator[str]:
         yield field("retry", retry)
     if event.key is not None:
         yield field("key", event.key.decode(errors="backslashreplace"))
+    if event.due_at:
+        yield from (field("outbox", event.table or ""), field("due", event.due_at))
+        return
     yield field("row", event.table or "no longer in the outbox")
     earliest = event.written_ms and f"at or after {iso_time(event.written_ms)}"
     yield field("committed", event.committed or earliest or "time unknown")

@@ -36,7 +36,7 @@ class Action(enum.StrEnum):
 
 @commands.command(
     epilog="Example: cdc delayed cancel overdue:42\n\n"
-    "The name of a task, or of an event that was given none, is its id."
+    "The name of an event or task that was given none is its id."
 )
 def delayed(
     action: Annotated[
@@ -94,7 +94,7 @@ def _list(
             parts = event.due_at, event.table, event.name, event.type, key
             echo("  ".join(part for part in parts if part))
             if event.error is not None:
-                echo(f"    rejected by the outbox: {event.error}")
+                echo(f"    not moved: {event.error}")
     if events[limit:]:
         print_warning("more events are waiting: raise --limit to see them")
 

@@ -13,12 +13,18 @@ if TYPE_CHECKING:
 
     from slots.postgres import Connection
 
+# pg_get_expr() would lock the table if it were given its oid.
 _COLUMNS: Final = """(
 SELECT pg_catalog.json_object_agg(attname, pg_catalog.json_build_array(
            pg_catalog.format_type(atttypid, atttypmod), attnotnull,
-           atthasdef OR attidentity <> '', attidentity = 'a' OR attgenerated <> ''
+           atthasdef OR attidentity <> '', attidentity = 'a' OR attgenerated <> '',
+           CASE WHEN atthasdef AND attgenerated = ''
+                THEN pg_catalog.pg_get_expr(adbin, 0) ELSE '' END,
+           EXISTS (SELECT FROM pg_catalog.pg_partitioned_table
+                    WHERE partrelid = attrelid AND attnum = ANY (partattrs))
        ) ORDER BY attnum)
   FROM pg_catalog.pg_attribute
+  LEFT JOIN pg_catalog.pg_attrdef ON (adrelid, adnum) = (attrelid, attnum)
  WHERE attrelid = {}.oid AND attnum > 0 AND NOT attisdropped)"""
 # An application's own table may have the same name, so look for one of our columns. The
 # second comparison of the name rules out one that the cast has truncated.
@@ -37,7 +43,8 @@ SELECT wanted.schema, wanted.outbox, {_COLUMNS.format("d")}, {_COLUMNS.format("o
                 AND uses.classid = 'pg_catalog.pg_attrdef'::regclass
                JOIN pg_catalog.pg_sequence s ON s.seqrelid = uses.refobjid
               WHERE def.adrelid = o.oid
-                AND NOT pg_catalog.has_sequence_privilege(s.seqrelid, 'USAGE, UPDATE'))
+                AND NOT pg_catalog.has_sequence_privilege(s.seqrelid, 'USAGE, UPDATE')),
+       pg_catalog.pg_is_in_recovery()
   FROM ROWS FROM (pg_catalog.unnest(%s::text[]), pg_catalog.unnest(%s::text[]))
        AS wanted(schema, outbox)
   JOIN pg_catalog.pg_namespace n ON n.nspname = wanted.schema::name
@@ -59,6 +66,14 @@ class Column(NamedTuple):
     is_not_null: bool
     has_default: bool
     is_generated: bool
+    default: str
+    is_partition_key: bool
+
+    def is_set_by_move(self, name: str, age_column: str) -> bool:
+        """Return whether this outbox column gets its value when the event is due."""
+        if self.has_default:
+            return self.is_generated or name in {"txid", "seq", age_column}
+        return name == age_column and self.type.startswith(("timestamp", "date"))
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,6 +104,11 @@ class DelayedTable:
     has_row_security: bool
     outbox_has_row_security: bool
     denied_sequences: Sequence[str]
+    is_on_standby: bool
+
+    @property
+    def may_hold_tasks(self) -> bool:
+        return {"aggregatetype", "headers"} <= self.columns.keys()
 
     @property
     def name(self) -> TableName:

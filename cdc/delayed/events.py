@@ -1,4 +1,4 @@
-"""Lists and cancels delayed events, for ``cdc delayed``."""
+"""Lists and cancels delayed events, for ``cdc delayed`` and ``cdc trace``."""
 
 from __future__ import annotations
 
@@ -12,9 +12,10 @@ from cdc.errors import RequirementMissing, SettingsError
 from cdc.table.catalog.statements import statement
 from slots.postgres import connect, statement_limit
 from slots.postgres.connection import STATEMENT_LIMIT_S
+from walferry.delayed import IS_TASK, RESULT_IDS
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
     from cdc.delayed.catalog import DelayedTable
     from cdc.relay.config import RelayConfig
@@ -32,6 +33,7 @@ SELECT date_part('epoch', due_at), due_name,
           ORDER BY due_at, due_seq LIMIT {2})) AS earliest
  ORDER BY due_at, due_seq
 """
+_TASK_IDS: Final = f"CASE WHEN {IS_TASK} THEN {RESULT_IDS} END"
 _LOCK_LIMIT_S: Final = 10.0
 """Longer than a move, for which a cancellation may have to wait."""
 
@@ -59,17 +61,55 @@ async def list_events(
 
     ``outbox`` and ``names`` filter by outbox table and event name, unless empty.
     """
-    mapped, found = config.mapping.columns, []
     async with await connect(config.target) as connection:
-        for table in await _tables(connection, config, outbox):
-            columns = [
-                _column(table, choices)
-                for choices in (mapped.id, mapped.type, mapped.key)
-            ]
-            selection = _is_named(names) if names else True
-            query = statement(_LIST, table.name, selection, limit, *columns)
-            for due_s, *fields in await connection.rows(query.encode()):
-                found.append((due_s, DelayedEvent(str(table.outbox), *fields)))
+        tables = await _tables(connection, config, outbox)
+        return await _earliest(
+            connection,
+            config,
+            tables,
+            lambda table: _is_named(table, names) if names else True,
+            limit,
+        )
+
+
+async def find_events(
+    config: RelayConfig, ids: Sequence[str], key: str | None, limit: int
+) -> tuple[list[str], list[DelayedEvent]]:
+    """Return the tables that could be searched, and their events with an id or key.
+
+    A name counts as an id.
+    """
+    mapped = config.mapping.columns
+
+    def selection(table: DelayedTable) -> sql.Composable:
+        if key is not None:
+            return sql.SQL("{}::text = {}").format(_column(table, mapped.key), key)
+        return sql.SQL("({}::text = ANY ({}::text[]) OR {})").format(
+            _column(table, mapped.id), list(ids), _is_named(table, ids)
+        )
+
+    async with await connect(config.target) as connection:
+        tables = await read_delayed_tables(connection, config.source.tables)
+        tables = [table for table in tables if table.is_readable]
+        events = await _earliest(connection, config, tables, selection, limit)
+    return [str(table.name) for table in tables], events
+
+
+async def _earliest(
+    connection: Connection,
+    config: RelayConfig,
+    tables: Sequence[DelayedTable],
+    selection: Callable[[DelayedTable], object],
+    limit: int,
+) -> list[DelayedEvent]:
+    mapped, found = config.mapping.columns, []
+    for table in tables:
+        columns = [
+            _column(table, choices) for choices in (mapped.id, mapped.type, mapped.key)
+        ]
+        query = statement(_LIST, table.name, selection(table), limit, *columns)
+        for due_s, *fields in await connection.rows(query.encode()):
+            found.append((due_s, DelayedEvent(str(table.outbox), *fields)))
     return [event for _, event in sorted(found, key=lambda pair: pair[0])[:limit]]
 
 
@@ -85,10 +125,15 @@ async def cancel_events(
                 hint="choose one with --table; `cdc delayed list` shows each event's",
             )
         query = statement(
-            "DELETE FROM {} WHERE {} RETURNING due_name", table.name, _is_named(names)
+            "DELETE FROM {} WHERE {} RETURNING due_name, {}",
+            table.name,
+            _is_named(table, names),
+            sql.SQL(_TASK_IDS) if table.may_hold_tasks else sql.NULL,
         )
         async with statement_limit(connection, STATEMENT_LIMIT_S, lock_s=_LOCK_LIMIT_S):
-            return [name for (name,) in await connection.rows(query.encode())]
+            rows = await connection.rows(query.encode())
+    found = {name for own, ids in rows for name in (own, *(ids or ()))}
+    return [name for name in names if name in found]
 
 
 async def _tables(
@@ -114,8 +159,13 @@ async def _tables(
     return chosen
 
 
-def _is_named(names: Sequence[str]) -> sql.Composable:
-    return sql.SQL("due_name = ANY ({}::text[])").format(list(names))
+def _is_named(table: DelayedTable, names: Sequence[str]) -> sql.Composable:
+    by_name = sql.SQL("due_name = ANY ({}::text[])").format(list(names))
+    if not table.may_hold_tasks:
+        return by_name
+    return sql.SQL("({} OR {} AND {} ?| {}::text[])").format(
+        by_name, sql.SQL(IS_TASK), sql.SQL(RESULT_IDS), list(names)
+    )
 
 
 def _column(table: DelayedTable, choices: Sequence[str]) -> sql.Composable:

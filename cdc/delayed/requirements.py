@@ -6,7 +6,8 @@ from typing import TYPE_CHECKING, Final
 
 from cdc.check_result import failure, warning
 from cdc.delayed.catalog import delayed_name
-from cdc.table.catalog.statements import identifier, statement
+from cdc.delayed.columns import column_problems
+from cdc.table.catalog.statements import identifier
 from cdc.table.catalog.tables import grant
 
 if TYPE_CHECKING:
@@ -31,10 +32,17 @@ def unmet_requirements(
     If ``CDC_OUTBOX__DELAYED`` is off, the relay merely counts the waiting events, so
     only read access is checked.
     """
+    if config.moves_delayed and any(table.is_on_standby for table in tables):
+        yield failure(
+            "delayed.standby",
+            "the server is a standby, so the relay cannot move delayed events",
+            "point CDC_POSTGRES__DSN at the primary, or unset CDC_OUTBOX__DELAYED and"
+            " move the events there from cron, as in docs/delayed.md",
+        )
     for table in tables:
         if config.moves_delayed:
             yield from _privileges_to_move(table)
-            yield from _columns(table, config.time_column)
+            yield from column_problems(table, config)
         elif not table.is_readable:
             yield _unreadable(table)
     existing = {table.outbox for table in tables}
@@ -97,37 +105,3 @@ def _schema_grant(table: DelayedTable) -> list[str]:
 
 def _bypass(table: DelayedTable) -> str:
     return f"ALTER ROLE {identifier(table.role)} BYPASSRLS;"
-
-
-def _columns(table: DelayedTable, age_column: str) -> Iterator[CheckResult]:
-    """Report the columns that differ between an outbox and its delayed events table.
-
-    This happens when a migration alters only one of the two.
-    """
-    check, alter = "delayed.columns", statement("ALTER TABLE {}", table.name)
-    for name in table.columns:
-        if name not in table.outbox_columns:
-            yield failure(
-                check,
-                f"{table.name} has the column {name}, which {table.outbox} lacks",
-                "if it was renamed, rename it here too; to discard its values:"
-                f" {alter} DROP {identifier(name)};",
-            )
-    for name, column in table.outbox_columns.items():
-        own, quoted = table.columns.get(name), identifier(name)
-        if own is None and not column.has_default and name != age_column:
-            yield (failure if column.is_not_null else warning)(
-                check,
-                f"{table.name} lacks the column {name} of {table.outbox}",
-                "add it, and fill it in for the events that wait:"
-                f" {alter} ADD {quoted} {column.type};",
-            )
-        elif own is not None and own.type != column.type:
-            yield warning(
-                check,
-                f"{name} is {own.type} in {table.name}, but {column.type} in"
-                f" {table.outbox}",
-                "convert it as in the outbox, for example:"
-                f" {alter} ALTER {quoted} TYPE {column.type}"
-                f" USING {quoted}::{column.type};",
-            )

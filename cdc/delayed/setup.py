@@ -1,4 +1,4 @@
-"""The part of ``cdc init``, ``cdc check`` and ``cdc destroy`` for delayed events."""
+"""Delayed events in ``cdc init``, ``check``, ``recover`` and ``destroy``."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from cdc.check_result import ok, warning
 from cdc.delayed.catalog import delayed_name, read_delayed_tables
 from cdc.delayed.requirements import ENABLE, grants, unmet_requirements
+from cdc.delayed.tasks import check_tasks
 from cdc.delayed.waiting import read_waiting
 from cdc.errors import SettingsError
 from cdc.table.catalog.statements import statement
@@ -93,12 +94,15 @@ async def check_delayed(config: RelayConfig) -> list[CheckResult]:
     The result is empty if delayed events are not in use.
     """
     source = config.source
+    results: list[CheckResult] = []
     try:
         async with await connect(config.target) as connection:
             tables = await read_delayed_tables(connection, source.tables)
+            results += unmet_requirements(tables, source)
+            for table in tables if source.moves_delayed else ():
+                results += await check_tasks(connection, table, source.task_address)
     except SlotError as exc:
-        return [warning("delayed.table", f"not checked: {exc}", "try again")]
-    results = list(unmet_requirements(tables, source))
+        return [*results, warning("delayed.table", f"not checked: {exc}", "try again")]
     if tables and not source.moves_delayed:
         detail = f"{tables[0].name} exists, but this relay leaves its events waiting"
         results.append(warning("delayed.setting", detail, ENABLE))
@@ -106,6 +110,16 @@ async def check_delayed(config: RelayConfig) -> list[CheckResult]:
         detail = f"due events can be moved from {counted(len(tables), 'table')}"
         results.append(ok("delayed.table", detail))
     return results
+
+
+async def count_waiting(config: RelayConfig) -> int | None:
+    """Return how many delayed events wait, or None if they cannot be counted."""
+    try:
+        async with await connect(config.target) as connection:
+            waiting = await read_waiting(connection, config.source)
+    except SlotError:
+        return None
+    return waiting.events if waiting else 0
 
 
 async def kept_by_destroy(connection: Connection, config: SourceConfig) -> list[str]:

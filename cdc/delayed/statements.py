@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from psycopg import sql
 
+from cdc.delayed.tasks import MISADDRESSED, is_misaddressed
 from cdc.relay.lock import key_of
 from cdc.table.catalog.statements import statement
 
@@ -26,19 +27,26 @@ if TYPE_CHECKING:
 # that is being cancelled or replaced is skipped until that transaction ends.
 _MOVE: Final = """
 SET LOCAL search_path TO DEFAULT; SET LOCAL TimeZone TO {time_zone};
-WITH due AS (
-    DELETE FROM {table} WHERE due_name = ANY (ARRAY(
-        SELECT due_name FROM {table}
-         WHERE due_at <= pg_catalog.now() AND {selection} AND (
-               SELECT relnatts = {columns_ever}
-                      AND pg_catalog.pg_try_advisory_xact_lock({lock})
-                 FROM pg_catalog.pg_class WHERE oid = {oid}::oid)
-         ORDER BY due_at, due_seq LIMIT {limit} FOR UPDATE SKIP LOCKED))
+WITH batch AS (
+    SELECT due_name, {is_misaddressed} AS stays FROM {table}
+     WHERE due_at <= pg_catalog.now() AND {selection} AND (
+           SELECT relnatts = {columns_ever}
+                  AND pg_catalog.pg_try_advisory_xact_lock({lock})
+             FROM pg_catalog.pg_class WHERE oid = {oid}::oid)
+     ORDER BY due_at, due_seq LIMIT {limit} FOR UPDATE SKIP LOCKED
+), marked AS (
+    UPDATE {table} SET due_error = {misaddressed}
+     WHERE due_name = ANY (ARRAY(SELECT due_name FROM batch WHERE stays))
+       AND due_error IS DISTINCT FROM {misaddressed}
+    RETURNING true
+), due AS (
+    DELETE FROM {table}
+     WHERE due_name = ANY (ARRAY(SELECT due_name FROM batch WHERE NOT stays))
     RETURNING *
 ), inserted AS (
     INSERT INTO {outbox} ({columns}) SELECT {values} FROM due ORDER BY due_at, due_seq
 )
-SELECT pg_catalog.count(*) FROM due
+SELECT pg_catalog.count(*), (SELECT pg_catalog.count(*) FROM marked) FROM due
 """
 
 
@@ -48,6 +56,7 @@ def move(
     """Return SQL that moves delayed events into the outbox once they are due.
 
     The SQL moves up to ``limit`` events, earliest first, and returns how many it moved.
+    It marks tasks for another broker as failed instead, and returns their number too.
 
     By default, it skips events that failed to move before. If ``names`` is given, it
     tries only the events whose ``due_name`` is listed, even if they failed before.
@@ -65,6 +74,8 @@ def move(
             oid=table.oid,
             lock=key_of(f"delayed {table.name}"),
             limit=limit,
+            is_misaddressed=is_misaddressed(table, config.task_address),
+            misaddressed=MISADDRESSED,
             columns=sql.SQL(", ").join(map(sql.Identifier, values)),
             values=sql.SQL(", ").join(values.values()),
         )
@@ -86,10 +97,11 @@ def _values(table: DelayedTable, age_column: str) -> dict[str, sql.Composable]:
         name: sql.Identifier(name) for name in table.columns
     }
     for name, column in table.outbox_columns.items():
-        is_filled = column.has_default and name in {"txid", "seq", age_column}
-        if is_filled or column.is_generated:
+        if not column.is_set_by_move(name, age_column):
+            continue
+        if column.has_default:
             values.pop(name, None)
-        elif name == age_column and column.type.startswith(("timestamp", "date")):
+        else:
             values[name] = sql.SQL("pg_catalog.now()")
     return values
 

@@ -16,6 +16,7 @@ import structlog
 
 from cdc.delayed import statements
 from cdc.delayed.catalog import read_delayed_tables
+from cdc.delayed.tasks import MISADDRESSED
 from slots.errors import ServerRefused
 from slots.postgres.short_transactions import Steps
 
@@ -127,10 +128,14 @@ class TableMover:
         is_new = await connection.script(
             statements.mark_failed(table, name, seq, reason)
         )
-        if is_new and reason != self._logged_reason:
+        if is_new:
+            self._log_failure(table, reason)
+        return 0
+
+    def _log_failure(self, table: DelayedTable, reason: str) -> None:
+        if reason != self._logged_reason:
             self._logged_reason = reason
             _log.warning("delayed_event_failed", table=str(table.name), reason=reason)
-        return 0
 
     async def _move(
         self,
@@ -140,8 +145,10 @@ class TableMover:
         names: Sequence[str] = (),
     ) -> int:
         query = statements.move(table, self._config, limit, names)
-        ((moved,),) = await connection.script(query)
-        return int(moved)
+        ((moved, marked),) = await connection.script(query)
+        if marked:
+            self._log_failure(table, MISADDRESSED)
+        return int(moved + marked)
 
 
 def _is_about_a_row(exc: ServerRefused) -> bool:

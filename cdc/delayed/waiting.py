@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from cdc.check_result import Status
 from cdc.delayed.catalog import read_delayed_tables
 from cdc.delayed.requirements import ENABLE, unmet_requirements
+from cdc.delayed.tasks import MISADDRESSED
 from cdc.table.catalog.statements import statement
 from slots.state import Finding, Kind, Level
 from slots.state.limits import show_seconds
@@ -19,17 +20,33 @@ if TYPE_CHECKING:
     from slots.postgres import Connection
 
 OVERDUE_S: Final = 60.0
+_LOCKED_S: Final = 6 * 3600.0
+"""An event that a transaction keeps overdue for this long raises a warning."""
+
 _COUNTED_ROWS: Final = 100_000
 """A larger count is taken from Postgres' statistics, so that its cost is bounded."""
 
+# A row is not overdue while an open transaction is cancelling or replacing it. Its xmax
+# tells without taking a lock, even after a savepoint. age() widens that id to 64 bits,
+# and rules out a multixact id for which pg_xact_status() would raise an error.
 _MEASURE: Final = """
 SELECT CASE WHEN counted < {2} THEN counted
             ELSE greatest(counted, pg_stat_get_live_tuples({1}::oid)) END,
        date_part('epoch', now() - greatest('epoch', least(
-           now(), failed.due_at, (SELECT min(due_at) FROM {0} WHERE due_error IS NULL)
+           now(), failed.due_at,
+           (SELECT due_at FROM {0} WHERE due_error IS NULL AND due_at <= now()
+               AND CASE WHEN xmax <> '0' AND age(xmax) BETWEEN 1 AND next_xid
+                        THEN pg_xact_status((next_xid - age(xmax))::text::xid8)
+                   END IS DISTINCT FROM 'in progress'
+             ORDER BY due_at LIMIT 1)
+       ))),
+       date_part('epoch', now() - greatest('epoch', least(
+           now(), (SELECT min(due_at) FROM {0} WHERE due_error IS NULL)
        ))),
        failed.due_error
   FROM (SELECT count(*) AS counted FROM (SELECT FROM {0} LIMIT {2}) AS up_to) AS total
+ CROSS JOIN (SELECT recent::text::int8 + age(recent::xid) AS next_xid
+               FROM pg_snapshot_xmax(pg_current_snapshot()) AS recent) AS xids
   LEFT JOIN (SELECT due_at, due_error FROM {0}
               WHERE due_error IS NOT NULL AND due_at <= now()
               ORDER BY due_at LIMIT 1) AS failed ON true
@@ -51,7 +68,8 @@ class Waiting(NamedTuple):
         events: the number of these events, whether or not they are due. It is None if
             the relay lacks permission to read one of their tables.
         overdue_s: how many seconds the most overdue event is late. Events that cannot
-            be moved to the outbox count too.
+            be moved to the outbox count too, but not those that an open transaction has
+            cancelled or replaced.
 
     """
 
@@ -64,6 +82,7 @@ class _Sample(NamedTuple):
     table: DelayedTable
     events: int
     overdue_s: float
+    overdue_or_locked_s: float
     error: str | None
 
 
@@ -98,9 +117,18 @@ def _obstacle(
         if result.status is Status.FAILURE or not config.moves_delayed:
             return result.detail, result.remedy
     for sample in samples:
+        if sample.error == MISADDRESSED:
+            text = f"{sample.table.name} holds a task for another broker"
+            return text, "`cdc check` prints the remedy"
         if sample.error is not None:
             text = f"{sample.table.outbox} rejects a delayed event: {sample.error}"
             return text, _REPAIR
+        if sample.overdue_s < _LOCKED_S <= sample.overdue_or_locked_s:
+            text = (
+                f"an open transaction has locked an event in {sample.table.name} that"
+                f" was due {show_seconds(sample.overdue_or_locked_s)} ago"
+            )
+            return text, "let it finish; pg_stat_activity lists open transactions"
     return None
 
 

@@ -12,6 +12,7 @@ from cdc.setting_types import Group
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
+    from typing import LiteralString
 
     from cdc.sinks.interface import Naming
 
@@ -42,6 +43,29 @@ class Location(NamedTuple):
     target: str = ""
 
 
+class TaskAddress(NamedTuple):
+    """Recognizes a task that was written for another broker than the sink's.
+
+    In the SQL expressions, ``{message}`` stands for the task's ``amqp.message`` header
+    as jsonb, and ``{place}`` for ``place`` as a literal.
+
+    Attributes:
+        label: what ``place`` is, such as ``Redis database``.
+        place: the part of the broker that the sink publishes to.
+        is_foreign: SQL that is true if the sink would reject the task.
+        readdressed: SQL for a header that the sink accepts; empty if there is none.
+
+    """
+
+    label: str
+    place: str | int
+    is_foreign: LiteralString
+    readdressed: LiteralString = ""
+
+    def __str__(self) -> str:
+        return f"{self.label} {self.place}".strip()
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SinkKind(Generic[GroupT]):
     """Describes one type of built-in sink, such as Kafka, and how it is configured.
@@ -66,6 +90,7 @@ class SinkKind(Generic[GroupT]):
             if the table lacks the type column that the default template uses.
         needs_unique_ids: whether receivers treat any two events with the same id as
             duplicates.
+        task_address: a function that returns where the sink delivers tasks, if it does.
         sentences: the console message template for each of the sink's log events.
 
     """
@@ -80,4 +105,5 @@ class SinkKind(Generic[GroupT]):
     table_defaults: Mapping[str, object] = field(default_factory=dict)
     topic_without_type: str = ""
     needs_unique_ids: bool = False
+    task_address: Callable[[GroupT], TaskAddress] | None = None
     sentences: Mapping[str, str] = field(default_factory=dict)

@@ -7,6 +7,7 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import TYPE_CHECKING
 
+from cdc.delayed.setup import count_waiting
 from cdc.errors import OperatorNeeded
 from cdc.position.diagnosis import MismatchCause, Step, steps_for
 from cdc.recovery.assessment import count_missing, count_unproven
@@ -68,6 +69,7 @@ class RecoveryPlan:
             rows written before ``cdc init``.
         reads_back: whether the relay can read the sink to find out which events are
             already there.
+        delayed_events: how many delayed events wait; None if that is unknown.
 
     """
 
@@ -77,6 +79,7 @@ class RecoveryPlan:
     unproven: Progress
     reads_back: bool
     skips: bool
+    delayed_events: int | None = 0
 
     @property
     def counts(self) -> Progress:
@@ -162,6 +165,7 @@ class Recover:
             unproven=unproven,
             reads_back=(sink.record_reader or sink.published_ids) is not None,
             skips=request.skips,
+            delayed_events=await count_waiting(config),
         )
 
     async def _diagnose(self, bounds: Mapping[str, str]) -> RecoveryAssessment:

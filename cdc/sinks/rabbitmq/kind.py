@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from cdc.sinks.interface import NO_TASKS, Naming
-from cdc.sinks.kind import Location, SinkKind
+from cdc.sinks.kind import Location, SinkKind, TaskAddress
 from cdc.sinks.rabbitmq.address import parse_url
 from cdc.sinks.rabbitmq.destination import check_destination
 from cdc.sinks.rabbitmq.names import check_routing_key
@@ -52,11 +52,21 @@ def _location(settings: RabbitmqSettings) -> Location:
     return Location(nodes, f"{broker.vhost}/{settings.exchange}")
 
 
+def _task_address(settings: RabbitmqSettings) -> TaskAddress:
+    return TaskAddress(
+        "RabbitMQ virtual host",
+        parse_url(settings.url.get_secret_value()).vhost,
+        "{message}->>'virtual_host' <> {place}",
+        "{message} - 'redis' - 'sqs' || jsonb_build_object('virtual_host', {place})",
+    )
+
+
 KIND: Final = SinkKind(
     group="rabbitmq",
     settings=RabbitmqSettings,
     naming=_naming,
     location=_location,
+    task_address=_task_address,
     topic_setting="CDC_RABBITMQ__ROUTING_KEY",
     topic_without_type="{aggregatetype}",
     sentences=_SENTENCES,

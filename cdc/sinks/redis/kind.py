@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 from cdc.outbox import Template
 from cdc.sinks.interface import Naming
-from cdc.sinks.kind import Location, SinkKind
+from cdc.sinks.kind import Location, SinkKind, TaskAddress
 from cdc.sinks.redis.keys import check_key
 from cdc.sinks.redis.settings import RedisSettings
 
@@ -33,11 +33,21 @@ def _location(settings: RedisSettings) -> Location:
     )
 
 
+def _task_address(settings: RedisSettings) -> TaskAddress:
+    return TaskAddress(
+        "Redis database",
+        settings.address.database,
+        "{message}->'redis'->>'database' <> {place}::text",
+        "jsonb_set({message}, ARRAY['redis', 'database'], to_jsonb({place}))",
+    )
+
+
 KIND: Final = SinkKind(
     group="redis",
     settings=RedisSettings,
     naming=_naming,
     location=_location,
+    task_address=_task_address,
     check_topic=_check_topic,
     sentences=dict.fromkeys(
         (

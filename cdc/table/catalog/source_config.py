@@ -9,6 +9,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from cdc.outbox import TableName
+    from cdc.sinks.kind import TaskAddress
     from slots.state import Slot
 
 PGOUTPUT: Final = "pgoutput"
@@ -38,6 +39,8 @@ class SourceConfig:
             consumer is assumed to have delivered every row before the slot's LSN.
         moves_delayed: whether the relay moves scheduled events into the outbox tables
             when they become due.
+        timestamp_columns: the alternative names of the column with a record's time.
+        task_address: keeps a held task that the sink would reject from being moved.
 
     """
 
@@ -51,6 +54,8 @@ class SourceConfig:
     time_zone: str = ""
     is_takeover: bool = False
     moves_delayed: bool = False
+    timestamp_columns: tuple[str, ...] = ()
+    task_address: TaskAddress | None = None
 
     @property
     def uses_publication(self) -> bool:

@@ -14,6 +14,7 @@ from psycopg import sql
 
 from cdc.table.catalog.row_transactions import COMMIT_TIME, ROW_XID, TXID
 from cdc.table.catalog.xid_sql import full_xid
+from walferry.delayed import SUFFIX
 
 if TYPE_CHECKING:
     from cdc.table.catalog.tables import Table
@@ -42,6 +43,14 @@ _LAST_INSERT: Final = sql.SQL("pg_catalog.max(seq) OVER (PARTITION BY {}), seq")
 BY_TXID: Final = sql.SQL("{} <= {}, txid, seq").format(TXID, ROW_XID)
 """The sort keys after a restart of ``seq``. Rows from another cluster come first."""
 MAY_BE_COPY: Final = sql.SQL("(xmin <> txid::xid AND seq > 0)")
+# Both as hexadecimal milliseconds. A time without a zone cannot be compared with an id.
+_LATER_TIME: Final = sql.SQL("""
+CASE WHEN pg_catalog.pg_typeof(COALESCE({time}, NULL)) = 'timestamptz'::regtype
+          AND pg_catalog.isfinite({time}) IS NOT FALSE
+     THEN GREATEST(pg_catalog.replace({in_id}, '-', ''), pg_catalog.lpad(
+         pg_catalog.to_hex(pg_catalog.floor(EXTRACT(epoch FROM {time}) * 1000)::int8),
+         12, '0'))
+END""")
 _TRAITS: Final = sql.SQL("""
 SELECT ARRAY(SELECT a.attname::text FROM pg_catalog.pg_attribute a
               WHERE a.attrelid = %(oid)s::oid AND NOT a.attisdropped
@@ -59,8 +68,13 @@ SELECT ARRAY(SELECT a.attname::text FROM pg_catalog.pg_attribute a
                 WHERE pg_catalog.pg_stat_get_tuples_updated(t.relid) > 0),
        (SELECT COALESCE(pg_catalog.min({created_by}), 0) FROM pg_catalog.pg_depend d
          WHERE d.classid = 'pg_catalog.pg_class'::regclass AND d.objid = %(oid)s::oid
-           AND d.refclassid = 'pg_catalog.pg_namespace'::regclass)
-""").format(created_by=full_xid(sql.SQL("d.xmin")))
+           AND d.refclassid = 'pg_catalog.pg_namespace'::regclass),
+       EXISTS (SELECT FROM pg_catalog.pg_class o
+                 JOIN pg_catalog.pg_class d ON d.relnamespace = o.relnamespace
+                  AND d.relname = (o.relname || {suffix})::name
+                 JOIN pg_catalog.pg_attribute ON attrelid = d.oid AND attname = 'due_at'
+                WHERE o.oid = %(oid)s::oid)
+""").format(suffix=SUFFIX, created_by=full_xid(sql.SQL("d.xmin")))
 
 
 class Traits(NamedTuple):
@@ -76,6 +90,7 @@ class Traits(NamedTuple):
         has_restarted: whether the sequence behind ``seq`` was restarted, so that
             ``seq`` no longer gives the order of the rows. The module ``restarted_seq``
             detects this.
+        has_delayed: whether it gets delayed events, whose ids predate their rows.
 
     """
 
@@ -85,6 +100,7 @@ class Traits(NamedTuple):
     was_updated: bool = False
     created_by: int = 0
     has_restarted: bool = False
+    has_delayed: bool = False
 
     @property
     def inserted_by(self) -> sql.Composable:
@@ -96,16 +112,23 @@ class Traits(NamedTuple):
 
 async def read_traits(connection: Connection, table: Table) -> Traits:
     """Read which columns and statistics can be used to order a table's rows."""
-    ((readable, serials, was_updated, created_by),) = await connection.rows(
-        _TRAITS, {"oid": table.oid}
-    )
+    (
+        (readable, serials, was_updated, created_by, has_delayed),
+    ) = await connection.rows(_TRAITS, {"oid": table.oid})
     types = {
         name: column.type for name, column in table.columns.items() if name in readable
     }
     is_sequenced = (types.get("txid"), types.get("seq")) == ("xid8", "bigint")
     others = (column for column in serials if column != "seq" or not is_sequenced)
     serial = next((column for column in others if column in readable), None)
-    return Traits(frozenset(readable), is_sequenced, serial, was_updated, created_by)
+    return Traits(
+        frozenset(readable),
+        is_sequenced,
+        serial,
+        was_updated,
+        created_by,
+        has_delayed=has_delayed,
+    )
 
 
 def publishing_order(
@@ -157,7 +180,7 @@ def publishing_order(
     if traits.serial is not None:
         keys.append(sql.Identifier(traits.serial))
     if id_column is not None:
-        keys.append(_time_in_id(id_column, is_whole=traits.was_updated))
+        keys += _id_keys(traits, id_column, time_column)
     if time_column is not None:
         # Rows with the same microsecond belong to one transaction, whose savepoints
         # have their own xids, so order them by statement. A coarser timestamp does not
@@ -192,6 +215,20 @@ def bounding_order(*, tracks_commits: bool) -> list[sql.Composable]:
     # A row whose commit time is no longer kept sorts before all the others.
     committed = sql.SQL("COALESCE({}, '-infinity')").format(COMMIT_TIME)
     return [committed, _STATEMENT, ROW_XID, *_PLACE]
+
+
+def _id_keys(
+    traits: Traits, id_column: str, time_column: str | None
+) -> list[sql.Composable]:
+    """Return the sort key that UUIDv7 ids provide, if any.
+
+    A delayed event's id dates from when it was scheduled, but its place in the order is
+    that of its move. So a later time column wins, or else a usable ``xmin``.
+    """
+    in_id = _time_in_id(id_column, is_whole=traits.was_updated)
+    if traits.has_delayed and time_column is not None:
+        return [_LATER_TIME.format(in_id=in_id, time=sql.Identifier(time_column))]
+    return [] if traits.has_delayed and not traits.was_updated else [in_id]
 
 
 def _time_in_id(column: str, *, is_whole: bool) -> sql.Composable:

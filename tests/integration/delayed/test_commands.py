@@ -15,7 +15,7 @@ OFF = {"CDC_OUTBOX__DELAYED": "false"}
 
 async def apply_remedies(shop, **changes):
     """Run the SQL that ``cdc check`` prints, which must then have no complaint."""
-    pattern = r"(?m)^(?:failure|warning) +delayed\..* -> .*?((?:GRANT|ALTER) .*)$"
+    pattern = r"(?m)^(?:failure|warning) +delayed\..* -> .*?([A-Z]{5,} .*;)$"
     remedies = re.findall(pattern, (await shop.cdc("check", **changes))[1])
     assert remedies
     for remedy in remedies:

@@ -7,8 +7,11 @@ import pytest
 
 from cdc.delayed import statements
 from cdc.delayed.catalog import read_delayed_tables
+from cdc.delayed.mover import Mover
 from cdc.delayed.table_mover import TableMover
 from cdc.embedded import EmbeddedRelay
+from cdc.relay_states import State
+from cdc.runtime_state import RuntimeState
 from cdc.settings import Settings
 from cdc.testing import MemorySink
 from cdc.wiring import relay_of
@@ -212,6 +215,31 @@ async def test_column_added_just_before_a_move_is_not_lost(shop):
         await TableMover(stale.outbox, config.source).move(connection)
 
     assert await shop.source.fetch("SELECT tenant FROM outbox") == [{"tenant": 7}]
+
+
+async def test_move_survives_a_crash_despite_asynchronous_commit(
+    private_postgres, source_of, tmp_path
+):
+    """Otherwise an event that polling has published could still be cancelled."""
+    server = private_postgres(
+        settings={"synchronous_commit": "off", "wal_writer_delay": "10s"}
+    )
+    shop = DelayedRelay(source=await source_of(server=server), path=tmp_path / "e")
+    await shop.succeeds("init")
+    await shop.schedule()
+    await shop.source.execute("CHECKPOINT")
+    runtime = RuntimeState()
+    runtime.state = State.STREAMING
+
+    moving = asyncio.create_task(Mover(config_of(shop), runtime).run())
+    await eventually(lambda: shop.source.fetch("TABLE outbox"))
+    server.kill()
+    moving.cancel()
+    await asyncio.wait([moving])
+    await shop.source.disconnect()
+    server.start()
+
+    assert await shop.source.fetch("TABLE outbox_delayed") == []
 
 
 async def test_embedded_relay_creates_the_table_after_its_first_start(shop):
