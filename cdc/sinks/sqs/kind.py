@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from cdc.sinks.interface import Naming
-from cdc.sinks.kind import SinkKind
+from cdc.sinks.kind import SinkKind, TaskAddress
 from cdc.sinks.sqs.settings import SqsSettings
 
 if TYPE_CHECKING:
@@ -19,9 +19,21 @@ def _naming(settings: SqsSettings, outbox: OutboxNaming) -> Naming:
     return Naming(outbox.topic, settings.route.check_topic, no_finished)
 
 
+def _task_address(_settings: SqsSettings) -> TaskAddress:
+    return TaskAddress(
+        "SQS",
+        "",
+        "{message}->'sqs' IS NULL",
+        "{message} - 'redis' || jsonb_build_object('virtual_host', '(SQS)', 'sqs',"
+        " jsonb_build_object('queue',"
+        " regexp_replace({message}->>'routing_key', '[.](?!fifo$)', '-', 'g')))",
+    )
+
+
 KIND: Final = SinkKind(
     group="sqs",
     settings=SqsSettings,
     naming=_naming,
     location=SqsSettings.location,
+    task_address=_task_address,
 )
