@@ -16,6 +16,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import quote
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from cdc.outbox import Event
 
 MAX_BYTES: Final = 1 << 20
@@ -24,7 +26,7 @@ DEFAULT_BYTES: Final = 256 << 10
 """The default limit of a topic, for one message and for a whole request."""
 
 _MAX_ATTRIBUTES: Final = 10
-_MAX_CUSTOM: Final = 5
+MAX_CUSTOM: Final = 5
 """A fixed number, so that an event's payload never changes what a filter can match."""
 
 _IS_NAME: Final = re.compile(
@@ -36,6 +38,13 @@ _IS_BODY: Final = re.compile(
 ).fullmatch
 _IS_GROUP: Final = re.compile(rb"[!-~]{1,128}").fullmatch
 _NEEDS_NO_ESCAPE: Final = re.compile(rb"[\w.:~-]*").fullmatch
+_IS_TRACE: Final = re.compile(
+    r"traceparent|tracestate|baggage|b3|sentry-trace|uber-trace-id|tracingspancontext"
+    r"|x-amzn-trace-id|x-cloud-trace-context"
+    r"|(x-b3|x-datadog|uberctx|ot-tracer|ot-baggage)-.*",
+    re.IGNORECASE,
+).fullmatch
+"""The headers of the common trace propagators, which vary from request to request."""
 _MAY_CHANGE_ON_RESEND: Final = frozenset({"cdc.committed", "cdc.last"})
 
 
@@ -54,10 +63,15 @@ class Message(NamedTuple):
     size_bytes: int
 
 
-def message_of(event: Event, relay: str, *, is_fifo: bool) -> Message:
-    """Encode an event. The caller checks the message's size."""
+def message_of(
+    event: Event, relay: str, *, is_fifo: bool, first: Sequence[str] = ()
+) -> Message:
+    """Encode an event. The caller checks the message's size.
+
+    The headers named in ``first`` become attributes before any others.
+    """
     body, encoding = _body(event.value)
-    texts = _attributes(event, encoding)
+    texts = _attributes(event, encoding, first)
     parameters: dict[str, Any] = {
         "MessageAttributes": {
             name: {"DataType": "String", "StringValue": text}
@@ -69,6 +83,19 @@ def message_of(event: Event, relay: str, *, is_fifo: bool) -> Message:
         parameters["MessageDeduplicationId"] = deduplication_id(event, relay)
     counted = "".join([body, *texts, *texts.values(), "String" * len(texts)])
     return Message(body, parameters, len(counted.encode()))
+
+
+def displaced_headers(event: Event, message: Message) -> list[str]:
+    """Return the application's headers that a filter cannot match in this message."""
+    attributes = message.parameters["MessageAttributes"]
+    return [
+        name
+        for name, value in event.headers
+        if name not in attributes
+        and value
+        and is_attribute_name(name)
+        and not _is_trace(name)
+    ]
 
 
 def deduplication_id(event: Event, relay: str) -> str:
@@ -104,7 +131,7 @@ def _body(payload: bytes | None) -> tuple[str, str]:
     return b64encode(payload).decode(), "base64"
 
 
-def _attributes(event: Event, encoding: str) -> dict[str, str]:
+def _attributes(event: Event, encoding: str, first: Sequence[str]) -> dict[str, str]:
     attributes = {"cdc.encoding": encoding} if encoding else {}
     packed: list[str] = []
 
@@ -118,13 +145,15 @@ def _attributes(event: Event, encoding: str) -> dict[str, str]:
 
     add("cdc.topic", event.topic.encode(), has_room=True)
     custom, seen = 0, set()
-    for name, value in event.headers:
-        if name in seen or not _is_attribute_name(name):
+    for name, value in sorted(
+        event.headers, key=lambda pair: (pair[0] not in first, _is_trace(pair[0]))
+    ):
+        if name in seen or not is_attribute_name(name):
             packed.append(_parameter(name, value))
         elif name in {"id", "type"}:
             add(name, value, has_room=True)
         else:
-            custom += add(name, value, has_room=custom < _MAX_CUSTOM)
+            custom += add(name, value, has_room=custom < MAX_CUSTOM)
         seen.add(name)
     if event.key is not None:
         add("cdc.key", event.key, has_room=len(attributes) + 1 < _MAX_ATTRIBUTES)
@@ -132,7 +161,13 @@ def _attributes(event: Event, encoding: str) -> dict[str, str]:
 
 
 @lru_cache(maxsize=256)
-def _is_attribute_name(name: str) -> bool:
+def _is_trace(name: str) -> bool:
+    return bool(_IS_TRACE(name))
+
+
+@lru_cache(maxsize=256)
+def is_attribute_name(name: str) -> bool:
+    """Return whether a header with this name may become a message attribute."""
     return bool(_IS_NAME(name))
 
 

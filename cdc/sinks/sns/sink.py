@@ -2,18 +2,26 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
+
+import structlog
 
 from cdc.errors import SettingsError
+from cdc.sinks.aws.message import MAX_CUSTOM, displaced_headers, message_of
 from cdc.sinks.aws.sender import AwsSender
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from cdc.outbox import Event
     from cdc.sinks.aws.address import Address
     from cdc.sinks.aws.client import Client
     from cdc.sinks.aws.message import Message
-    from cdc.sinks.aws.settings import AwsSettings
+    from cdc.sinks.sns.settings import SnsSettings
+
+_MAX_LOGGED_HEADERS: Final = 100
+
+_log = structlog.get_logger("cdc.sinks.aws")
 
 
 class SnsSink(AwsSender):
@@ -25,13 +33,37 @@ class SnsSink(AwsSender):
     noun = "topic"
     batch_method = "publish_batch"
 
-    def __init__(self, settings: AwsSettings, relay: str) -> None:
+    def __init__(self, settings: SnsSettings, relay: str) -> None:
         if not settings.route.template:
             raise SettingsError(
                 "CDC_SNS__TOPIC: not set",
                 hint="set it to the topic's ARN: arn:aws:sns:REGION:ACCOUNT:NAME",
             )
         super().__init__(settings, relay)
+        self._first = settings.first_attributes
+        self._displaced: set[str] = set()
+
+    def _encode(self, event: Event) -> tuple[Address, Message]:
+        address = self._route.address_of(event.topic)
+        message = message_of(
+            event, self._relay, is_fifo=address.is_fifo, first=self._first
+        )
+        for name in displaced_headers(event, message):
+            if (
+                name not in self._displaced
+                and len(self._displaced) < _MAX_LOGGED_HEADERS
+            ):
+                self._displaced.add(name)
+                _log.warning(
+                    "header_not_filterable",
+                    header=name,
+                    event_id=event.event_id,
+                    reason="it is sent inside cdc.headers, which no filter policy can"
+                    f" match: only {MAX_CUSTOM} custom headers become attributes, and"
+                    " only if they are text without quotes, backslashes or line breaks",
+                    remedy="if a filter needs it, name it in CDC_SNS__ATTRIBUTES",
+                )
+        return address, message
 
     async def _batch(self, address: Address, messages: list[Message]) -> dict[str, Any]:
         entries = [

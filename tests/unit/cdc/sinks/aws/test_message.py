@@ -8,7 +8,8 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from cdc.outbox import Event
-from cdc.sinks.aws.message import deduplication_id, message_of
+from cdc.sinks.aws.message import deduplication_id, displaced_headers, message_of
+from cdc.sinks.sns.settings import SnsSettings
 from tests.servers.aws import broken_rules, size_of
 from walferry.inbox.message import read
 
@@ -67,3 +68,31 @@ def test_only_a_resend_has_the_same_deduplication_id():
     assert len(ids) == 1 + len(others)
     assert deduplication_id(resent, "a") == deduplication_id(EVENT, "a")
     assert deduplication_id(EVENT, "b") not in ids
+
+
+@pytest.mark.parametrize("key", [b"a b", b"k" * 129, "é".encode()])
+def test_key_that_aws_does_not_allow_still_has_one_group(key):
+    def group(**changes):
+        message = message_of(EVENT._replace(**changes), "relay", is_fifo=True)
+        return message.parameters["MessageGroupId"]
+
+    assert group(key=key) == group(key=key, event_id="2") != group(key=key + b"2")
+
+
+@pytest.mark.parametrize(
+    ("count", "first", "displaced"),
+    [(5, (), []), (6, (), ["h5"]), (6, ("h5",), ["h4"])],
+)
+def test_trace_headers_displace_none_of_the_application(count, first, displaced):
+    traces = [(name, b"1") for name in ("baggage", "traceparent", "X-B3-TraceId")]
+    event = EVENT._replace(headers=[*EVENT.headers, *traces, *MANY[:count]])
+
+    message = message_of(event, "relay", is_fifo=False, first=first)
+
+    assert displaced_headers(event, message) == displaced
+
+
+@pytest.mark.parametrize("names", ["a,b,c,d,e,f", "aws.x", "cdc.xid"])
+def test_setting_refuses_headers_that_cannot_be_attributes(names):
+    with pytest.raises(ValueError, match="attributes"):
+        SnsSettings(attributes=names)
