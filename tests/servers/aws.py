@@ -15,7 +15,7 @@ from aiohttp import web
 from cdc.demo.queues import take_messages
 from walferry.inbox.message import read
 
-PARTIAL, LOST = "partial failure", "lost response"
+PARTIAL, LOST, OMITTED = "partial failure", "lost response", "omitted entry"
 _JSON = "application/x-amz-json-1.0"
 _ALPHANUMERIC = string.ascii_letters + string.digits
 _ILLEGAL = re.compile("[\0-\x08\x0b\x0c\x0e-\x1f\ud800-\udfff\ufffe\uffff]")
@@ -64,7 +64,7 @@ class SqsGateway:
     """Forwards to ElasticMQ what AWS would accept.
 
     Attributes:
-        faults: for the next batches, PARTIAL, LOST or an error code.
+        faults: for the next batches, PARTIAL, LOST, OMITTED or an error code.
         refuse: returns the error code for a request's headers and parameters, if any.
         size_limit: the ``MaximumMessageSize`` of every queue.
         batches: the number of entries in each batch that has reached the server.
@@ -95,6 +95,8 @@ class SqsGateway:
                 await runner.cleanup()
 
     async def _handle(self, request):
+        if "x-amz-target" not in request.headers:  # another service, such as STS
+            return web.Response(status=404)
         try:
             parameters = json.loads(await request.content.read())
         except ConnectionError:
@@ -113,7 +115,9 @@ class SqsGateway:
     async def _send_batch(self, request, parameters):
         fault = self.faults.popleft() if self.faults else None
         entries = parameters["Entries"]
-        if fault not in {None, PARTIAL, LOST}:
+        if fault == OMITTED:
+            entries = entries[1:]
+        elif fault not in {None, PARTIAL, LOST}:
             return refusal(fault)
         if sum(map(size_of, entries)) > 1 << 20:
             return refusal("BatchRequestTooLong")

@@ -71,6 +71,11 @@ def parse_address(service: str, text: str) -> Address:
     return address
 
 
+def is_aws(endpoint: str) -> bool:
+    """Return whether an SQS endpoint is AWS's, rather than a compatible server."""
+    return bool(_AWS_HOST.search(endpoint))
+
+
 class Route(NamedTuple):
     """Chooses the SQS queue or SNS topic to which an outbox topic's events are sent.
 
@@ -91,6 +96,12 @@ class Route(NamedTuple):
         except ValueError as exc:
             return str(exc)
         return None if topic else "it is empty"
+
+    def may_reach(self, address: Address) -> bool:
+        """Return whether the events of some topic would go to this name."""
+        name = re.split(r"[:/]", self.template)[-1]
+        pattern = ".+".join(map(re.escape, name.split(PLACEHOLDER)))
+        return bool(re.fullmatch(pattern, address.name))
 
     def example(self) -> Address:
         """Return the address for a dummy topic, to learn the region, account and so on.

@@ -11,6 +11,7 @@ import math
 import os
 import threading
 import time
+from contextlib import closing, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -21,6 +22,7 @@ from botocore.parsers import ResponseParserError
 from botocore.session import Session
 
 from cdc.errors import SettingsError
+from cdc.sinks.aws.address import is_aws
 from cdc.sinks.aws.errors import BadCredentials, Missing, Unreachable, error_of
 from cdc.sinks.aws.threads import DaemonThreads
 
@@ -80,6 +82,28 @@ class Client:
             # botocore renews a role's credentials, but never rereads a file of keys.
             self._is_stale = True
             raise
+
+    async def account(self, address: Address) -> str:
+        """Return the account of our credentials; empty if STS does not tell."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(self._settings.timeout_s):
+                return str(await self._threads.run(partial(self._account, address)))
+        return ""
+
+    def _account(self, address: Address) -> str:
+        with self._lock:
+            self._require_credentials()
+            own = self._client_in(address.region or self._region).meta
+        # The credentials of a compatible server must not be sent to AWS.
+        endpoint = None if is_aws(own.endpoint_url) else own.endpoint_url
+        try:
+            sts = self._session.create_client(
+                "sts", own.region_name, endpoint_url=endpoint, config=own.config
+            )
+            with closing(sts):
+                return str(sts.get_caller_identity()["Account"])
+        except (BotoCoreError, ClientError, ResponseParserError, LookupError, OSError):
+            return ""
 
     def error(self, method: str, address: Address, said: Mapping[str, str]) -> CdcError:
         """Return the walferry error for a failed AWS request or batch entry.

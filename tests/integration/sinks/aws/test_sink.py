@@ -2,17 +2,19 @@
 
 import json
 import uuid
+from contextlib import closing
 
 import pytest
+from structlog.testing import capture_logs
 
-from cdc.errors import RecordRefused, SinkUnavailable, StreamLost
+from cdc.errors import RecordRefused, SettingsError, SinkUnavailable, StreamLost
 from cdc.outbox.event import batch_of, with_detected_headers
 from cdc.sinks.sns.settings import SnsSettings
 from cdc.sinks.sns.sink import SnsSink
 from cdc.sinks.sqs.settings import SqsSettings
 from cdc.sinks.sqs.sink import SqsSink
 from tests.integration.sinks.aws.events import deliver, event, sqs_sink
-from tests.servers.aws import LOST, PARTIAL
+from tests.servers.aws import LOST, OMITTED, PARTIAL
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.aws
@@ -153,10 +155,10 @@ async def test_silent_endpoint_is_an_outage(gateway, proxy):
         await SqsSink(settings, "r").connect()
 
 
-def task(queue, **transport):
+def task(queue, size=0, **transport):
     header = {"exchange": "", "routing_key": "q", "sqs": {"queue": queue, **transport}}
     headers = [("amqp.message", json.dumps(header).encode())]
-    return event(uuid.uuid4().bytes, b'"[]"', headers=headers)
+    return event(uuid.uuid4().bytes, b'"[%b]"' % (b"1" * size), headers=headers)
 
 
 async def test_missing_celery_queue_holds_up_no_other(gateway, queue, topic):
@@ -177,3 +179,98 @@ async def test_tasks_of_a_message_group_stay_in_order(gateway, queue):
 
     tags = [got.json()["properties"]["delivery_tag"] for got in await queue.messages()]
     assert tags == [sent.event_id for sent in tasks]
+
+
+async def test_entry_that_the_response_omits_is_sent_again(gateway, queue):
+    events = [event(None) for _ in range(3)]
+    gateway.faults.append(OMITTED)
+
+    async with sqs_sink(gateway, queue.name) as sink:
+        await deliver(sink, *events)
+
+    assert sorted(await queue.ids()) == sorted(sent.event_id for sent in events)
+
+
+@pytest.mark.parametrize("suffix", ["", ".fifo"])
+async def test_oversized_task_waits_alone_until_the_limit_is_raised(
+    gateway, new_queue, topic, suffix
+):
+    queue, gateway.size_limit = new_queue(topic + suffix), 256 << 10
+
+    async with sqs_sink(gateway, "unused", max_attempts=1) as sink:
+        large = await sink.publish(batch_of([task(queue.name, 160_000)]))
+        await eventually(lambda: sink.troubles)
+        await deliver(sink, task(queue.name))
+        assert len(await queue.messages()) == 1
+
+        gateway.size_limit = 1 << 20
+        await large
+
+    assert len(await queue.messages()) == 2
+
+
+async def test_large_task_that_fits_keeps_its_place_in_a_fifo_queue(gateway, queue):
+    tasks = [task(queue.name, size, base64=False) for size in (300_000, 0)]
+    gateway.faults.append(PARTIAL)
+
+    async with sqs_sink(gateway, "unused", concurrency=1) as sink:
+        await deliver(sink, *tasks)
+
+    tags = [got.json()["properties"]["delivery_tag"] for got in await queue.messages()]
+    assert tags == [sent.event_id for sent in tasks]
+
+
+async def test_missing_celery_queue_is_left_to_a_worker(gateway, topic):
+    async with sqs_sink(gateway, "unused") as sink:
+        await sink.publish(batch_of([task(topic)]))
+        (trouble,) = await eventually(lambda: sink.troubles)
+
+    assert "cdc init" not in trouble.remedy
+
+
+@pytest.mark.parametrize(("setting", "seconds"), [("{topic}", 30), ("events", 1800)])
+async def test_queue_that_gets_no_events_has_celerys_visibility_timeout(
+    gateway, elasticmq, topic, setting, seconds
+):
+    await sqs_sink(gateway, setting).make_queue(topic)
+
+    with closing(elasticmq.client("sqs")) as sqs:
+        url = sqs.get_queue_url(QueueName=topic)["QueueUrl"]
+        found = sqs.get_queue_attributes(QueueUrl=url, AttributeNames=["All"])
+    assert found["Attributes"]["VisibilityTimeout"] == str(seconds)
+
+
+@pytest.mark.parametrize(
+    ("name", "own"), [("elasticmq", "000000000000"), ("moto", "123456789012")]
+)
+async def test_queue_is_created_only_in_the_account_that_it_names(
+    request, topic, name, own
+):
+    """Only moto has STS."""
+    server = request.getfixturevalue(name)
+    sink = sqs_sink(server, "unused")
+
+    with closing(server.client("sqs")) as sqs:
+        with pytest.raises(SettingsError, match=own):
+            await sink.make_queue(f"arn:aws:sqs:us-east-1:999999999999:{topic}")
+        assert not sqs.list_queues(QueueNamePrefix=topic).get("QueueUrls")
+
+        await sink.make_queue(f"arn:aws:sqs:us-east-1:{own}:{topic}")
+        assert sqs.list_queues(QueueNamePrefix=topic)["QueueUrls"]
+
+
+async def test_named_header_passes_a_filter_and_a_displaced_one_is_logged_once(
+    moto, new_subscription, topic
+):
+    policy = json.dumps({"h5": ["1"]})
+    arn, queue = new_subscription(topic, RawMessageDelivery="true", FilterPolicy=policy)
+    headers = [("baggage", b"a=b"), *((f"h{number}", b"1") for number in range(6))]
+    events = [event(headers=headers) for _ in range(2)]
+    settings = SnsSettings(topic=arn, endpoint_url=moto.url, attributes="type, h5")
+
+    with capture_logs() as logs:
+        async with SnsSink(settings, "r") as sink:
+            await deliver(sink, *events)
+
+    assert contents(await queue.messages()) == contents(events)
+    assert [line["header"] for line in logs if "header" in line] == ["h4"]

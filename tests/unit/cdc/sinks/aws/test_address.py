@@ -4,7 +4,7 @@ import pytest
 
 from cdc.errors import SettingsError
 from cdc.settings.loading import validated
-from cdc.sinks.aws.address import Route
+from cdc.sinks.aws.address import Route, is_aws, parse_address
 from cdc.sinks.sqs.settings import SqsSettings
 
 
@@ -63,3 +63,15 @@ def test_topic_must_give_a_legal_name():
 def test_invalid_setting_is_explained(name, value, cause):
     with pytest.raises(SettingsError, match=cause):
         validated({"CDC_POSTGRES__DSN": "dbname=shop", name: value})
+
+
+def test_route_reaches_only_names_that_fit_its_template():
+    route = Route("sqs", "arn:aws:sqs:eu-west-1:1:app-{topic}.fifo")
+
+    assert route.may_reach(parse_address("sqs", "app-orders.fifo"))
+    assert not route.may_reach(parse_address("sqs", "app-celery"))
+
+
+def test_compatible_server_is_not_aws():
+    assert is_aws("https://sqs.eu-west-1.amazonaws.com")
+    assert not is_aws("http://127.0.0.1:9324")
