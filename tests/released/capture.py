@@ -19,6 +19,7 @@ import psycopg
 import redis
 
 from cdc.local import LocalKafka, LocalPostgres, LocalRabbitmq, LocalRedis
+from tests.released.aws_and_delayed import SCHEDULE, local_queue
 from tests.servers.kafka import Topics
 from tests.servers.receiver import Receiver
 from tests.waiting import eventually
@@ -313,7 +314,29 @@ def polling(_checkout, env, folder, stack):
     return stored
 
 
-PARTS = {one.__name__: one for one in (brokers, polling, redis_and_http)}
+def aws_relay(sink, env):
+    """Send two messages, and return them as a consumer receives them."""
+    with local_queue(sink) as (settings, received):
+        env = named(sink, env | settings)
+        with psycopg.connect(env["CDC_POSTGRES__DSN"]) as database:
+            database.execute("DELETE FROM outbox")
+            database.execute(TWO_EVENTS)
+        run_until(env, lambda: len(received()) == 2)
+        return received()
+
+
+def aws_and_delayed(checkout, env, folder, _stack):
+    """Record two delayed events and a held task, and the messages of SQS and SNS."""
+    if not (checkout / "cdc/delayed").is_dir():
+        return {}
+    python("-c", SCHEDULE, env=named("jsonl", env | {"CDC_OUTBOX__DELAYED": "true"}))
+    (folder / "delayed.sql").write_text(dump(env["CDC_POSTGRES__DSN"]), "utf-8")
+    return {sink: aws_relay(sink, env) for sink in ("sqs", "sns")}
+
+
+PARTS = {
+    one.__name__: one for one in (brokers, polling, redis_and_http, aws_and_delayed)
+}
 
 
 def capture(checkout, folder, part):
