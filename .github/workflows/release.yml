@@ -1,4 +1,4 @@
-# A tag vX.Y.Z builds wheels with the compiled core, and publishes them.
+# A tag vX.Y.Z builds wheels with the compiled core, and publishes them if the tests pass.
 name: release
 
 on:
@@ -13,6 +13,9 @@ concurrency:
   cancel-in-progress: false
 
 jobs:
+  tests:
+    uses: ./.github/workflows/tests.yml
+
   wheels:
     name: Wheels on ${{ matrix.machine }}
     runs-on: ${{ matrix.machine }}
@@ -47,7 +50,7 @@ jobs:
 
   publish:
     name: Publish
-    needs: [wheels, source]
+    needs: [tests, wheels, source]
     runs-on: ubuntu-24.04
     timeout-minutes: 10
     environment: pypi

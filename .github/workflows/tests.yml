@@ -1,11 +1,11 @@
-# The two commands that have to pass before a change lands, on every supported Python,
-# and the long runs beside them.
+# What has to pass before a change lands or is released.
 name: tests
 
 on:
   push:
     branches: [main]
   pull_request:
+  workflow_call:
 
 permissions:
   contents: read
@@ -15,6 +15,17 @@ concurrency:
   cancel-in-progress: true
 
 jobs:
+  readme:
+    name: The README's commands, without root
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@08c6903cd8c0fde910a37f88322edcfb5dd907a8 # v5.0.0
+        with:
+          persist-credentials: false
+      - run: make demo
+      - run: make test
+
   tests:
     name: Python ${{ matrix.python }}
     runs-on: ubuntu-24.04
@@ -24,7 +35,11 @@ jobs:
       matrix:
         python: ["3.11", "3.12", "3.13", "3.14"]
     # Debian 12 has the Postgres 15 and the wal2json that the tests install for themselves.
-    container: python:${{ matrix.python }}-bookworm
+    container:
+      image: python:${{ matrix.python }}-bookworm
+      options: --init # reaps the children of killed servers
+    env:
+      WALFERRY_TEST_STRICT: "1"
     steps:
       - uses: actions/checkout@08c6903cd8c0fde910a37f88322edcfb5dd907a8 # v5.0.0
         with:
@@ -40,16 +55,17 @@ jobs:
       fail-fast: false
       matrix:
         target: [faults, test-matrix]
-    container: python:3.11-bookworm
+    container:
+      image: python:3.11-bookworm
+      options: --init
+    env:
+      WALFERRY_TEST_STRICT: "1"
     steps:
       - uses: actions/checkout@08c6903cd8c0fde910a37f88322edcfb5dd907a8 # v5.0.0
         with:
           persist-credentials: false
-      - name: Install npm and micromamba, which fetch further server versions
-        working-directory: /tmp
+      - name: Install npm and Maven, which fetch further servers
         run: |
-          apt-get update -qq && apt-get install -qq -y --no-install-recommends npm
-          curl -fsSL -o micromamba.tar.bz2 https://conda.anaconda.org/conda-forge/linux-64/micromamba-2.3.3-0.tar.bz2
-          echo "e7274528ceb9c20d048a428d6c22d7e02e268f8ffb762c4c365422347c8b8ba2  micromamba.tar.bz2" | sha256sum -c
-          tar -xjf micromamba.tar.bz2 -C /usr/local bin/micromamba
+          apt-get update -qq
+          apt-get install -qq -y --no-install-recommends npm default-jdk-headless maven
       - run: make ${{ matrix.target }}

@@ -141,7 +141,8 @@ class LocalKafka(LocalServer):
         draft = self.folder / "draft.properties"
         draft.touch(mode=0o600)  # it may hold passwords
         draft.write_text(text, encoding="ascii")
-        tool = self._jars.command(_LOGGING, "kafka.tools.StorageTool")
+        quick_start = [*_JVM, *_LOGGING, "-XX:TieredStopAtLevel=1"]
+        tool = self._jars.command(quick_start, "kafka.tools.StorageTool")
         options = [*options, *self._format_options]
         run([*tool, "format", "-c", str(draft), *options], cwd=self.folder)
         draft.rename(self._configuration)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import tomllib
 from importlib.metadata import requires
@@ -18,6 +19,9 @@ PROJECT: dict[str, Any] = tomllib.loads((ROOT / "pyproject.toml").read_text())
 RULE = re.compile(r"^([a-z-]+):[^#\n]*(?:## (.+))?\n((?:\t.*\n)*)", re.MULTILINE)
 
 EXTRAS = frozenset({"dev", "demo", "compression", "rabbitmq", "relay"})
+with_pins = pytest.mark.skipif(
+    bool(os.environ.get("WALFERRY_UNPINNED")), reason="WALFERRY_UNPINNED is set"
+)
 
 
 def makefile() -> str:
@@ -83,6 +87,7 @@ def test_pure_modules_require_full_branch_coverage() -> None:
         assert list(ROOT.glob(pattern)), f"{pattern} matches no file"
 
 
+@with_pins
 def test_all_dependencies_are_pinned_and_compatible() -> None:
     """Two installs from one commit are identical, including transitive dependencies."""
     pinned = pins()
@@ -97,6 +102,7 @@ def test_all_dependencies_are_pinned_and_compatible() -> None:
             assert one.specifier.contains(pinned[name], prereleases=True), str(one)
 
 
+@with_pins
 def test_pins_have_no_hosts_paths_or_unused_packages() -> None:
     lines = (ROOT / "constraints.txt").read_text().splitlines()
     needed = wanted("walferry", EXTRAS)

@@ -1,0 +1,79 @@
+"""`make test` sets itself up with the user's index, and CI skips nothing."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import yaml
+
+from tests.install import pip_settings, uv_environment
+from tests.optional import require
+
+ROOT = Path(__file__).parents[2]
+PIP_CONF = """
+[global]
+index-url = https://global.example/simple
+cert = /file.pem
+extra-index-url =
+    https://a.example/simple?key=1
+    https://b.example/simple
+find-links = /missing https://wheels.example
+[install]
+index-url = https://user:secret@install.example/simple
+[download]
+index-url = https://download.example/simple
+"""
+
+
+def jobs(workflow):
+    return yaml.safe_load((ROOT / ".github/workflows" / workflow).read_bytes())["jobs"]
+
+
+def test_uv_gets_the_indexes_and_certificates_that_pip_would_use(tmp_path):
+    (tmp_path / "pip.conf").write_text(PIP_CONF)
+    own = {"PIP_CONFIG_FILE": str(tmp_path / "pip.conf"), "PIP_CERT": "/variable.pem"}
+    listing = subprocess.check_output(
+        [sys.executable, "-m", "pip", "config", "list"],
+        env=own | {"PATH": os.environ["PATH"]},
+        text=True,
+        timeout=60,
+    )
+
+    found = uv_environment(pip_settings(listing))
+
+    assert found["UV_INDEX_URL"] == "https://user:secret@install.example/simple"
+    assert found["UV_EXTRA_INDEX_URL"].split() == [
+        "https://a.example/simple?key=1",
+        "https://b.example/simple",
+    ]
+    assert found["UV_FIND_LINKS"] == "https://wheels.example"
+    assert found["SSL_CERT_FILE"] == "/variable.pem"
+
+
+@pytest.mark.parametrize(
+    ("strict", "outcome"), [("", pytest.skip.Exception), ("1", pytest.fail.Exception)]
+)
+def test_missing_program_skips_a_test_except_in_ci(monkeypatch, strict, outcome):
+    monkeypatch.setenv("WALFERRY_TEST_STRICT", strict)
+
+    with pytest.raises((pytest.skip.Exception, pytest.fail.Exception)) as raised:
+        require("PgBouncer", is_present=False)
+
+    assert raised.type is outcome
+
+
+def test_ci_is_strict_wherever_it_can_install_packages():
+    every_job = [*jobs("tests.yml").values(), *jobs("newest.yml").values()]
+    as_root = [job for job in every_job if "container" in job]
+
+    assert {job["env"]["WALFERRY_TEST_STRICT"] for job in as_root} == {"1"}
+    assert "\nexport WALFERRY_TEST_STRICT=1\n" in (ROOT / ".ci/run").read_text()
+
+
+def test_release_waits_for_the_tests():
+    release = jobs("release.yml")
+    called = [release[name].get("uses") for name in release["publish"]["needs"]]
+
+    assert "./.github/workflows/tests.yml" in called
