@@ -273,8 +273,11 @@ async def _read_stored(sink: Sink, status: RelayStatus) -> None:
     async with ParkingStore(sink, status.name, detailed=1) as store:
         store.verify(status.position)
     log = store.log
-    status.parked, status.skipped = len(log.events), len(log.skipped)
-    status.parked_reason = next((entry.reason for entry in log.entries.values()), "")
+    # A leader is sending the carried-over events, and reports their delay itself.
+    parked = log.blocking if status.state in _LEADING else log.events
+    status.parked, status.skipped = len(parked), len(log.skipped)
+    reasons = (entry.reason for at, entry in log.entries.items() if at in parked)
+    status.parked_reason = next(reasons, "")
 
 
 def _process_problems(status: RelayStatus, *, can_start: bool) -> Iterator[Problem]:
