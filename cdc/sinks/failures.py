@@ -1,14 +1,13 @@
 """How a sender's request can fail; ``rejection_rules`` says which failures count."""
 
-from cdc.errors import SinkUnavailable, SinkUncertain
+from cdc.errors import RecordRefused, SinkUnavailable, SinkUncertain
 
 
 class Busy(SinkUnavailable):
     """The destination cannot take this event now, for example because of a rate limit.
 
     The relay waits at least ``seconds`` before it retries the event. Later events with
-    the same key wait too. If most events of a topic fail with this error, the relay
-    sends to that topic more slowly.
+    the same key wait too. This error never counts against the event.
     """
 
     def __init__(self, message: str, seconds: float = 0.0, *, hint: str = "") -> None:
@@ -34,6 +33,10 @@ class Throttled(SinkUnavailable):
 
 class TimedOut(SinkUncertain):
     """The destination did not respond in time, which may mean that it is overloaded."""
+
+
+class TooLarge(RecordRefused):
+    """The event exceeds a size limit. Many of these in a row are still no outage."""
 
 
 class Declined(SinkUncertain):

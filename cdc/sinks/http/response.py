@@ -1,7 +1,7 @@
 """Turns an HTTP response into the error that the sender acts on. Does no I/O.
 
 Whether a failure is the event's fault is not decided here: see
-``cdc.sinks.rejection_rules``.
+``cdc.sinks.sender.rejection_rules``.
 """
 
 from __future__ import annotations
@@ -11,8 +11,8 @@ from datetime import UTC
 from email.utils import parsedate_to_datetime
 from typing import TYPE_CHECKING, Final
 
-from cdc.errors import RecordRefused, SinkUncertain
-from cdc.sinks.failures import Busy, Declined, TimedOut
+from cdc.errors import SinkUncertain
+from cdc.sinks.failures import Busy, Declined, TimedOut, TooLarge
 
 if TYPE_CHECKING:
     from cdc.errors import CdcError
@@ -32,7 +32,7 @@ _IF_BUSY_PERSISTS: Final = (
 )
 
 
-class HeadersTooLarge(RecordRefused):
+class HeadersTooLarge(TooLarge):
     """The request's headers exceed the receiver's limit."""
 
 
@@ -49,12 +49,13 @@ def error_of(
     if status in _SUCCESS:
         return None
     message = f"{origin} responded with status {status}"
-    if retry_after or status in _BUSY:
+    # Some limiters put Retry-After on every response, as the time of their next reset.
+    if status in _BUSY:
         if seconds := _seconds(retry_after, now_s):
             message = f"{message}, and asked to wait {seconds:.0f} s"
         return Busy(message, seconds, hint=_IF_BUSY_PERSISTS)
     if status in _TOO_LARGE:
-        refusal = HeadersTooLarge if status == _HEADERS_TOO_LARGE else RecordRefused
+        refusal = HeadersTooLarge if status == _HEADERS_TOO_LARGE else TooLarge
         return refusal(message, hint="raise the receiver's size limit")
     if status in _INVALID:
         return Declined(message, hint=_SEE_LOG)

@@ -19,6 +19,11 @@ _IS_FIELD_NAME: Final = re.compile(r"[\w!#$%&'*+.^`|~-]+", re.ASCII).fullmatch
 _TRANSPORT: Final = frozenset(
     {"host", "content-length", "transfer-encoding", "connection", "expect", "upgrade"}
 )
+_RATE: Final = re.compile(
+    r"(\d{0,9}\.?\d{1,20})"
+    r"(?:r?(?:/|per)([1-9]\d{0,5})?([smhd]|(?:sec|second|min|minute|hour|day)s?))?"
+).fullmatch
+_UNIT_S: Final = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 _CLIENT_ERRORS: Final = frozenset(range(400, 500))
 _NEVER_DELIVERED: Final = frozenset({401, 403, 407, 408, 429})
 
@@ -75,6 +80,15 @@ def _status_text(value: Any) -> Any:
     return str(value).strip().strip("[]").replace("'", "").replace('"', "")
 
 
+def _per_second(value: Any) -> float:
+    """Parse a number of requests per second, or per the period that follows it."""
+    text = f"{value:.9f}" if isinstance(value, float) else str(value)
+    if found := _RATE("".join(text.lower().split()) or "0"):
+        count, periods, unit = found.groups()
+        return float(count) / int(periods or 1) / _UNIT_S[(unit or "s")[0]]
+    raise ValueError("must be requests per second, or a rate such as 100/min or 20/10s")
+
+
 def _check_url(url: SecretStr) -> None:
     if text := url.get_secret_value():
         parse_url(text)
@@ -114,6 +128,7 @@ FixedHeaders: TypeAlias = Annotated[
     ),
 ]
 Statuses: TypeAlias = Annotated[str, BeforeValidator(_status_text), checked(statuses)]
+RateLimit: TypeAlias = Annotated[float, BeforeValidator(_per_second)]
 Authorization: TypeAlias = Annotated[
     SecretStr, checked(lambda value: check_header_value(value.get_secret_value()))
 ]
@@ -179,13 +194,18 @@ class HttpSinkSettings(Group):
         ge=1,
         le=1000,
         description="the limit on requests in flight; each key has at most one."
-        " Timeouts lower the number in use",
+        " Failures lower the number in use",
+    )
+    rate_limit: RateLimit = Field(
+        0.0,
+        description="the most requests per second, across all topics and including"
+        " retries, or a rate such as `100/min` or `20/10s`; 0 for no limit",
     )
     timeout_s: PositiveSeconds = Field(30.0, description="the timeout of one attempt")
     max_attempts: int = Field(
         20,
         ge=0,
-        description="an event is rejected after this many failures between which other"
-        " events of its topic succeeded; 0 retries indefinitely. Statuses 429 and 503"
+        description="an event is rejected after this many failures while most other"
+        " events of its topic succeed; 0 retries indefinitely. Statuses 429 and 503"
         " never count",
     )

@@ -76,6 +76,7 @@ class HttpSink(Sender):
         self._content_type = settings.content_type.strip()
         self._authorization = access.Authorization(settings)
         self.concurrency = settings.concurrency
+        self.rate_limit = settings.rate_limit
         self.timeout_s = settings.timeout_s
         self.max_attempts = settings.max_attempts
 

@@ -17,8 +17,7 @@ from cdc.metrics import RelayMetrics
 from cdc.outbox import Event, batch_of
 from cdc.sinks import Busy, Sender, Throttled, Withdrawn
 from cdc.sinks.failures import Declined
-from cdc.sinks.key_queues import MAX_TOPICS
-from cdc.sinks.sender import OUTAGE_KEYS
+from cdc.sinks.sender import MAX_TOPICS, OUTAGE_KEYS
 from cdc.testing import MemoryParking
 from tests.unit.cdc.parking.shop import Shop, at
 from tests.unit.cdc.relay.parts import (
@@ -414,7 +413,7 @@ async def test_idle_topics_are_forgotten_beyond_a_limit():
     async with Gateway() as sink:
         await asyncio.gather(*[await sink.emit(str(n)) for n in range(MAX_TOPICS + 50)])
 
-        assert len(sink._session._queues._topics) == MAX_TOPICS
+        assert len(sink._session._scheduler._topics) == MAX_TOPICS
 
 
 async def test_busy_key_does_not_keep_delivered_events_in_the_window():

@@ -79,12 +79,12 @@ async def test_rate_follows_a_limiter_and_recovers_without_it(per_s, keys, work_
             await delivery
 
         assert 200 / (now() - began) > 0.7 * per_s
-        assert sink.attempts.total() < 200 * (3.5 if per_s == 10 else 5)
+        assert sink.attempts.total() < 200 * 1.6
 
         sink.routes.clear()
         began = now()
         await (await sink.emit("order", 500))
-        assert now() - began < 3
+        assert now() - began < 3 + 50 / per_s
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ from cdc.outbox import Event
 from cdc.settings import Settings
 from cdc.settings.redacted import effective, secrets_of
 from cdc.sinks import Busy
-from cdc.sinks.failures import Declined, TimedOut
+from cdc.sinks.failures import Declined, TimedOut, TooLarge
 from cdc.sinks.http.endpoint import parse_url
 from cdc.sinks.http.request import headers_of, is_oversized, signature_headers
 from cdc.sinks.http.response import HeadersTooLarge, error_of
@@ -228,7 +228,7 @@ def test_receiver_warns_once_about_a_short_secret(caplog):
     ("codes", "kind"),
     [
         ((200, 202, 204), type(None)),
-        ((413, 414), RecordRefused),
+        ((413, 414), TooLarge),
         ((431,), HeadersTooLarge),
         ((400, 422), Declined),
         ((301, 401, 403, 404, 405, 409, 410, 500, 502), SinkUncertain),
@@ -250,8 +250,11 @@ def test_each_status_maps_to_its_error(codes, kind):
         *((text, 0) for text in ("0", "-5", "nan", "Thu, 01 Jan 1970 00:00:00 GMT")),
     ],
 )
-def test_any_status_with_retry_after_means_not_now(text, seconds):
-    for status in (400, 413, 429, 500):
+def test_retry_after_counts_only_with_a_status_that_means_not_now(text, seconds):
+    for status in (400, 413, 500):
+        plain = error_of(ORIGIN, status, "", now_s=10)
+        assert type(error_of(ORIGIN, status, text, now_s=10)) is type(plain)
+    for status in (429, 503):
         error = error_of(ORIGIN, status, text, now_s=10)
         assert (type(error), error.seconds) == (Busy, seconds)
 

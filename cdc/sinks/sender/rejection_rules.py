@@ -2,8 +2,8 @@
 
 A response does not say who is at fault: a firewall answers 403 to one large body, and a
 replica that has not been updated yet answers 422 to a valid event. So a failure counts
-against an event only if a later request of its topic has succeeded meanwhile, and it
-takes many such failures to reject the event. "Not now" never counts.
+against an event only while most other events of its topic succeed, and it takes many
+such failures to reject the event. "Not now" never counts.
 """
 
 from __future__ import annotations
@@ -11,11 +11,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from cdc.errors import RecordRefused, SinkUncertain
-from cdc.sinks.failures import Busy, Declined
+from cdc.sinks.failures import Busy, Declined, TooLarge
 
 if TYPE_CHECKING:
     from cdc.errors import CdcError
-    from cdc.sinks.key_queues import KeyQueue
+    from cdc.sinks.sender.topic import Attempts
 
 PARKED_ATTEMPTS: Final = 5
 """Every start retries the parked events, and holds the position until they are done."""
@@ -30,51 +30,55 @@ _PARKED_WAIT_ATTEMPTS: Final = 3
 _PARKED_RETRY_AFTER_S: Final = 60.0
 
 
-def counts_against_event(
-    error: CdcError, queue: KeyQueue[Any], *, recovery_parks: bool
+def count_failure(
+    error: CdcError, attempts: Attempts[Any], now: float, *, recovery_parks: bool
 ) -> bool:
-    """Return whether a failed send is blamed on the event rather than on an outage.
+    """Add a failure to an event's attempts; return whether the event is to blame.
 
-    Only failures that are blamed on the event count toward rejecting it. The blame
-    normally needs evidence that the destination works, such as another request that
-    succeeded.
-
-    Args:
-        error: why the request failed.
-        queue: the pending events of one key. The first event is the one that failed,
-            and the queue's counters already include this failure.
-        recovery_parks: whether a recovery is sending the event, and would park it for a
-            later retry if it were rejected. Weaker evidence is accepted in this case,
-            because parking is easy to undo. Better evidence may never come, because
-            nothing is streamed during a recovery.
-
+    ``recovery_parks`` means that a recovery is sending the event, and would park it.
+    Weaker evidence then suffices, because parking is easy to undo. Better evidence may
+    never come, because nothing is streamed during a recovery.
     """
-    if not isinstance(error, RecordRefused | SinkUncertain):
-        return False
-    if queue.follows_success:
-        return True
-    topic = queue.topic
+    attempts.failures += 1
+    if attempts.failures == 1:
+        attempts.failed_at = now
+    if is_blamed := _is_to_blame(error, attempts, recovery_parks=recovery_parks):
+        attempts.own_failures += 1
+        attempts.since = attempts.request  # each success is evidence only once
+    return is_blamed
+
+
+def _is_to_blame(
+    error: CdcError, attempts: Attempts[Any], *, recovery_parks: bool
+) -> bool:
+    topic = attempts.topic
     # By the second failure, an outage would have shown in the other queued keys.
-    if queue.failures == 1 or topic.fresh or topic.is_down:
-        return False
+    is_alone = attempts.failures > 1 and not (topic.has_untried or topic.is_down)
     if isinstance(error, RecordRefused):
+        is_overtaken = (
+            attempts.follows_success or topic.newest_delivered > attempts.queued.number
+        )
+        return isinstance(error, TooLarge) or is_overtaken or is_alone
+    if not isinstance(error, SinkUncertain):
+        return False
+    if attempts.follows_success and topic.mostly_succeeds:
         return True
     has_worked = topic.limit.newest_success > 0
-    return recovery_parks and (has_worked or isinstance(error, Declined))
+    return recovery_parks and is_alone and (has_worked or isinstance(error, Declined))
 
 
-def is_rejected(error: CdcError, queue: KeyQueue[Any], max_attempts: int) -> bool:
+def is_rejected(error: CdcError, attempts: Attempts[Any], max_attempts: int) -> bool:
     """Return whether to stop retrying an event, after a failure that is blamed on it.
 
-    RecordRefused is final at once. Other errors are retried up to ``max_attempts``, or
+    RecordRefused is retried once. Other errors are retried up to ``max_attempts``, or
     indefinitely if that is 0.
     """
     if isinstance(error, RecordRefused):
-        return True
+        return attempts.failures > 1
     # Without a later success, such a failure counts only in a recovery that parks.
-    if isinstance(error, Declined) and not queue.follows_success:
+    if isinstance(error, Declined) and not attempts.follows_success:
         max_attempts = min(max_attempts, RECOVERY_ATTEMPTS)
-    return 0 < max_attempts <= queue.own_failures
+    return 0 < max_attempts <= attempts.own_failures
 
 
 def stays_parked(

@@ -1,0 +1,243 @@
+"""One topic's events that can be sent, and what its responses have shown. No I/O.
+
+First attempts and retries are kept apart. A few stuck events fail all their retries,
+which says nothing about the destination, and must not delay new events.
+"""
+
+from __future__ import annotations
+
+import math
+from bisect import insort
+from collections import deque
+from dataclasses import dataclass
+from heapq import heappop, heappush
+from typing import TYPE_CHECKING, Final, Generic
+
+from cdc.sinks.sender.concurrency import ConcurrencyLimit
+from cdc.sinks.sender.key_queues import BatchT
+from cdc.sinks.sender.outage import OUTAGE_KEYS, Streak
+
+if TYPE_CHECKING:
+    from collections.abc import Container
+
+    from cdc.sinks.sender.key_queues import Queued
+
+_FRESH_PER_RETRY: Final = 4
+"""After a failed retry, this many first attempts go ahead of the next retry."""
+
+_PROBE_AFTER: Final = 5
+_GOLDEN_RATIO: Final = 0.618034
+"""Its multiples are spread evenly, so they stand in for random numbers."""
+
+_PACED_STREAK: Final = 3
+_LONGEST_STREAK: Final = 200
+_LONGEST_PAUSE_S: Final = 60.0
+_HISTORY: Final = (1 << 128) - 1
+_RECENT: Final = 16
+_CREDIT_PER_RETRY: Final = 2
+_MOST_CREDIT: Final = 8
+
+
+@dataclass(slots=True, eq=False)
+class Attempts(Generic[BatchT]):
+    """The attempts to send one event.
+
+    Attributes:
+        request: the number of the latest request, in the order in which they start.
+        started_at: when that request started.
+        since: only a success after this request number is evidence against the event.
+        follows_success: whether there was such a success before the latest request.
+        failures: how many attempts have failed.
+        own_failures: how many of those are blamed on the event.
+        failed_at: when the first attempt failed.
+        retry_at: when the backoff ends.
+
+    """
+
+    queued: Queued[BatchT]
+    topic: Topic[BatchT]
+    request: int
+    since: int
+    started_at: float
+    follows_success: bool = False
+    failures: int = 0
+    own_failures: int = 0
+    failed_at: float = 0.0
+    retry_at: float = 0.0
+
+
+class Topic(Generic[BatchT]):
+    """Decides when a topic may send, and which of its events goes next.
+
+    Attributes:
+        keys: how many keys have their first event in this topic.
+        history: a bit for each recent first attempt, set if it failed; newest lowest.
+        newest_delivered: the highest number of a delivered event.
+
+    """
+
+    def __init__(self, name: str, concurrency: int, longest_pause_s: float) -> None:
+        self.name = name
+        self.limit = ConcurrencyLimit(concurrency)
+        self.keys = self.in_flight = self.history = self.newest_delivered = 0
+        self._fresh: deque[Queued[BatchT]] = deque()
+        self._retries: list[tuple[int, int, Attempts[BatchT]]] = []
+        self._fresh_streak = Streak(longest_pause_s)
+        self._retry_streak = Streak(longest_pause_s)
+        self._fresh_turns = self._load_failures = self._stuck = 0
+        self._paused_until = 0.0
+        self._has_waited = self._has_retry_failed = False
+        self._credit = 0
+        self._loaded_at = -math.inf
+
+    @property
+    def is_down(self) -> bool:
+        """Whether enough different events have failed in a row to suggest an outage."""
+        streak = self._fresh_streak
+        return streak.is_down and streak.failures >= OUTAGE_KEYS
+
+    @property
+    def mostly_succeeds(self) -> bool:
+        """Whether the latest first attempt has succeeded, and most recent ones."""
+        failed = (self.history % (1 << _RECENT)).bit_count()
+        return not self._fresh_streak.failures and 2 * failed < _RECENT
+
+    @property
+    def has_untried(self) -> bool:
+        """Whether an event is ready for its first attempt."""
+        return bool(self._fresh)
+
+    def add(self, queued: Queued[BatchT]) -> None:
+        """Make an event ready for its first attempt."""
+        self.keys += 1
+        if self._fresh and queued.number < self._fresh[-1].number:
+            insort(self._fresh, queued)
+        else:
+            self._fresh.append(queued)
+
+    def add_retry(self, attempts: Attempts[BatchT]) -> None:
+        """Make an event ready again. Those that have failed least go first."""
+        heappush(self._retries, (attempts.failures, attempts.queued.number, attempts))
+
+    def remove(self, numbers: Container[int]) -> list[Attempts[BatchT]]:
+        """Drop ready events by their numbers; return the retries among them."""
+        removed = [entry[2] for entry in self._retries if entry[1] in numbers]
+        self._retries = sorted(one for one in self._retries if one[1] not in numbers)
+        self._fresh = deque(one for one in self._fresh if one.number not in numbers)
+        return removed
+
+    def priority(self) -> int | None:
+        """Return the number of an event at the front, or None if none is ready."""
+        if self._retries:
+            return self._retries[0][1]
+        return self._fresh[0].number if self._fresh else None
+
+    def opens_at(self) -> float:
+        """Return the earliest time for the next request; infinity if there is none."""
+        when = self._fresh_streak.opens_at if self._fresh else math.inf
+        if self._retries:
+            when = min(when, self._retry_streak.opens_at)
+        return max(when, self._paused_until)
+
+    def start(self, request: int, now: float) -> Attempts[BatchT]:
+        """Return the event to send, and count it as in flight."""
+        self.in_flight += 1
+        if self._retries and self._is_turn_of_retry(now):
+            self._retry_streak.requested(now)
+            if self._has_retry_failed and self._fresh and self._fresh_turns <= 0:
+                self._fresh_turns = _FRESH_PER_RETRY
+            attempts = heappop(self._retries)[2]
+            attempts.request, attempts.started_at = request, now
+            attempts.follows_success = self.limit.newest_success > attempts.since
+            return attempts
+        self._fresh_turns -= 1
+        streak = self._fresh_streak
+        is_failing = streak.failures and (
+            streak.failures >= _PROBE_AFTER or streak.is_down
+        )
+        queued = self._probe(request, now) if is_failing else self._fresh.popleft()
+        return Attempts(queued, self, request, request, now)
+
+    def _is_turn_of_retry(self, now: float) -> bool:
+        if not self._fresh or now < self._fresh_streak.opens_at:
+            return True
+        return self._fresh_turns <= 0 and now >= self._retry_streak.opens_at
+
+    def _probe(self, request: int, now: float) -> Queued[BatchT]:
+        """Take the newest event or any other: the oldest may all be one tenant's."""
+        self._fresh_streak.requested(now)
+        index = int(request * _GOLDEN_RATIO % 1 * len(self._fresh))
+        index = index if self._fresh_turns % 2 else -1
+        queued = self._fresh[index]
+        del self._fresh[index]
+        return queued
+
+    def succeeded(self, attempts: Attempts[BatchT], cut_at: float) -> int:
+        """Record a success; return how many failures before it were a sign of load.
+
+        None were, unless retries succeed: slowing down does not help a failing tenant.
+        """
+        if attempts.queued.number > self.newest_delivered:  # noqa: PLR1730 - faster
+            self.newest_delivered = attempts.queued.number
+        if attempts.failures:
+            self._credit = min(self._credit + _CREDIT_PER_RETRY, _MOST_CREDIT)
+            self._stuck = self._fresh_turns = 0
+            self._has_waited = self._has_retry_failed = False
+        else:
+            self.history = self.history << 1 & _HISTORY
+        if self._fresh_streak.failures or self._retry_streak.failures:
+            self._fresh_streak.end()
+            self._retry_streak.end()
+        failures, self._load_failures = self._load_failures, 0
+        if not (failures and self._credit and self._loaded_at >= cut_at):
+            return 0
+        self._credit -= 1
+        return failures
+
+    def failed(
+        self,
+        attempts: Attempts[BatchT],
+        now: float,
+        *,
+        is_load: bool,
+        is_outage: bool,
+        is_paced: bool,
+    ) -> None:
+        """Record a failure, and whether it may be a sign of load or of an outage."""
+        if attempts.failures == 1:
+            streak = self._fresh_streak
+            self.history = self.history << 1 & _HISTORY | 1
+        else:
+            streak, is_load = self._retry_streak, is_load and not self._has_retry_failed
+            self._has_retry_failed = True
+            self._stuck += attempts.follows_success and not streak.failures
+        if is_load:
+            self._loaded_at = self._loaded_at if self._load_failures else now
+            self._load_failures += 1
+        limit = _PACED_STREAK if is_paced else OUTAGE_KEYS
+        if not is_outage:
+            streak.opens_at = 0.0
+        elif streak is self._retry_streak:
+            streak.failed(now, limit)
+        else:
+            # While some events are known to be stuck, a streak is likely more of them.
+            streak.failed(now, min(limit + self._stuck, _LONGEST_STREAK))
+
+    def discount(self) -> None:
+        """Take back the failed first attempt of an event that has been rejected."""
+        self._fresh_streak.failures -= self._fresh_streak.failures > 1
+
+    def asked_to_wait(self, now: float, seconds: float) -> None:
+        """Pause if the topic is down; but only once, since one tenant may be meant."""
+        if self._fresh_streak.is_down and not self._has_waited:
+            self._has_waited = True
+            self.pause(now + min(seconds, _LONGEST_PAUSE_S))
+
+    def pause(self, until: float) -> None:
+        """Start no request before the given time."""
+        self._paused_until = max(self._paused_until, until)
+
+    def resume(self) -> None:
+        """End any pause and backoff."""
+        self._paused_until = 0.0
+        self._fresh_streak.end()
