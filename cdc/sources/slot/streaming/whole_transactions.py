@@ -23,7 +23,6 @@ from cdc.errors import (
     StreamingAbandoned,
     StreamLost,
 )
-from cdc.runtime_state import RuntimeState
 from cdc.sources.slot.queries.rolled_back import rolled_back
 from cdc.sources.slot.streaming.spool import Spool
 from cdc.wal.in_progress import (
@@ -40,6 +39,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator
 
     from cdc.relay.source import FrameStream
+    from cdc.runtime_state import RuntimeState
     from cdc.wal.changes import Relation
     from cdc.wal.frames import Frame
     from cdc.wal.in_progress import Part
@@ -91,17 +91,15 @@ class WholeTransactions:
         stream: FrameStream,
         connection: Connection,
         streaming: Streaming,
-        runtime: RuntimeState | None = None,
+        runtime: RuntimeState,
         *,
-        is_needed: Callable[[Relation], bool] = lambda _: True,
-        recently_altered: Callable[[], Awaitable[str | None]] = lambda: asyncio.sleep(
-            0
-        ),
+        is_needed: Callable[[Relation], bool],
+        recently_altered: Callable[[], Awaitable[str | None]],
     ) -> None:
         self._stream = stream
         self._connection = connection
         self._streaming = streaming
-        self._runtime = runtime or RuntimeState()
+        self._runtime = runtime
         self._recently_altered = recently_altered
         self._is_catalog_checked = False  # since the last frames arrived
         self._demultiplexer = Demultiplexer(is_needed)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import json
 import resource
 from contextlib import suppress
 from pathlib import Path
@@ -9,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from slots.lsn import Lsn
+from tests.integration.table.snapshot.test_epoch_wrap import set_next_transaction
 from tests.relays.harness import OPERATOR
 from tests.relays.to_file import FileRelay
 from tests.servers.postgres import connect
@@ -22,7 +25,10 @@ BEYOND_BUFFER = 3000
 
 @pytest.fixture(params=[pytest.param("14", marks=pytest.mark.slow), "18"])
 async def shop(request, source_of, tmp_path):
-    source = await source_of(request.param)
+    return await shop_on(await source_of(request.param), tmp_path)
+
+
+async def shop_on(source, tmp_path):
     await source.execute("CREATE TABLE facts (body text)")
     await decoding_memory(source, "64kB")
     await source.create_outbox()
@@ -149,6 +155,166 @@ async def test_savepoint_is_dropped_although_postgres_sends_no_abort(shop, job):
 
     assert shop.ids() == [first, second, *kept, third]
     assert not fallbacks(relay)
+
+
+async def import_rows(job, count):
+    """Emit events in savepoints, and roll back every tenth without releasing it."""
+    kept = []
+    for number in range(count):
+        await job.execute("SAVEPOINT row")
+        ids = await emit(job)
+        await job.execute("RELEASE row" if number % 10 else "ROLLBACK TO row")
+        kept += ids if number % 10 else []
+    return kept
+
+
+async def import_and_undo_half(job, count=150):
+    kept = await import_rows(job, count)
+    await job.execute("SAVEPOINT half")
+    await import_rows(job, count)
+    return kept
+
+
+async def wrap_status_function(source, statement):
+    """Run a statement for each savepoint that the relay checks for a rollback."""
+    await source.execute(
+        "ALTER FUNCTION pg_xact_status RENAME TO real_status;"
+        " CREATE FUNCTION pg_catalog.pg_xact_status(xid8) RETURNS text LANGUAGE sql"
+        f" AS $$ {statement} WHERE current_query() ~ 'aborted';"
+        " SELECT real_status($1) $$"
+    )
+
+
+@pytest.fixture
+async def private_shop(private_postgres, source_of, tmp_path):
+    return await shop_on(await source_of(server=private_postgres("18")), tmp_path)
+
+
+async def test_server_is_asked_about_few_of_an_imports_savepoints(private_shop):
+    shop, source = private_shop, private_shop.source
+    await decoding_memory(source, "256kB")
+    await source.execute("CREATE UNLOGGED SEQUENCE calls")
+    await wrap_status_function(source, "SELECT nextval('public.calls')")
+    async with shop.process() as relay, await connect(source.dsn) as job:
+        await job.execute("BEGIN")
+        kept = await import_and_undo_half(job, 500)
+        during = await delivered(shop)
+        await job.execute("ROLLBACK TO half; COMMIT")
+        after = await delivered(shop)
+
+    assert shop.ids() == [during, *kept, after]
+    assert not fallbacks(relay)
+    assert 1 < await source.value("SELECT last_value FROM calls") < 50
+
+
+@pytest.mark.parametrize(
+    "trouble",
+    [
+        "SELECT current_setting('missing')",
+        pytest.param("SELECT pg_sleep(100)", marks=pytest.mark.slow),
+    ],
+)
+async def test_unanswered_status_query_ends_in_the_fallback(private_shop, trouble):
+    shop = private_shop
+    async with shop.process() as relay, await connect(shop.source.dsn) as job:
+        await relay.streaming()
+        await job.execute("BEGIN")
+        kept = await emit(job, BEYOND_BUFFER) + await import_rows(job, 5)
+        await wrap_status_function(shop.source, trouble)
+        await job.execute("COMMIT")
+        await shop.has(kept[-1], deadline_s=60)
+
+    assert shop.ids() == kept
+    assert len(fallbacks(relay)) == 1
+
+
+async def test_savepoints_are_kept_while_the_commit_awaits_a_standby(
+    private_postgres, source_of, tmp_path
+):
+    """Their status is then 'in progress', although the commit is in the stream."""
+    settings = {"synchronous_standby_names": "absent", "synchronous_commit": "local"}
+    source = await source_of(server=private_postgres("18", settings=settings))
+    shop = await shop_on(source, tmp_path)
+    async with shop.process() as relay, await connect(source.dsn) as job:
+        await job.execute("BEGIN; SET LOCAL synchronous_commit = on")
+        kept = await import_and_undo_half(job)
+        during = await delivered(shop)
+        await job.execute("ROLLBACK TO half")
+        kept += await emit(job)
+        committing = asyncio.create_task(job.execute("COMMIT"))
+        try:
+            await shop.has(kept[-1])
+            assert not committing.done()
+        finally:
+            await job.cancel_safe()
+            await committing
+
+    assert shop.ids() == [during, *kept]
+    assert not fallbacks(relay)
+
+
+async def test_savepoints_are_told_apart_across_a_wraparound(
+    private_postgres, source_of, tmp_path
+):
+    server = private_postgres("18")
+    await asyncio.to_thread(set_next_transaction, server)
+    shop = await shop_on(await source_of(server=server), tmp_path)
+    async with shop.process() as relay, await connect(shop.source.dsn) as job:
+        await job.execute("BEGIN")
+        kept = await import_and_undo_half(job)
+        during = await delivered(shop)
+        await job.execute("ROLLBACK TO half; COMMIT")
+        after = await delivered(shop)
+
+    assert shop.ids() == [during, *kept, after]
+    assert not fallbacks(relay)
+
+
+async def publish_all_tables(source):
+    await source.drop_slot()
+    await source.execute(
+        "DROP PUBLICATION walferry; CREATE PUBLICATION walferry FOR ALL TABLES"
+    )
+    await source.create_slot()
+
+
+async def test_rows_of_other_tables_are_not_kept(shop, job):
+    await shop.source.execute("ALTER TABLE facts REPLICA IDENTITY FULL")
+    await publish_all_tables(shop.source)
+    async with shop.process() as relay:
+        own = await emit(job)
+        await job.execute(f"{LOAD};" * 6)
+        await job.execute("UPDATE facts SET body = body; DELETE FROM facts")
+        during = await delivered(shop)
+        assert temporary_files(shop, relay) == 0
+        await job.execute("COMMIT")
+        after = await delivered(shop)
+        for kind in ("foreign_insert", "update", "delete"):
+            await relay.shows("walferry_changes_skipped_total", 12_000, kind=kind)
+
+    assert shop.ids() == [during, *own, after]
+
+
+async def test_check_says_how_to_leave_a_publication_of_all_tables(shop):
+    async def remedies(**changes):
+        checks = json.loads(await shop.succeeds("check", "--json", **changes))
+        return [c["remedy"] for c in checks if c["name"] == "publication.all_tables"]
+
+    await publish_all_tables(shop.source)
+    (remedy,) = await remedies()
+    setting = dict([remedy.split()[-1].split("=")])
+    async with shop.process() as relay:
+        ids = [await delivered(shop)]
+        await shop.source.execute(remedy.partition(";")[0])
+        xid = await shop.source.value("SELECT pg_current_xact_id()::text::int8")
+        ids.append(await delivered(shop))
+        await eventually(lambda: (shop.position().coverage.horizon or 0) > xid, 30)
+        assert await relay.stop() == 0
+
+    async with shop.process(**setting):
+        ids.append(await delivered(shop))
+    assert shop.ids() == ids
+    assert not await remedies(**setting)
 
 
 async def test_layout_of_a_rolled_back_savepoint_does_not_return(shop, job):

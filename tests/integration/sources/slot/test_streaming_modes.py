@@ -2,6 +2,9 @@
 
 Three slots read each history: one streams it live, one streams it afterwards, when
 Postgres already knows what was rolled back, and one does not stream.
+
+A schema change near a rollback ends in-progress streaming. So a history has either
+schema changes or rolled-back savepoints, and is streamed to its end, or it has both.
 """
 
 from __future__ import annotations
@@ -12,11 +15,13 @@ import os
 import random
 import secrets
 from contextlib import AsyncExitStack
+from functools import partial
 
 import psycopg
 import pytest
 
-from cdc.testing import MemorySink
+from cdc.errors import StreamingAbandoned
+from cdc.testing import MemoryPositions, MemorySink
 from tests.relays.in_process import relay_source, running
 from tests.servers.postgres import OUTBOX, connect
 from tests.waiting import eventually
@@ -53,8 +58,8 @@ class Writer:
             self.load: 5,
             self.savepoint: 5,
             self.release: 2,
-            self.undo: 3,
-            self.alter: 4,
+            self.undo: 3 * ("undo" in self.history.steps),
+            self.alter: 4 * ("alter" in self.history.steps),
             self.end: 5,
             self.history.end_prepared: 2,
         }
@@ -122,7 +127,8 @@ class Writer:
 class History:
     """Interleaves three writers; ``committed`` has the keys that are due, in order."""
 
-    def __init__(self, source, seed):
+    def __init__(self, source, seed, steps):
+        self.steps = steps
         self.source, self.rng = source, random.Random(seed)  # noqa: S311
         self.numbers = itertools.count()
         self.committed, self.prepared = [], {}
@@ -157,9 +163,9 @@ async def another_slot(source, suffix):
     return other
 
 
-async def events_of(source, *, streaming, meanwhile=None):
-    sink = MemorySink()
-    async with running(relay_source(source), sink, streaming=streaming) as session:
+async def read_to_end(source, sink, store, *, streaming, meanwhile=None):
+    config = relay_source(source)
+    async with running(config, sink, store=store, streaming=streaming) as session:
         if meanwhile:
             await meanwhile()
 
@@ -168,6 +174,17 @@ async def events_of(source, *, streaming, meanwhile=None):
             return last == [b"last"] or session.stream.ended.is_set()
 
         await eventually(is_done, 60)
+
+
+async def events_of(source, *, streaming, meanwhile=None, may_fall_back=False):
+    sink, store = MemorySink(), MemoryPositions()
+    try:
+        await read_to_end(source, sink, store, streaming=streaming, meanwhile=meanwhile)
+    except StreamingAbandoned:
+        if not may_fall_back:
+            raise
+        await source.slot_at_rest()
+        await read_to_end(source, sink, store, streaming=False)
 
     async def has_used_the_mode():
         query = "SELECT stream_txns FROM pg_stat_replication_slots WHERE slot_name = %s"
@@ -178,23 +195,29 @@ async def events_of(source, *, streaming, meanwhile=None):
 
 
 @pytest.mark.parametrize(
-    "seed", [0, 1, *(pytest.param(n, marks=pytest.mark.slow) for n in range(2, 12))]
+    "seed", [0, 1, 2, *(pytest.param(n, marks=pytest.mark.slow) for n in range(3, 12))]
 )
 @pytest.mark.parametrize("major", [pytest.param("14", marks=pytest.mark.slow), "18"])
-async def test_events_are_the_same_in_both_modes(source_of, major, seed):
+async def test_events_are_the_same_in_both_modes(
+    private_postgres, source_of, major, seed
+):
     seed = secrets.randbelow(10**9) if IS_RANDOM else seed
     print(f"seed {seed}")  # noqa: T201
-    source = await source_of(major)
+    # On a shared server, the slots of other tests make the setup count as recent DDL.
+    server = private_postgres(major, settings={"max_prepared_transactions": "20"})
+    source = await source_of(major, server=server)
     await source.execute(
         "CREATE TABLE facts (body text); CREATE DOMAIN label AS text;"
         f" ALTER DATABASE {source.database} SET logical_decoding_work_mem = '64kB'"
     )
     await source.create_outbox(PARTITIONED if seed % 2 else OUTBOX)
     late, plain = await another_slot(source, "_l"), await another_slot(source, "_p")
-    history = History(source, seed)
+    steps = ({"undo"}, {"alter"}, {"undo", "alter"})[seed % 3]
+    history = History(source, seed, steps)
+    streamed = partial(events_of, streaming=True, may_fall_back=len(steps) > 1)
 
-    live_events = await events_of(source, streaming=True, meanwhile=history.write)
-    late_events = await events_of(late, streaming=True)
+    live_events = await streamed(source, meanwhile=history.write)
+    late_events = await streamed(late)
     plain_events = await events_of(plain, streaming=False)
 
     assert [event.key.decode() for event in plain_events] == history.committed
