@@ -17,6 +17,7 @@ from cdc.sinks.aws.batcher import MAX_ENTRIES, Batcher
 from cdc.sinks.aws.client import Client
 from cdc.sinks.aws.errors import BadCredentials, Denied, Invalid, Unreachable
 from cdc.sinks.aws.message import DEFAULT_BYTES, MAX_BYTES, message_of
+from cdc.sinks.failures import TooLarge
 from cdc.sinks.sender import Sender
 from cdc.sinks.stores.parking_table import TableParking
 from cdc.sinks.stores.position_table import TablePositions
@@ -40,7 +41,7 @@ _REQUESTS_PER_SEND: Final = 40
 _log = structlog.get_logger("cdc.sinks.aws")
 
 
-class TooLarge(RecordRefused):
+class _TooLarge(TooLarge):
     """The message exceeds the size limit of its queue or topic."""
 
     def __init__(self, address: Address, message: Message, limit: int) -> None:
@@ -158,7 +159,7 @@ class AwsSender(Sender):
         """
         try:
             await self._batcher.send(*self._sendable(event))
-        except TooLarge as exc:
+        except _TooLarge as exc:
             plain = without_detected_headers(event)
             is_task = PREBUILT_HEADER in dict(event.headers)
             if plain is None or plain.headers == event.headers or is_task:
@@ -185,7 +186,7 @@ class AwsSender(Sender):
         except ValueError as exc:
             raise RecordRefused(str(exc)) from None
         if message.size_bytes > MAX_BYTES:
-            raise TooLarge(address, message, MAX_BYTES)
+            raise _TooLarge(address, message, MAX_BYTES)
         return address, message
 
     async def _deliver(self, address: Address, messages: list[Message]) -> Outcomes:
@@ -204,7 +205,7 @@ class AwsSender(Sender):
         # An oversized message has no error code of its own.
         limit = await self._size_limit(address)
         return [
-            TooLarge(address, message, limit)
+            _TooLarge(address, message, limit)
             if isinstance(error, Invalid) and message.size_bytes > limit
             else error
             for message, error in zip(messages, errors, strict=True)

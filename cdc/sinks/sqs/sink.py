@@ -11,8 +11,9 @@ from cdc.outbox.event import position_of
 from cdc.sinks.aws.address import parse_address
 from cdc.sinks.aws.errors import Invalid, Missing, Unreachable
 from cdc.sinks.aws.message import DEFAULT_BYTES
-from cdc.sinks.aws.sender import AwsSender, TooLarge
-from cdc.sinks.key_queues import MAX_TOPICS
+from cdc.sinks.aws.sender import AwsSender
+from cdc.sinks.failures import TooLarge
+from cdc.sinks.sender import MAX_TOPICS
 from cdc.sinks.sqs.creation import create_queue
 from cdc.sinks.sqs.task import task_of
 
