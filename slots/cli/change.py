@@ -6,26 +6,19 @@ terminal, ``--yes`` is required.
 
 from __future__ import annotations
 
-import asyncio
 import sys
 from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from slots import catalog
-from slots.catalog.change import flag_for_failover, terminate_consumer
 from slots.cli.options import BadUsage, Name, Yes, command, read_seconds
-from slots.cli.show import existing
 from slots.errors import SlotBusy
 from slots.lsn import ZERO, Lsn
-from slots.postgres import Target, address, connect
 from slots.program import echo
-from slots.state.causes import describe_blocker, describe_consumer
-from slots.state.limits import show_bytes
 from slots.text import printable
 
 if TYPE_CHECKING:
-    from slots.postgres import Connection
+    from slots.postgres import Connection, Target
     from slots.state import Slot
 
 _FREE_POLLS: Final = 50
@@ -67,6 +60,11 @@ def _create(
     yes: Yes = False,
 ) -> None:
     """Create a slot, waiting for open write transactions to end."""
+    import asyncio
+
+    from slots import catalog
+    from slots.postgres import address, connect
+
     timeout_s = read_seconds(timeout, "--timeout")
     logical_flags = {
         "--plugin": plugin != "pgoutput",
@@ -117,6 +115,14 @@ def _drop(
     yes: Yes = False,
 ) -> None:
     """Drop a slot; an active one requires --force."""
+    import asyncio
+
+    from slots import catalog
+    from slots.catalog.change import terminate_consumer
+    from slots.cli.sampling import existing
+    from slots.postgres import address, connect
+    from slots.state.causes import describe_consumer
+    from slots.state.limits import show_bytes
 
     async def drop() -> None:
         async with await connect(target) as connection:
@@ -151,6 +157,12 @@ def _advance(
     yes: Yes = False,
 ) -> None:
     """Advance a slot; its consumer never receives the skipped changes."""
+    import asyncio
+
+    from slots import catalog
+    from slots.cli.sampling import existing
+    from slots.postgres import address, connect
+    from slots.state.limits import show_bytes
 
     async def advance() -> Lsn:
         async with await connect(target) as connection:
@@ -190,6 +202,12 @@ def _copy(
     yes: Yes = False,
 ) -> None:
     """Copy a slot with its position, to change the plugin without losing changes."""
+    import asyncio
+
+    from slots import catalog
+    from slots.catalog.change import flag_for_failover
+    from slots.postgres import address, connect
+
     _confirm(
         f"Copy slot {source} to {copy} at {address(target)}? The copy also retains"
         " WAL.",
@@ -211,6 +229,12 @@ def _copy(
 
 async def _list_blockers(target: Target) -> None:
     """List the transactions that block a slot's creation, after a short delay."""
+    import asyncio
+
+    from slots import catalog
+    from slots.postgres import connect
+    from slots.state.causes import describe_blocker
+
     await asyncio.sleep(_LISTING_AFTER_S)
     async with await connect(target) as connection:
         reading = await catalog.read(connection)
@@ -219,6 +243,10 @@ async def _list_blockers(target: Target) -> None:
 
 
 async def _until_free(connection: Connection, name: str) -> None:
+    import asyncio
+
+    from slots import catalog
+
     for _ in range(_FREE_POLLS):
         slot = await catalog.get_slot(connection, name)
         if slot is None or not slot.active:
@@ -231,6 +259,8 @@ async def _until_free(connection: Connection, name: str) -> None:
 
 
 def _refuse_busy(slot: Slot, *, force: bool = False) -> None:
+    from slots.state.causes import describe_consumer
+
     if slot.active and not force:
         raise SlotBusy(
             f"slot {slot.name} is in use by {describe_consumer(slot)}",

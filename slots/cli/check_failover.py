@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 from pydantic import SecretStr
 
-from slots.cli.show import sample_slots
+from slots.cli.sampling import sample_slots
 from slots.errors import ServerRefused
 from slots.postgres import Target, address
 from slots.state import Finding, Kind, Level

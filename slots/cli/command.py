@@ -3,6 +3,8 @@
 An error is one line on stderr that includes the remedy. The exit code is 0 for success,
 1 for failure and 2 for a usage error. ``slots check`` uses the exit codes of monitoring
 plugins instead.
+
+Each command imports what it needs when it runs, which keeps ``--help`` fast.
 """
 
 from __future__ import annotations
@@ -38,6 +40,7 @@ __all__ = ["app", "main", "run"]
 
 FAILED = 1
 USAGE = 2
+NOT_INSTALLED = 3
 
 
 def main() -> None:
@@ -78,6 +81,9 @@ def _message_and_code(exc: Exception) -> tuple[str, int]:
     if isinstance(exc, SlotError):
         text = f"{exc}; {exc.hint}" if exc.hint else str(exc)
         code = USAGE if isinstance(exc, BadUsage) else FAILED
+    elif isinstance(exc, ModuleNotFoundError):
+        text = f"{exc.name} is not installed: pip install 'walferry[relay]'"
+        code = NOT_INSTALLED
     elif text is None:
         # Omit the message of an unexpected exception: it may contain a secret.
         text = (

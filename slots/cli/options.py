@@ -13,24 +13,31 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
-from pydantic import SecretStr
 
 from slots.errors import SlotError
-from slots.postgres import Target, address
-from slots.postgres.target import parse
 from slots.program import echo, program
-from slots.settings_files import (
-    CONFIG_VARIABLE,
-    BadSettingsFile,
-    read_dotenv,
-    read_toml,
-    settings_paths,
-)
-from slots.state import LIMIT_NAMES, Limits
-from slots.state.limits import parse_seconds
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+
+    from slots.postgres import Target
+    from slots.state import Limits
+
+LIMIT_NAMES: Final = (
+    "retained",
+    "lag",
+    "budget",
+    "time_to_loss",
+    "transaction_gap",
+    "transaction_age",
+    "inactive",
+    "no_progress",
+    "xmin_age",
+    "slot_count",
+    "disk",
+    "no_wal_limit",
+)
+"""As in ``slots.state``, which is too slow to import for ``--help``."""
 
 _PREFIX: Final = "SLOTS_"
 _DSN_VARIABLES: Final = ["SLOTS_DSN", "CDC_POSTGRES__DSN"]
@@ -142,19 +149,11 @@ def command(
             password_command: str | None,
             **options: Any,
         ) -> None:
-            secret = None if password_command is None else SecretStr(password_command)
-            target = Target(
-                dsn=SecretStr(dsn),
-                password_file=password_file,
-                password_command=secret,
-                application_name="walferry slots",
-            )
-            if not dsn:
-                target = _from_files(target)
+            target = _target(dsn, password_file, password_command)
             function(target, *arguments, **options)
 
-        # The command modules import Target only under TYPE_CHECKING.
-        inner = inspect.signature(function, eval_str=True, locals={"Target": Target})
+        # Target is slow to import, and its parameter is not an option.
+        inner = inspect.signature(function, eval_str=True, locals={"Target": object})
         parameters = list(inner.parameters.values())[1:]
         for option, annotation, default in _SERVER_OPTIONS:
             kind = inspect.Parameter.KEYWORD_ONLY
@@ -171,7 +170,28 @@ def command(
     return add
 
 
+def _target(dsn: str, password_file: Path | None, command: str | None) -> Target:
+    from pydantic import SecretStr
+
+    from slots.postgres import Target
+
+    target = Target(
+        dsn=SecretStr(dsn),
+        password_file=password_file,
+        password_command=None if command is None else SecretStr(command),
+        application_name="walferry slots",
+    )
+    return target if dsn else _from_files(target)
+
+
 def _file_values() -> dict[str, str]:
+    from slots.settings_files import (
+        BadSettingsFile,
+        read_dotenv,
+        read_toml,
+        settings_paths,
+    )
+
     toml_path, dotenv_path = settings_paths()
     dotenv = read_dotenv(dotenv_path)
     for name, unset in dotenv.incomplete.items():
@@ -186,6 +206,12 @@ def _from_files(target: Target) -> Target:
 
     PG* variables that name another server take precedence, unless --config is given.
     """
+    from pydantic import SecretStr
+
+    from slots.postgres import address
+    from slots.postgres.target import parse
+    from slots.settings_files import CONFIG_VARIABLE, BadSettingsFile
+
     is_named = bool(os.environ.get(CONFIG_VARIABLE))
     values, doubt = {}, ""
     try:
@@ -214,6 +240,8 @@ def _from_files(target: Target) -> Target:
 
 
 def _with_password(target: Target, values: dict[str, str]) -> Target:
+    from pydantic import SecretStr
+
     if target.password_file or target.password_command:
         return target
     file = values.get("CDC_POSTGRES__PASSWORD_FILE")
@@ -232,6 +260,8 @@ def read_limits(
 
     The first source that sets a threshold wins. Raises BadUsage for invalid ones.
     """
+    from slots.state import Limits
+
     _refuse_unknown_variables()
     given = dict(defaults or {})
     for name in LIMIT_NAMES:
@@ -250,6 +280,8 @@ def read_limits(
 
 def relay_slots() -> tuple[str, ...]:
     """Return the slot named in the relay's environment or settings files, if any."""
+    from slots.settings_files import BadSettingsFile
+
     name = os.environ.get("CDC_SLOT__NAME")
     with contextlib.suppress(BadSettingsFile):  # already reported by _from_files
         name = name or _file_values().get("CDC_SLOT__NAME")
@@ -258,6 +290,8 @@ def relay_slots() -> tuple[str, ...]:
 
 def read_seconds(text: str, option: str) -> float:
     """Parse an option's duration; raise BadUsage if it is invalid."""
+    from slots.state.limits import parse_seconds
+
     try:
         return parse_seconds(text)
     except ValueError as exc:

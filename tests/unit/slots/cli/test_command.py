@@ -6,8 +6,7 @@ from importlib.metadata import version
 
 import pytest
 
-from slots.cli import command
-from slots.cli import show as showing
+from slots.cli import command, sampling
 from slots.cli.command import run
 
 COMMANDS = (
@@ -109,7 +108,7 @@ def break_down(*_: object, **__: object) -> None:
 def test_internal_error_shows_traceback_only_with_debug(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(showing, "read_limits", break_down)
+    monkeypatch.setattr(sampling, "read_limits", break_down)
 
     assert run(["list"]) == 1
     err = capsys.readouterr().err
@@ -124,7 +123,7 @@ def test_internal_error_shows_traceback_only_with_debug(
 def test_internal_error_in_check_exits_with_status_unknown(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr("slots.cli.check.read_limits", break_down)
+    monkeypatch.setattr("slots.cli.nagios.read_limits", break_down)
 
     assert run(["check"]) == 3
     assert capsys.readouterr().out.startswith(
