@@ -10,7 +10,7 @@ once a second, and whenever the appends have used half of the room that was left
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import structlog
 
@@ -21,9 +21,17 @@ from cdc.sinks.redis.usage import Meter
 if TYPE_CHECKING:
     from cdc.sinks.redis.connection import Connection
     from cdc.sinks.redis.keys import Keys
+    from cdc.sinks.redis.memory_remedies import LargestKey
     from cdc.sinks.redis.server import Server
     from cdc.sinks.redis.trimming import Trimming
     from cdc.sinks.redis.usage import Usage
+
+_RESUME_BYTES: Final = 4 * MIB
+"""The extra room that ends a pause while the stream that fills Redis is unchanged.
+
+Redis frees a little memory, such as its client buffers, once the relay is idle. Filling
+that would start a second pause, and outdate the commands that the first has logged.
+"""
 
 _log = structlog.get_logger("cdc.sinks.redis")
 
@@ -43,6 +51,7 @@ class Memory:
         self._measuring = asyncio.Lock()
         self._trimming = trimming
         self._allowance = 0.0
+        self._full_stream: LargestKey | None = None
         self.trouble = self._last_remedy = ""
 
     def has_allowance(self, size: int) -> bool:
@@ -67,9 +76,18 @@ class Memory:
         """
         if not self.has_allowance(size):
             server = await self._connection.server()
-            usage = await self.make_room(server, size)
-            self._allowance = usage.room / 2
-            if size > usage.room:
+            wanted = size
+            if self._full_stream:
+                wanted += min(_RESUME_BYTES, server.number("maxmemory") // 8)
+            usage = await self.make_room(server, wanted)
+            is_full = size > usage.room or (
+                wanted > usage.room
+                and self._full_stream == await self.meter.largest(usage)
+            )
+            self._allowance = 0 if is_full else usage.room / 2
+            if is_full:
+                key = await self.meter.largest(usage)
+                self._full_stream = key if key and key.is_stream else None
                 await self._pause(
                     f"uses {usage.used / MIB:.1f} of"
                     f" {server.number('maxmemory') / MIB:.1f} MiB, and the relay fills"
@@ -77,6 +95,7 @@ class Memory:
                     usage,
                 )
                 return False
+        self._full_stream = None
         self.spend(size)
         return True
 

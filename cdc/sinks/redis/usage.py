@@ -117,13 +117,18 @@ class Meter:
                 f" CDC_REDIS__MAX_MEMORY_PERCENT={_NO_LIMIT}, or raise maxmemory"
             )
             return "the relay may not measure what Redis can evict", remedy
-        size, name = max(await self._own_sizes(), default=(0, b""))
-        largest, ask = None, self._connection.ask_if_allowed
-        is_large = size > _LARGE_SHARE * usage.used
-        if is_large and (found := await ask("EVAL", scripts.CONSUMERS, 1, name)):
-            largest = LargestKey(name, size, *found)
+        largest = await self.largest(usage)
         settings = self._connection.settings
         return explain(largest, trims=settings.trim, database=settings.address.database)
+
+    async def largest(self, usage: Usage) -> LargestKey | None:
+        """Return the relay's largest stream or queue; None if none is large."""
+        size, name = max(await self._own_sizes(), default=(0, b""))
+        ask = self._connection.ask_if_allowed
+        is_large = size > _LARGE_SHARE * usage.used
+        if is_large and (found := await ask("EVAL", scripts.CONSUMERS, 1, name)):
+            return LargestKey(name, size, *found)
+        return None
 
     async def _unevictable(self, server: Server) -> int:
         own = await self._own_bytes()

@@ -221,3 +221,25 @@ async def test_check_warns_while_delivery_is_paused(shop_on, percent):
         await shop.client.config_set("maxmemory", "64mb")
         await relay.shows(PUBLISHED, 20)
     assert await memory_status() is Status.OK
+
+
+async def test_pause_is_logged_once_although_a_little_memory_is_freed(shop_on):
+    shop = await shop_on("redis", SMALL)
+    await shop.client.set("small", "x" * 500_000)
+    await shop.commit(1000, padding=10_000)
+
+    async def measurements():
+        return (await shop.client.info("commandstats"))["cmdstat_srandmember"]["calls"]
+
+    async def has_measured_again():
+        return await measurements() > earlier + 6
+
+    async with shop.process() as relay:
+        await relay.logged(60, event="delivery_delayed")
+        await shop.client.delete("small")
+        earlier = await measurements()
+        await eventually(has_measured_again, 30)
+        await shop.client.config_set("maxmemory", "50mb")
+        await relay.shows(PUBLISHED, 1000)
+
+    assert [line["event"] for line in relay.log].count("delivery_delayed") == 1
