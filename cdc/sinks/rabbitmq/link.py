@@ -7,6 +7,7 @@ import ssl
 from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeVar
 
 from cdc.errors import CdcError, SinkDenied, SinkUnavailable
+from cdc.sinks.rabbitmq.address import PORTS
 from slots.tls import certificate_remedy
 
 if TYPE_CHECKING:
@@ -33,12 +34,16 @@ class Link:
 
     Attributes:
         beat: the protocol's heartbeat frame.
+        tls_port: the protocol's usual port for TLS.
+        connect_remedy: what to check if nothing answers in this protocol.
         lost: the error that ended the connection; None while it is open.
         on_change: called when ``lost`` or a subclass's state has changed.
 
     """
 
     beat: ClassVar[bytes]
+    tls_port: ClassVar[int] = PORTS["amqps"]
+    connect_remedy: ClassVar[str] = CONNECTION_GONE
 
     def __init__(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, where: str
@@ -194,14 +199,15 @@ async def connect_by(
                     host, port, ssl=context, server_hostname=address.server_name
                 )
         except (OSError, TimeoutError) as exc:
-            failure = _unreachable(where, exc)
+            failure = _unreachable(protocol, where, exc)
             continue
         connection = protocol(reader, writer, where)
         try:
             await connection.login(address)
         except SinkUnavailable as exc:
+            exc.hint = protocol.connect_remedy
             if context is None:
-                exc.hint = f"{CONNECTION_GONE}; a port for TLS needs amqps://"
+                exc.hint += "; a port for TLS needs amqps://"
             failure = exc
             await connection.close()
             continue
@@ -230,15 +236,18 @@ def vhost_refused(where: str, text: str) -> SinkDenied:
     )
 
 
-def _unreachable(where: str, exc: Exception) -> CdcError:
-    hint = CONNECTION_GONE
+def _unreachable(protocol: type[Link], where: str, exc: Exception) -> CdcError:
+    hint = protocol.connect_remedy
     reason = str(exc) or "no answer"
     if isinstance(exc, ssl.SSLCertVerificationError):
         reason = f"its certificate is not trusted: {exc.verify_message}"
         hint = certificate_remedy(exc, "CDC_RABBITMQ__CAFILE")
     elif isinstance(exc, ssl.SSLError) and exc.reason in _NO_TLS:
         reason = "it does not speak TLS there"
-        hint = "write amqp:// in CDC_RABBITMQ__URL, or use the TLS port, usually 5671"
+        hint = (
+            "write amqp:// in CDC_RABBITMQ__URL, or use the TLS port, usually"
+            f" {protocol.tls_port}"
+        )
     elif isinstance(exc, ssl.SSLError):
         # An old server reports only that the handshake failed.
         reason = f"TLS: {(exc.reason or str(exc)).lower().replace('_', ' ')}"

@@ -7,6 +7,7 @@ import struct
 from typing import TYPE_CHECKING, Final
 
 from cdc.errors import SinkUnavailable
+from cdc.sinks.rabbitmq.address import STREAM_PORTS
 from cdc.sinks.rabbitmq.link import (
     CONNECTION_GONE,
     HEARTBEAT_S,
@@ -63,6 +64,11 @@ class StreamConnection(Link):
 
     """
 
+    tls_port = STREAM_PORTS["amqps"]
+    connect_remedy = (
+        f"{CONNECTION_GONE}; streams have their own port, {STREAM_PORTS['amqp']}, after"
+        " rabbitmq-plugins enable rabbitmq_stream"
+    )
     beat = frame(Command.HEARTBEAT)
     frame_max = _NO_LIMIT
 

@@ -30,10 +30,9 @@ from cdc.errors import (
 )
 from cdc.outbox.event import position_of, reference_of
 from cdc.sinks.rabbitmq.access import CREATE_OR_RENAME
-from cdc.sinks.rabbitmq.address import PORTS, STREAM_PORTS
 from cdc.sinks.rabbitmq.broker_sink import BrokerSink, without_headers
 from cdc.sinks.rabbitmq.delivery import BatchDelivery, count
-from cdc.sinks.rabbitmq.link import CONNECTION_GONE, connect_by
+from cdc.sinks.rabbitmq.link import connect_by
 from cdc.sinks.rabbitmq.message import too_large
 from cdc.sinks.rabbitmq.stream.connection import Refused, StreamConnection
 from cdc.sinks.rabbitmq.stream.frames import (
@@ -61,7 +60,6 @@ if TYPE_CHECKING:
 TICK_S: Final = 0.5
 RESPONSE_GRACE_S: Final = 2.0
 _ALARMS: Final = "check its alarms: rabbitmq-diagnostics alarms"
-_PLUGIN: Final = "5552, after rabbitmq-plugins enable rabbitmq_stream"
 
 
 class StreamSink(BrokerSink):
@@ -226,17 +224,7 @@ class StreamSink(BrokerSink):
         return found
 
     async def _connect(self) -> StreamConnection:
-        address, context = await self._broker.login()
-        try:
-            return await connect_by(StreamConnection, address, context)
-        except SinkUnavailable as exc:
-            if exc.hint.startswith(CONNECTION_GONE):
-                exc.hint = f"{exc.hint}; streams have their own port, {_PLUGIN}"
-            else:
-                exc.hint = exc.hint.replace(
-                    str(PORTS["amqps"]), str(STREAM_PORTS["amqps"])
-                )
-            raise
+        return await connect_by(StreamConnection, *await self._broker.login())
 
     async def _open_stream(self) -> None:
         """Check that the stream still exists and has not lost confirmed events.
