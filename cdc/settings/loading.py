@@ -135,7 +135,9 @@ def _nested(values: Mapping[str, Any]) -> dict[str, Any]:
     Numbers, booleans and lists from TOML keep their type.
     """
     texts = {name: value for name, value in values.items() if isinstance(value, str)}
-    nested = _Variables(texts)()
+    source = EnvSettingsSource(Settings)
+    source.env_vars = {name.lower(): value for name, value in texts.items()}
+    nested = source()
     for name in values.keys() - texts.keys():
         *groups, key = setting_path(name)
         table = nested
@@ -174,17 +176,6 @@ def _warnings(
             yield f"{name} ({where}): {shown} is taken literally; only .env expands it"
         if _CURLY_QUOTED.fullmatch(str(value)):
             yield f"{name} ({where}): its typographic quotes are part of the value"
-
-
-class _Variables(EnvSettingsSource):
-    """Makes pydantic parse a dict of ``CDC_*`` variables like the real environment."""
-
-    def __init__(self, variables: Mapping[str, str]) -> None:
-        self._variables = variables
-        super().__init__(Settings)
-
-    def _load_env_vars(self) -> Mapping[str, str | None]:
-        return {name.lower(): value for name, value in self._variables.items()}
 
 
 def _refuse(problems: Iterable[str]) -> None:
