@@ -1,4 +1,4 @@
-"""Formats the report shown when the source no longer matches the stored position."""
+"""Formats the report shown when the relay stops and needs an operator's decision."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from cdc.position.diagnosis import MismatchCause
 from cdc.position.publication_changes import complete_until
 
 if TYPE_CHECKING:
+    from cdc.errors import OperatorNeeded
     from cdc.position.record import Position
     from cdc.position.verification import SourceMismatch
 
@@ -28,6 +29,11 @@ def screen(found: SourceMismatch, *, now_ms: int) -> list[str]:
     for command, effect in found.choices.items():
         lines += [f"  {command}", f"      {effect}"]
     return lines
+
+
+def stop_lines(error: OperatorNeeded) -> list[str]:
+    """Return the report for a stop that has one remedy, as on a staging copy."""
+    return [f"walferry stopped: {error}", "", f"  {error.hint}"]
 
 
 def facts(found: SourceMismatch, now_ms: int) -> dict[str, str]:

@@ -226,12 +226,12 @@ class SourceMismatch(OperatorNeeded):
     def commands(self) -> list[str]:
         """The commands that the log suggests to an operator for resolving this error.
 
-        The list has the commands in ``choices``, with one substitution: it shows ``cdc
-        adopt --accept-gap LSN`` instead of ``cdc recover --skip-missing``. Scripts
-        search the log for the ``cdc adopt`` command to get the LSN.
+        The list has the commands in ``choices``. If one of them skips events, the
+        equivalent ``cdc adopt --accept-gap LSN`` follows, because scripts search the
+        log for that command to get the LSN.
         """
         adopt = f"cdc adopt --accept-gap {self.gap_end}"
-        return [adopt if choice == _SKIP else choice for choice in self.choices]
+        return [*self.choices, adopt] if _SKIP in self.choices else [*self.choices]
 
     @property
     def diagnosis(self) -> RecoveryDiagnosis:

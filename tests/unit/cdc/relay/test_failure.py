@@ -103,7 +103,12 @@ def test_mismatch_is_logged_with_its_position_and_choices() -> None:
         " otherwise: cdc recover",
         "runbook": runbook("the-slot-or-the-server-is-not-as-the-relay-left-it"),
         "stored_lsn": "0/5",
-        "choices": ["cdc recover", "cdc adopt --accept-gap 0/9", on_own_slot],
+        "choices": [
+            "cdc recover",
+            "cdc recover --skip-missing",
+            on_own_slot,
+            "cdc adopt --accept-gap 0/9",
+        ],
     }
 
 
