@@ -19,6 +19,7 @@ from slots import catalog
 from slots.alarm_tracker import Alarms
 from slots.errors import SlotError
 from slots.postgres import address, connect
+from slots.postgres.connecting import host_count
 from slots.state import History, Limits
 from slots.view import View as View  # noqa: PLC0414 - exported here too
 
@@ -178,6 +179,8 @@ class Watch:
             if is_new:
                 self._directory = await catalog.read_wal_directory(connection)
             reading = await catalog.read(connection, self._relay_slots, self._directory)
+        if host_count(self._target) > 1:
+            await connection.close()  # by the next poll, another may be the primary
         self._relay_slots.update(
             slot.name for slot in reading.slots if slot.is_walferry
         )

@@ -14,15 +14,15 @@ import structlog
 
 from cdc.app.alerting.delivery import Sample
 from cdc.app.alerting.relay import Alerting, Observation
-from cdc.app.logs import is_console
-from cdc.app.mismatch_report import screen
+from cdc.app.logs import is_console, masked
+from cdc.app.mismatch_report import screen, stop_lines
 from cdc.app.primary_watch import PrimaryWatch
 from cdc.app.progress import Progress, RecentProgress
 from cdc.app.status_page import relay_page
 from cdc.audit.heartbeat import send_heartbeats
 from cdc.delayed.mover import Mover
 from cdc.delayed.watch import DelayedWatch
-from cdc.errors import ExitCode
+from cdc.errors import ExitCode, OperatorNeeded
 from cdc.metrics import RelayMetrics
 from cdc.outbox import IS_COMPILED
 from cdc.parking.delivery import Parking
@@ -94,10 +94,18 @@ async def run_relay(settings: Settings) -> ExitCode:
             await _send_last_alarm(alerting, exc)
             raise
         if code is ExitCode.OPERATOR:
-            echo(*service.screen(), err=True)
+            echo(*_report(service, settings), err=True)
         if service.supervisor.failure and not service.was_asked_to_stop:
             await _send_last_alarm(alerting, service.supervisor.failure)
     return code
+
+
+def _report(service: Service, settings: Settings) -> list[str]:
+    """Return why the relay has stopped as text, unless a console log has said it."""
+    lines, failure = service.screen(), service.supervisor.failure
+    if lines or is_console(settings) or not isinstance(failure, OperatorNeeded):
+        return lines
+    return [masked(line, secrets_of(settings)) for line in stop_lines(failure)]
 
 
 def _on_signals(stop: Callable[[str], object]) -> None:

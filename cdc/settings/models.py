@@ -266,8 +266,8 @@ class AlarmSettings(Group):
     )
     disk: str = Field(
         "off",
-        description="disk space available for a slot's WAL; the limit if"
-        " `max_slot_wal_keep_size` is -1",
+        description="disk space available for a slot's WAL; the limit unless"
+        " `max_slot_wal_keep_size` or the free space allows less",
     )
     no_wal_limit: Literal["on", "off"] = Field(
         "on", description="warn if the server has no `max_slot_wal_keep_size`"

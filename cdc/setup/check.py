@@ -55,7 +55,8 @@ async def check_all(
     is_connected = _passed(
         result for result in results if result.name == "postgres.connection"
     )
-    of_sink = await sink.check(constant_topics(settings))
+    first = await sink.check(constant_topics(settings))
+    of_sink = [*first]
     position = None
     if is_well := _passed(of_sink):
         if config.on_refused == "park":
@@ -79,7 +80,11 @@ async def check_all(
             warning("postgres.split_brain", split.text, split.remedy)
             for split in split_brains
         ]
-        results += await _check_rows(settings, sink, position, with_topics=is_well)
+        of_rows = await _check_rows(settings, sink, position, with_topics=is_well)
+        # That may check the sink again, and a figure may have changed since.
+        again = {one.name for one in of_rows}
+        outdated = {one for one in first if one.name in again} - set(of_rows)
+        results = [one for one in results if one not in outdated] + of_rows
         results += await check_delayed(config)
     if position is not None:
         results += await _check_last_stop(position, sink, config.on_refused)
