@@ -36,6 +36,7 @@ class Link:
         beat: the protocol's heartbeat frame.
         tls_port: the protocol's usual port for TLS.
         connect_remedy: what to check if nothing answers in this protocol.
+        remedy: what to check if the connection ends now.
         lost: the error that ended the connection; None while it is open.
         on_change: called when ``lost`` or a subclass's state has changed.
 
@@ -56,6 +57,7 @@ class Link:
         self._answers: dict[int, tuple[asyncio.Future[Any], Sequence[str]]] = {}
         self._tasks = [asyncio.create_task(self._read(), name="rabbitmq-reader")]
         self._end: asyncio.Future[CdcError] = asyncio.get_running_loop().create_future()
+        self.remedy = self.connect_remedy
         self.lost: CdcError | None = None
         self.on_change: Callable[[], None] = lambda: None
 
@@ -106,7 +108,7 @@ class Link:
     def gone(self, why: str) -> CdcError:
         """Return the error for a connection that has ended."""
         return SinkUnavailable(
-            f"RabbitMQ at {self._where}: connection lost: {why}", hint=CONNECTION_GONE
+            f"RabbitMQ at {self._where}: connection lost: {why}", hint=self.remedy
         )
 
     def keep_alive(self, beat_s: float) -> None:
@@ -131,7 +133,7 @@ class Link:
         except TimeoutError:
             raise SinkUnavailable(
                 f"RabbitMQ at {self._where} has not answered within {LIMIT_S:g} s",
-                hint=CONNECTION_GONE,
+                hint=self.remedy,
             ) from None
         finally:
             del self._answers[number]
@@ -169,7 +171,7 @@ class Link:
         except TimeoutError:
             self.abort(self.gone("silent"))
         except ssl.SSLError as exc:
-            self.abort(_unreachable(self._where, exc))
+            self.abort(_unreachable(type(self), self._where, exc))
         except Exception as exc:  # noqa: BLE001 - any error ends the connection
             self.abort(self.gone(str(exc) or type(exc).__name__))
 
@@ -205,15 +207,15 @@ async def connect_by(
         try:
             await connection.login(address)
         except SinkUnavailable as exc:
-            exc.hint = protocol.connect_remedy
             if context is None:
-                exc.hint += "; a port for TLS needs amqps://"
+                exc.hint = f"{protocol.connect_remedy}; a port for TLS needs amqps://"
             failure = exc
             await connection.close()
             continue
         except BaseException:
             await connection.close()
             raise
+        connection.remedy = CONNECTION_GONE  # the port has proved right
         return connection
     raise failure or SinkUnavailable
 
