@@ -296,7 +296,7 @@ async def _open_preferred(
     if next_best and any(answers) and (have_all_answered or next_best == "primary"):
         other = await open_with(parts | {ATTRIBUTES: next_best})
         if isinstance(other, Connection):
-            if have_all_answered or other.read_only is not ReadOnly.DATABASE:
+            if have_all_answered or other.read_only_for is not ReadOnly.DATABASE:
                 return other
             await other.close()
     conninfo = make_conninfo("", **parts)
@@ -371,9 +371,11 @@ async def _set_after_startup(
         await connection.configure(settings | DEFAULT_TIMEOUTS)
         # A pooler may not report the setting, and a query would wait for its pool.
         if connection.info.parameter_status(read_only.SETTING):
-            connection.read_only = await read_only.read_only_scope(connection, limit_s)
+            connection.read_only_for = await read_only.read_only_scope(
+                connection, limit_s
+            )
         return
-    connection.read_only = await read_only.read_only_scope(connection, limit_s)
+    connection.read_only_for = await read_only.read_only_scope(connection, limit_s)
     # Also if it is off now: reloading the server's configuration could turn it on.
     await connection.run("SET default_transaction_read_only = off", limit_s=limit_s)
     for variable, statement in _LIBPQ_OVERRIDES.items():

@@ -80,13 +80,13 @@ class Connection(psycopg.AsyncConnection[TupleRow]):
         address: the server's address, for messages.
         limit_s: how long to wait for a response before cutting the connection; 0 waits
             indefinitely.
-        read_only: for whom the server made sessions read-only when this one began.
+        read_only_for: for whom the server was read-only when this session began.
 
     """
 
     address = "Postgres"
     limit_s = STATEMENT_LIMIT_S + _MARGIN_S
-    read_only = ReadOnly.NO
+    read_only_for = ReadOnly.NO
     _used_at = 0.0
     _ping_timer: asyncio.TimerHandle | None = None
     _pinging: asyncio.Task[None] | None = None

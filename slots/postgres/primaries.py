@@ -198,7 +198,7 @@ class HostList:
                     make_conninfo("", **asking), autocommit=True
                 )
                 try:
-                    connection.read_only = await read_only_scope(connection, None)
+                    connection.read_only_for = await read_only_scope(connection, None)
                     primary = await _identify(connection, host, None)
                 finally:
                     await connection.close()
@@ -227,7 +227,9 @@ async def _identify(
     if row is None:
         return None
     system_id, timeline, started = row
-    return Primary(host, system_id, int(timeline, 16), started, connection.read_only)
+    return Primary(
+        host, system_id, int(timeline, 16), started, connection.read_only_for
+    )
 
 
 # By event loop, because a connection must not be cut from another thread.

@@ -43,7 +43,7 @@ def read_only_problem(connection: Connection) -> tuple[str, str] | None:
     """Return a message and a remedy if a primary's database is read-only."""
     info = connection.info
     is_standby = info.parameter_status("in_hot_standby") == "on"
-    if is_standby or connection.read_only is not ReadOnly.DATABASE:
+    if is_standby or connection.read_only_for is not ReadOnly.DATABASE:
         return None
     text = (
         f"database {info.dbname} on {info.host}:{info.port} is read-only ({SETTING}),"
