@@ -51,7 +51,6 @@ def _list(
     from slots.cli.sampling import read_diagnoses
 
     if is_watching:
-        # Help lists the commands in the order in which their modules are imported.
         from slots.cli.watching import watch
 
         watch(target, names, read_limits(limit), read_seconds(sample, "--sample"))

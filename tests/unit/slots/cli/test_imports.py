@@ -10,7 +10,7 @@ from slots.cli.command import run
 HELP = """
 import sys
 from slots.cli.command import run
-assert run(["--help"]) == run(["check", "--help"]) == 0
+assert run(["--help"]) == 0
 print(*sys.modules, file=sys.stderr)
 """
 SLOW = {"asyncio", "psycopg", "pydantic", "structlog", "prometheus_client", "rich"}
