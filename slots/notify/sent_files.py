@@ -58,7 +58,9 @@ def digest(*parts: str) -> str:
 
 
 def _folder() -> Path:
-    folder = Path(tempfile.gettempdir(), f"walferry-alarms-{os.geteuid()}")
+    # systemd may give each start of a service a new temporary directory.
+    runtime = os.environ.get("RUNTIME_DIRECTORY", "").partition(":")[0]
+    folder = Path(runtime or tempfile.gettempdir(), f"walferry-alarms-{os.geteuid()}")
     folder.mkdir(mode=0o700, exist_ok=True)
     found = folder.lstat()
     # Whoever can write here can suppress an alarm.

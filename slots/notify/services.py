@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import re
+import warnings
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final
@@ -103,7 +104,8 @@ def _plugin_for(url: str, what: str) -> Any:
         http_redirects=False,
     )
     try:
-        with _muted():
+        # This imports every plugin, and some use deprecated modules.
+        with _muted(), warnings.catch_warnings(action="ignore"):
             plugin = apprise.Apprise.instantiate(url, asset=asset)
     except Exception:  # noqa: BLE001 - its message may quote the URL
         plugin = None
