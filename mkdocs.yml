@@ -35,6 +35,7 @@ nav:
   - Production:
       - Guarantees: guarantees.md
       - Deployment: deploy.md
+      - Alerting: alerting.md
       - Kubernetes: kubernetes.md
       - Retention: retention.md
       - Operating the relay: operation.md
