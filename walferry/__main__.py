@@ -1,4 +1,4 @@
-"""``python -m walferry``: commands that create and prune the inbox tables."""
+"""``python -m walferry``: commands for a consumer's inbox tables."""
 
 from __future__ import annotations
 
@@ -8,18 +8,27 @@ import os
 import re
 import sys
 from contextlib import closing
+from datetime import timedelta
 from functools import partial
 from importlib import import_module
 from importlib.util import find_spec
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
+from walferry.connections import run
 from walferry.errors import UsageError
-from walferry.inbox import Inbox
-from walferry.inbox.pruning import KEEP, duration, prune
-from walferry.inbox.tables import SCHEMA
+from walferry.inbox import Inbox, failures
+from walferry.inbox.pruning import KEEP, Pruning, duration
+from walferry.inbox.tables import SCHEMA, in_schema
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
+
+    from walferry.connections import Steps
+    from walferry.inbox import ParkedEvent
+
+T = TypeVar("T")
+
+_HAS_PARKED: Final = 3
 
 # Each batch takes milliseconds, so a longer wait means that a migration has the table.
 _LIMITS: Final = {"lock_timeout": "5s", "statement_timeout": "60s"}
@@ -35,7 +44,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Run a command and return its exit code."""
     options = _parser().parse_args(arguments)
     try:
-        written = options.run(options)
+        code, written = options.run(options)
     except Exception as exc:  # noqa: BLE001 - the driver's exception types vary
         message = " ".join(str(exc).split()) or type(exc).__name__
         is_usage = isinstance(exc, UsageError)
@@ -43,8 +52,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
             message += "; select the database with --dsn or DATABASE_URL"
         sys.stderr.write(f"error: {message}\n")
         return 2 if is_usage else 1
-    sys.stdout.write(f"{written}\n")
-    return 0
+    if written:
+        sys.stdout.write(f"{written}\n")
+    return int(code)
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -55,7 +65,7 @@ def _parser() -> argparse.ArgumentParser:
     commands = inbox.add_subparsers(required=True, metavar="command")
 
     sql = commands.add_parser("sql", help="print the SQL that creates the tables")
-    sql.set_defaults(run=lambda options: Inbox.create_table(options.schema))
+    sql.set_defaults(run=lambda options: (0, Inbox.create_table(options.schema)))
 
     pruning = commands.add_parser("prune", help="delete the ids of old events")
     pruning.add_argument(
@@ -65,13 +75,29 @@ def _parser() -> argparse.ArgumentParser:
         help="how long an id is kept: 12h, 30d, 8w (default: %(default)s)",
     )
     pruning.add_argument("--consumer", help="prune only this consumer")
-    pruning.add_argument(
-        "--dsn",
-        default=os.environ.get("DATABASE_URL", ""),
-        help="the database (default: the variable DATABASE_URL, then PGHOST and so on)",
-    )
     pruning.set_defaults(run=_prune)
-    for command in (sql, pruning):
+
+    about = f"list parked events, and exit with {_HAS_PARKED} if there are any"
+    parked = commands.add_parser("parked", help=about, description=about)
+    parked.add_argument("--consumer", help="list only this consumer's events")
+    parked.add_argument(
+        "--limit", type=int, default=100, help="the most to list (default: %(default)s)"
+    )
+    parked.set_defaults(run=_parked)
+
+    discard = commands.add_parser("discard", help="delete a parked event for good")
+    discard.add_argument("consumer", help="the inbox's name")
+    discard.add_argument("id", help="the event's id, as 'parked' lists it")
+    discard.set_defaults(run=_discard)
+
+    for command in (pruning, parked, discard):
+        command.add_argument(
+            "--dsn",
+            default=os.environ.get("DATABASE_URL", ""),
+            help="the database (default: the variable DATABASE_URL, then PGHOST and so"
+            " on)",
+        )
+    for command in (sql, pruning, parked, discard):
         command.add_argument(
             "--schema",
             default=SCHEMA,
@@ -80,25 +106,57 @@ def _parser() -> argparse.ArgumentParser:
     return parser
 
 
-def _prune(options: argparse.Namespace) -> str:
+def _prune(options: argparse.Namespace) -> tuple[int, str]:
     keep = duration(options.keep)
-    # Accept SQLAlchemy URLs such as postgresql+asyncpg://.
-    dsn = re.sub(r"^(postgres\w*)\+\w+:", r"\1:", options.dsn)
-    arguments = {"keep": keep, "consumer": options.consumer, "schema": options.schema}
-    if find_spec("psycopg"):
-        deleted = _with_psycopg(dsn, arguments)
-    elif find_spec("asyncpg"):
-        deleted = asyncio.run(_with_asyncpg(dsn, arguments))
-    elif find_spec("psycopg2"):
-        deleted = _with_psycopg2(dsn, arguments)
-    else:
+    steps = Pruning(in_schema(options.schema), keep, options.consumer).steps()
+    return 0, f"{_query(options.dsn, steps)} ids deleted"
+
+
+def _parked(options: argparse.Namespace) -> tuple[int, str]:
+    if options.limit < 1:
+        raise UsageError(f"--limit must be 1 or more, not {options.limit}")
+    tables = in_schema(options.schema)
+    steps = failures.summarize(tables, options.consumer, options.limit)
+    count, events = _query(options.dsn, steps)
+    if not count:  # cron mails any output
+        return 0, "0 parked" if sys.stdout.isatty() else ""
+    rest = "; raise --limit to see all" if count > len(events) else ""
+    return _HAS_PARKED, "\n".join([*map(_line, events), f"{count} parked{rest}"])
+
+
+def _line(event: ParkedEvent) -> str:
+    age = timedelta(seconds=max(round(event.age_s), 0))
+    cause = "waits for an earlier event of its key"
+    if event.attempts:
+        cause = f"attempt {event.attempts}: {event.error}"
+    line = f"{event.consumer} {event.event_id}  {event.topic}  {age}  {cause}"
+    return "".join(one if one.isprintable() else repr(one)[1:-1] for one in line)
+
+
+def _discard(options: argparse.Namespace) -> tuple[int, str]:
+    steps = failures.discard(in_schema(options.schema), options.consumer, options.id)
+    if not _query(options.dsn, steps):
         raise UsageError(
-            "no Postgres driver is installed: pip install 'psycopg[binary]'"
+            f"consumer {options.consumer!r} has no parked event {options.id!r}: list"
+            " them with 'python -m walferry inbox parked'"
         )
-    return f"{deleted} ids deleted"
+    return 0, "1 discarded"
 
 
-def _with_psycopg(dsn: str, arguments: dict[str, Any]) -> int:
+def _query(dsn: str, steps: Steps[T]) -> T:
+    """Run queries in autocommit mode, with whichever driver is installed."""
+    # Accept SQLAlchemy URLs such as postgresql+asyncpg://.
+    dsn = re.sub(r"^(postgres\w*)\+\w+:", r"\1:", dsn)
+    if find_spec("psycopg"):
+        return _with_psycopg(dsn, steps)
+    if find_spec("asyncpg"):
+        return asyncio.run(_with_asyncpg(dsn, steps))
+    if find_spec("psycopg2"):
+        return _with_psycopg2(dsn, steps)
+    raise UsageError("no Postgres driver is installed: pip install 'psycopg[binary]'")
+
+
+def _with_psycopg(dsn: str, steps: Steps[T]) -> T:
     psycopg = import_module("psycopg")
     options: dict[str, Any] = {"autocommit": True, "connect_timeout": _CONNECT_S}
     try:
@@ -109,11 +167,11 @@ def _with_psycopg(dsn: str, arguments: dict[str, Any]) -> int:
         # Prepared statements are unsafe on PgBouncer's shared connections.
         opened = psycopg.connect(dsn, prepare_threshold=None, **options)
     with opened as connection:
-        deleted: int = prune(connection, **arguments)
-    return deleted
+        result: T = run(connection, steps, autocommit=True)
+    return result
 
 
-def _with_psycopg2(dsn: str, arguments: dict[str, Any]) -> int:
+def _with_psycopg2(dsn: str, steps: Steps[T]) -> T:
     psycopg2 = import_module("psycopg2")
     connect = partial(psycopg2.connect, dsn, connect_timeout=_CONNECT_S)
     try:
@@ -124,10 +182,11 @@ def _with_psycopg2(dsn: str, arguments: dict[str, Any]) -> int:
         connection = connect()
     with closing(connection):
         connection.autocommit = True
-        return int(prune(connection, **arguments))
+        result: T = run(connection, steps, autocommit=True)
+    return result
 
 
-async def _with_asyncpg(dsn: str, arguments: dict[str, Any]) -> int:
+async def _with_asyncpg(dsn: str, steps: Steps[T]) -> T:
     asyncpg = import_module("asyncpg")
     connect = partial(asyncpg.connect, dsn or None, timeout=_CONNECT_S)
     try:
@@ -137,10 +196,10 @@ async def _with_asyncpg(dsn: str, arguments: dict[str, Any]) -> int:
             raise
         connection = await connect(statement_cache_size=0)
     try:
-        deleted: int = await prune(connection, **arguments)
+        result: T = await run(connection, steps, autocommit=True)
     finally:
         await connection.close()
-    return deleted
+    return result
 
 
 if __name__ == "__main__":

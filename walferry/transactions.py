@@ -25,6 +25,9 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
+# psycopg's pools wait 30 s by default, while a consumer could neither poll nor stop.
+_POOL_WAIT_S: Final = 3.0
+
 
 class _Library(NamedTuple):
     """How to begin a transaction in one database library.
@@ -35,11 +38,22 @@ class _Library(NamedTuple):
     begin: Callable[[Any], Any]
     is_open: Callable[[Any], bool] | None = None
     is_async: bool = False
+    reconnects: bool = False
 
 
 def is_async(database: Any) -> bool:
     """Return whether a connection, session or pool is asynchronous."""
     return by_class(database, _LIBRARIES).is_async
+
+
+def is_pool(database: Any) -> bool:
+    """Return whether ``database`` lends connections, as an engine does too."""
+    return by_class(database, _LIBRARIES).is_open is None
+
+
+def reconnects(database: Any) -> bool:
+    """Return whether the next transaction replaces a connection that was lost."""
+    return is_pool(database) or by_class(database, _LIBRARIES).reconnects
 
 
 def is_open(database: Any) -> bool:
@@ -150,6 +164,9 @@ def _django_is_open(connection: Any) -> bool:
 def _django_begin(connection: Any) -> Iterator[None]:
     from django.db.transaction import atomic
 
+    # Django itself discards a lost connection only between requests.
+    if not connection.in_atomic_block and getattr(connection.connection, "closed", 0):
+        connection.close()
     # With AUTOCOMMIT off, even the outermost atomic() is only a savepoint.
     is_manual = not connection.in_atomic_block and not connection.get_autocommit()
     if is_manual:
@@ -168,14 +185,40 @@ async def _asyncpg_pool_begin(pool: Any) -> AsyncIterator[Any]:
         yield connection
 
 
+@contextmanager
+def _psycopg_pool_begin(pool: Any) -> Iterator[Any]:
+    with pool.connection(min(pool.timeout, _POOL_WAIT_S)) as connection:
+        try:
+            with connection.transaction():
+                yield connection
+        finally:
+            if connection.broken:  # or each idle connection would fail another attempt
+                pool.check()
+
+
+@asynccontextmanager
+async def _async_psycopg_pool_begin(pool: Any) -> AsyncIterator[Any]:
+    async with pool.connection(min(pool.timeout, _POOL_WAIT_S)) as connection:
+        try:
+            async with connection.transaction():
+                yield connection
+        finally:
+            if connection.broken:
+                await pool.check()
+
+
 _ASYNCPG: Final = _Library(_transaction, lambda c: c.is_in_transaction(), is_async=True)
-_SQLALCHEMY: Final = _Library(_begin, _sqlalchemy_is_open)
+_SQLALCHEMY: Final = _Library(_begin, _sqlalchemy_is_open, reconnects=True)
 _ASYNC_SQLALCHEMY: Final = _SQLALCHEMY._replace(is_async=True)
-_DJANGO: Final = _Library(_django_begin, _django_is_open)
+_DJANGO: Final = _Library(_django_begin, _django_is_open, reconnects=True)
 _LIBRARIES: Final = {
     "psycopg.Connection": _Library(_transaction, driver_in_transaction),
     "psycopg.AsyncConnection": _Library(
         _transaction, driver_in_transaction, is_async=True
+    ),
+    "psycopg_pool.ConnectionPool": _Library(_psycopg_pool_begin),
+    "psycopg_pool.AsyncConnectionPool": _Library(
+        _async_psycopg_pool_begin, is_async=True
     ),
     "psycopg2.connection": _Library(_psycopg2_begin, driver_in_transaction),
     "asyncpg.Connection": _ASYNCPG,

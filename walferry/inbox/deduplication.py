@@ -44,6 +44,10 @@ WITH tried AS (
 )""",
     condition="",
 )
+_REGARDLESS: Final = _TAKE.format(durably=FORCE_DURABLE_COMMIT, before="", condition="")
+_TAKEN_AMONG: Final = """
+SELECT event_id FROM {taken} WHERE consumer = $1 AND event_id = ANY (CAST($2 AS text[]))
+"""
 _IS_TAKEN: Final = "SELECT true FROM {taken} WHERE consumer = $1 AND event_id = $2"
 
 
@@ -54,6 +58,20 @@ def is_taken(tables: Tables, consumer: str, arrival: Arrival) -> Steps[bool]:
         table, dialect = sqlite.without_schema(table), SQLITE
     values = consumer, arrival.event_id
     return bool((yield Query(_IS_TAKEN.format(taken=table), values, dialect=dialect)))
+
+
+def taken_among(tables: Tables, consumer: str, ids: set[str]) -> Steps[set[str]]:
+    """Return which of the ids that :func:`take` refused are applied, and not parked."""
+    if not ids or (yield from is_sqlite()):
+        return ids
+    rows = yield Query(_TAKEN_AMONG.format(taken=tables.taken), (consumer, list(ids)))
+    return {event_id for (event_id,) in rows}
+
+
+def take_id(tables: Tables, consumer: str, event_id: str) -> Steps[bool]:
+    """Record an id, whatever is parked; return whether it is new."""
+    sql = _REGARDLESS.format(taken=tables.taken)
+    return bool((yield Query(sql, (consumer, [event_id]))))
 
 
 def take_one(

@@ -7,6 +7,7 @@ Later messages with the same key are parked too, which keeps them in order.
 from __future__ import annotations
 
 import json
+import time
 from dataclasses import dataclass
 from math import inf
 from typing import TYPE_CHECKING, Any, Final
@@ -14,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 from walferry.connections import Query
 from walferry.errors import UsageError
 from walferry.inbox.message import Arrival, Message, ordering_keys, require_content
+from walferry.inbox.status import ParkedEvent
 from walferry.inbox.tables import FORCE_DURABLE_COMMIT
 from walferry.inbox.transient import is_permanent, is_transient
 
@@ -23,7 +25,12 @@ if TYPE_CHECKING:
     from walferry.connections import Rows, Steps
     from walferry.inbox.tables import Tables
 
+PERMANENT: Final = "PermanentError: "
+"""Begins the stored error of a message that only an operator retries."""
+
 _ERROR_LENGTH: Final = 2000
+_STORED_AT: Final = "walferry.stored_at"
+"""A stored header with the row's creation time, as each retry moves ``failed_at``."""
 
 _AWAITS_REDELIVERY: Final = ("walferry.awaits_redelivery", "true")
 """A marker, appended to the stored headers of a message that failed and was not
@@ -107,6 +114,33 @@ WHERE consumer = $1 AND {IS_LISTED} ORDER BY number
 _FIND: Final = (
     f"SELECT {_MESSAGE} FROM {{failed}} WHERE consumer = $1 AND event_id = $2"
 )
+_FIND_WAITING: Final = f"""
+SELECT {_MESSAGE} FROM (
+    SELECT * FROM {{failed}} WHERE consumer = $1 AND ordered_by = $2 AND {IS_LISTED}
+    ORDER BY number LIMIT 1
+) AS head WHERE attempts = 0
+"""
+_OF_CONSUMER: Final = f"(CAST($1 AS text) IS NULL OR consumer = $1) AND {IS_LISTED}"
+_SUMMARIZE: Final = f"""
+SELECT (SELECT count(*) FROM {{failed}} WHERE {_OF_CONSUMER}),
+    consumer, topic, event_id, attempts, error,
+    date_part('epoch', pg_catalog.now()) - least(
+        date_part('epoch', failed_at),
+        CAST(substring(CAST(headers AS text), '"{_STORED_AT}", "([0-9]+)"') AS float8)
+    )
+FROM (
+    SELECT * FROM {{failed}} WHERE {_OF_CONSUMER} ORDER BY attempts = 0, number LIMIT $2
+) AS oldest ORDER BY number
+"""
+_DISCARD: Final = f"""
+WITH discarded AS (
+    DELETE FROM {{failed}} WHERE consumer = $1 AND event_id = $2 AND {IS_LISTED}
+    RETURNING consumer, event_id
+), remembered AS (
+    INSERT INTO {{taken}} (consumer, event_id) TABLE discarded ON CONFLICT DO NOTHING
+)
+SELECT event_id FROM discarded
+"""
 _RELEASE: Final = f"""
 WITH released AS (
     DELETE FROM {{failed}} AS f
@@ -153,6 +187,17 @@ def keys_of(arrivals: Sequence[Arrival], *, by_key: bool) -> list[str]:
     )
 
 
+def describe(error: object) -> str:
+    """Return the text that is stored for an error."""
+    text = str(error)
+    if isinstance(error, BaseException):
+        text = f"{type(error).__name__}: {text}"
+    if is_permanent(error):  # also a subclass, or an error that wraps one
+        text = PERMANENT + text.removeprefix(PERMANENT)
+    # Postgres cannot store NUL or lone surrogates.
+    return text.replace("\0", "")[:_ERROR_LENGTH].encode("utf-8", "replace").decode()
+
+
 def count_failure(
     tables: Tables, consumer: str, arrival: Arrival, error: object, attempts: int
 ) -> Steps[bool]:
@@ -170,11 +215,8 @@ def count_failure(
         return False
     if is_permanent(error) or isinstance(arrival.message, ParkedMessage):
         attempts = 1
-    if isinstance(error, BaseException):
-        error = f"{type(error).__name__}: {error}"
-    # Postgres cannot store NUL or lone surrogates.
-    text = str(error).replace("\0", "")[:_ERROR_LENGTH].encode("utf-8", "replace")
-    values = (*_stored(consumer, arrival, _AWAITS_REDELIVERY), text.decode(), attempts)
+    stored = _stored(consumer, arrival, _AWAITS_REDELIVERY)
+    values = (*stored, describe(error), attempts)
     rows = yield Query(_COUNT.format(**tables._asdict()), values)
     if rows:
         return bool(rows[0][0])
@@ -243,10 +285,35 @@ def parked_ids(tables: Tables, consumer: str) -> Steps[Rows]:
     return (yield Query(_LIST_IDS.format(**tables._asdict()), (consumer,)))
 
 
-def find(tables: Tables, consumer: str, event_id: str) -> Steps[Arrival | None]:
-    """Load a parked (set aside) message by id; None if it has since been applied."""
+def find(tables: Tables, consumer: str, event_id: str) -> Steps[ParkedMessage | None]:
+    """Load a parked message by id; None if it has since been applied."""
     rows = yield Query(_FIND.format(**tables._asdict()), (consumer, event_id))
-    return Arrival(event_id, _parked(*rows[0])) if rows else None
+    return _parked(*rows[0]) if rows else None
+
+
+def find_waiting(
+    tables: Tables, consumer: str, key: str | None
+) -> Steps[ParkedMessage | None]:
+    """Load a key's first parked message, unless that message has failed itself."""
+    rows = yield Query(_FIND_WAITING.format(**tables._asdict()), (consumer, key))
+    return _parked(*rows[0]) if rows else None
+
+
+def summarize(
+    tables: Tables, consumer: str | None, limit: int
+) -> Steps[tuple[int, list[ParkedEvent]]]:
+    """Count the parked messages of one or all consumers, and describe the oldest.
+
+    Within ``limit``, those that have failed go before those that only wait.
+    """
+    rows = yield Query(_SUMMARIZE.format(**tables._asdict()), (consumer, limit))
+    return rows[0][0] if rows else 0, [ParkedEvent(*row[1:]) for row in rows]
+
+
+def discard(tables: Tables, consumer: str, event_id: str) -> Steps[bool]:
+    """Delete a parked message and store its id; return whether there was one."""
+    sql = _DISCARD.format(**tables._asdict())
+    return bool((yield Query(sql, (consumer, event_id))))
 
 
 def _stored(
@@ -265,7 +332,7 @@ def _stored(
         message.topic,
         message.key,
         message.value,
-        json.dumps([*headers, *marks]),
+        json.dumps([*headers, (_STORED_AT, f"{time.time():.0f}"), *marks]),
     )
 
 
@@ -282,7 +349,7 @@ def _parked(*row: Any) -> ParkedMessage:
         headers=tuple(
             (name, None if text is None else text.encode("utf-8", "surrogateescape"))
             for name, text in json.loads(headers)
-            if (name, text) != _AWAITS_REDELIVERY
+            if (name, text) != _AWAITS_REDELIVERY and name != _STORED_AT
         ),
         place="parked",
     )

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 from uuid import UUID
 
 from walferry.connections import run
 from walferry.errors import UsageError
-from walferry.inbox import failures, tables, versions
+from walferry.inbox import failures, handlers, retrying, tables, versions
 from walferry.inbox.aws import aws_message
 from walferry.inbox.deduplication import take, take_one
 from walferry.inbox.failures import ParkedMessage
@@ -17,22 +18,25 @@ from walferry.inbox.message import (
     Message,
     event_id,
     read,
-    require_content,
     with_ordering_key,
 )
-from walferry.inbox.processing import Outcome, Processor
+from walferry.inbox.processing import Outcome, Processor, Retries
 from walferry.inbox.pruning import KEEP, prune
+from walferry.inbox.status import Status, Totals
 from walferry.transactions import complete, run_committed
 
 if TYPE_CHECKING:
+    import asyncio
+    import threading
     from collections.abc import Awaitable, Coroutine, Iterable
     from datetime import timedelta
 
     from walferry.connections import Steps
+    from walferry.inbox.handlers import Handlers
+    from walferry.inbox.kafka.loop import Loop
     from walferry.outbox import AsyncConnection
 
 T = TypeVar("T")
-Handler = Callable[[Any, Message], T]
 
 
 class Inbox:
@@ -56,10 +60,12 @@ class Inbox:
         key_of: a function that returns the key to use for ``park_key``. By default, the
             message's own key is combined with its topic or routing key.
         schema: the schema of the inbox tables.
+        park_without_id: whether :meth:`process` and :meth:`process_many` park a message
+            that has no usable id, instead of raising. :meth:`run` always does.
 
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - independent options
         self,
         consumer: str,
         *,
@@ -68,6 +74,7 @@ class Inbox:
         id_of: Callable[[Message], str] = event_id,
         key_of: Callable[[Message], object] | None = None,
         schema: str = tables.SCHEMA,
+        park_without_id: bool = False,
     ) -> None:
         if not consumer:
             raise UsageError("an inbox needs its consumer's name: Inbox('billing')")
@@ -78,15 +85,95 @@ class Inbox:
         self._key_of = key_of
         self._schema = schema
         self._tables = tables.in_schema(schema)
+        self._parks_without_id = park_without_id
+        self._totals = Totals()
+        self._loops: list[Loop] = []
+
+    @overload
+    def run(
+        self,
+        consumer: Any,
+        database: Any,
+        handler: Handlers[Awaitable[object]],
+        *,
+        batch_size: int = ...,
+        keep: timedelta | None = ...,
+        retry_delay_s: float | None = ...,
+        stop: threading.Event | asyncio.Event | None = ...,
+    ) -> Coroutine[Any, Any, None]: ...
+
+    @overload
+    def run(
+        self,
+        consumer: Any,
+        database: Any,
+        handler: Handlers[object],
+        *,
+        batch_size: int = ...,
+        keep: timedelta | None = ...,
+        retry_delay_s: float | None = ...,
+        stop: threading.Event | asyncio.Event | None = ...,
+    ) -> None: ...
+
+    def run(  # noqa: PLR0913 - independent options
+        self,
+        consumer: Any,
+        database: Any,
+        handler: Handlers[Any],
+        *,
+        batch_size: int = 1,
+        keep: timedelta | None = None,
+        retry_delay_s: float | None = None,
+        stop: threading.Event | asyncio.Event | None = None,
+    ) -> Any:
+        """Process records from Kafka until a signal, a cancellation or ``stop``.
+
+        It commits the offsets of finished records, waits out outages, and retries
+        parked messages.
+
+        Args:
+            consumer: a subscribed consumer of confluent-kafka or aiokafka, without
+                automatic commits. With aiokafka, await the call; it starts and stops a
+                consumer that has not been started.
+            database: as for :meth:`process`.
+            handler: as for :meth:`process`.
+            batch_size: the most events in one transaction.
+            keep: prune the ids that are older than this.
+            retry_delay_s: as for :meth:`process`.
+            stop: an event that makes the call return.
+
+        """
+        from walferry.inbox.kafka.loop import Loop
+
+        processor = replace(self._processor(database, handler), parks_without_id=True)
+        processor.require_no_transaction()
+        loop = Loop(
+            consumer,
+            processor,
+            batch_size=batch_size,
+            retry_delay_s=retry_delay_s,
+            keep=keep,
+            stop=stop,
+        )
+        self._loops = [*(other for other in self._loops if not other.has_ended), loop]
+        return complete(database, loop.run())
+
+    def status(self) -> Status:
+        """Report on this inbox and its :meth:`run`, without I/O, from any thread."""
+        loops = self._loops
+        return self._totals.status(
+            is_alive=bool(loops) and all(loop.is_alive for loop in loops),
+            error=next(filter(None, (loop.error for loop in loops)), None),
+        )
 
     @overload
     def process(
         self,
         database: Any,
         message: Any,
-        handler: Handler[Awaitable[object]],
+        handler: Handlers[Awaitable[object]],
         *,
-        retry_delay_s: float = ...,
+        retry_delay_s: float | None = ...,
         transient_timeout_s: float = ...,
     ) -> Coroutine[Any, Any, Outcome]: ...
 
@@ -95,9 +182,9 @@ class Inbox:
         self,
         database: Any,
         message: Any,
-        handler: Handler[None],
+        handler: Handlers[object],
         *,
-        retry_delay_s: float = ...,
+        retry_delay_s: float | None = ...,
         transient_timeout_s: float = ...,
     ) -> Outcome: ...
 
@@ -105,9 +192,9 @@ class Inbox:
         self,
         database: Any,
         message: Any,
-        handler: Handler[Any],
+        handler: Handlers[Any],
         *,
-        retry_delay_s: float = 1.0,
+        retry_delay_s: float | None = None,
         transient_timeout_s: float = 240.0,
     ) -> Any:
         """Run ``handler`` on a message, unless the message is a duplicate.
@@ -117,46 +204,104 @@ class Inbox:
 
         Args:
             database: a connection or session with no open transaction, a SQLAlchemy
-                engine or session factory, or an asyncpg pool.
+                engine or session factory, or a pool of psycopg or asyncpg.
             message: as the broker's client delivered it.
             handler: called with the connection and a :class:`Message`, in the
-                transaction that stores the event's id. It must not commit.
-            retry_delay_s: the wait after a failed attempt, and the first wait after a
-                transient error.
+                transaction that stores the event's id. It must not commit. With a
+                mapping from event type to such a function, other types are skipped.
+            retry_delay_s: a fixed wait after each failed attempt, and the first wait
+                after a transient error. By default, waits double from 1 s up to 10 s.
             transient_timeout_s: how long to retry transient errors before raising the
                 last one. The default is below Kafka's ``max.poll.interval.ms``.
 
-        Returns ``"applied"``, ``"duplicate"`` or ``"parked"``. If it raises, do not
-        acknowledge the message.
+        Returns ``"applied"``, ``"duplicate"``, ``"parked"`` or ``"skipped"``. If it
+        raises, do not acknowledge the message.
 
         """
-        if isinstance(message, (str, UUID, Mapping)) and not aws_message(message):
-            raise UsageError(
-                "process() needs the whole message in order to park it, not only its id"
-                " or headers"
-            )
-        arrival = self._arrival(message)
-        require_content(arrival.message)
-        work = self._processor(database, handler).process(
-            arrival, retry_delay_s, transient_timeout_s
-        )
+        retries = Retries(retry_delay_s, transient_timeout_s)
+        work = self._processor(database, handler).process(_whole(message), retries)
         return complete(database, work)
 
     @overload
-    def retry_parked(
-        self, database: Any, handler: Handler[Awaitable[object]]
+    def process_many(
+        self,
+        database: Any,
+        messages: Iterable[Any],
+        handler: Handlers[Awaitable[object]],
+        *,
+        retry_delay_s: float | None = ...,
+        transient_timeout_s: float = ...,
+    ) -> Coroutine[Any, Any, list[Outcome]]: ...
+
+    @overload
+    def process_many(
+        self,
+        database: Any,
+        messages: Iterable[Any],
+        handler: Handlers[object],
+        *,
+        retry_delay_s: float | None = ...,
+        transient_timeout_s: float = ...,
+    ) -> list[Outcome]: ...
+
+    def process_many(
+        self,
+        database: Any,
+        messages: Iterable[Any],
+        handler: Handlers[Any],
+        *,
+        retry_delay_s: float | None = None,
+        transient_timeout_s: float = 240.0,
+    ) -> Any:
+        """Apply messages in one transaction, and return the outcome of each.
+
+        If that fails, they go through :meth:`process` one at a time, with the same
+        arguments. Acknowledge all of them when this returns, and none if it raises.
+        """
+        if isinstance(messages, Mapping):
+            raise UsageError(
+                "process_many() needs a list of messages, not a mapping: pass each list"
+                " that it contains"
+            )
+        batch = [_whole(message) for message in messages]
+        retries = Retries(retry_delay_s, transient_timeout_s)
+        work = self._processor(database, handler).process_many(batch, retries)
+        return complete(database, work)
+
+    @overload
+    def retry_due(
+        self, database: Any, handler: Handlers[Awaitable[object]]
     ) -> Coroutine[Any, Any, int]: ...
 
     @overload
-    def retry_parked(self, database: Any, handler: Handler[None]) -> int: ...
+    def retry_due(self, database: Any, handler: Handlers[object]) -> int: ...
 
-    def retry_parked(self, database: Any, handler: Handler[Any]) -> Any:
+    def retry_due(self, database: Any, handler: Handlers[Any]) -> Any:
+        """Retry parked messages as :meth:`run` does; return how many were applied.
+
+        Call it every few seconds. A message's pause doubles with each failure, up to
+        five minutes, and one that raised PermanentError is left alone. A transient
+        error, such as an outage of the database, is only logged.
+        """
+        processor = self._processor(database, handler)
+        return complete(database, retrying.retry_due(processor))
+
+    @overload
+    def retry_parked(
+        self, database: Any, handler: Handlers[Awaitable[object]]
+    ) -> Coroutine[Any, Any, int]: ...
+
+    @overload
+    def retry_parked(self, database: Any, handler: Handlers[object]) -> int: ...
+
+    def retry_parked(self, database: Any, handler: Handlers[Any]) -> Any:
         """Try every parked message once, in order; return how many were applied.
 
         A message that fails again stays parked, and so do the later messages with its
         key. Consumers can keep running. The arguments are those of :meth:`process`.
         """
-        return complete(database, self._processor(database, handler).retry_parked())
+        processor = self._processor(database, handler)
+        return complete(database, retrying.retry_all(processor))
 
     @overload
     def take(
@@ -298,7 +443,8 @@ class Inbox:
         Once its id is deleted, a redelivered event is applied again.
 
         Args:
-            connection: in autocommit mode, with no open transaction.
+            connection: a pool, an engine, or a connection in autocommit mode with no
+                open transaction.
             keep: how long to keep an id.
 
         """
@@ -311,14 +457,18 @@ class Inbox:
         """Return the statement that creates the tables, which all inboxes share."""
         return tables.create(schema)
 
-    def _processor(self, database: Any, handler: Handler[Any]) -> Processor:
+    def _processor(self, database: Any, handler: Handlers[Any]) -> Processor:
+        handlers.check(handler)
         return Processor(
-            database,
-            handler,
-            self._tables,
-            self._consumer,
-            self._attempts,
-            self._by_key,
+            database=database,
+            handler=handler,
+            tables=self._tables,
+            consumer=self._consumer,
+            attempts=self._attempts,
+            by_key=self._by_key,
+            identify=self._identify,
+            parks_without_id=self._parks_without_id,
+            totals=self._totals,
         )
 
     def _take_one(self, message: Any) -> Steps[bool]:
@@ -334,7 +484,7 @@ class Inbox:
             self._tables, self._consumer, arrivals, by_key=self._by_key
         )
         taken = []
-        for message, (own, _) in zip(messages, arrivals, strict=True):
+        for message, (own, *_) in zip(messages, arrivals, strict=True):
             if own in new:
                 new.remove(own)  # the batch may contain duplicates
                 taken.append(message)
@@ -351,6 +501,18 @@ class Inbox:
         found = read(message)
         if isinstance(found, ParkedMessage):
             return Arrival(found.event_id, found)
+        return self._identify(found)
+
+    def _identify(self, message: Message) -> Arrival:
         if self._key_of is not None:
-            found = with_ordering_key(found, self._key_of(found))
-        return Arrival(self._id_of(found), found)
+            message = with_ordering_key(message, self._key_of(message))
+        return Arrival(self._id_of(message), message)
+
+
+def _whole(message: Any) -> Message:
+    if isinstance(message, (str, UUID, Mapping)) and not aws_message(message):
+        raise UsageError(
+            "process() needs the whole message in order to park it, not only its id"
+            " or headers"
+        )
+    return read(message)

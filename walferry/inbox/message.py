@@ -15,6 +15,9 @@ from uuid import UUID
 from walferry.errors import UsageError
 from walferry.inbox.aws import AwsMessage, aws_message
 
+SUBSTITUTE_ID: Final = "walferry-no-id-"
+
+_MAX_ID_BYTES: Final = 2000
 _PIKA: Final = 3
 _AWS_ROUTING: Final = ("cdc.topic", "cdc.key")
 _MAX_INDEXED_LENGTH: Final = 500
@@ -50,6 +53,21 @@ class Message:
     ordered_by: str | None = None
     deserialized_as: str | None = None
 
+    @property
+    def id(self) -> str | None:
+        """The event's id, from the header ``id``."""
+        return self.header("id")
+
+    @property
+    def type(self) -> str | None:
+        """The event's type, such as ``OrderPlaced``, from the header ``type``."""
+        return self.header("type")
+
+    @property
+    def key_text(self) -> str | None:
+        """The key as text, with invalid UTF-8 escaped."""
+        return None if self.key is None else _storable(self.key)
+
     def json(self) -> Any:
         """Return the payload parsed as JSON; None for a null value."""
         return None if self.value is None else json.loads(self.value)
@@ -63,10 +81,33 @@ class Message:
 
 
 class Arrival(NamedTuple):
-    """A message with the event id under which the inbox records it."""
+    """A message with the event id under which the inbox records it.
+
+    If the message has no usable id, ``defect`` says why, and the id is a substitute.
+    """
 
     event_id: str
     message: Message
+    defect: str | None = None
+
+
+def unidentified(message: Message, defect: str) -> Arrival:
+    """Give a message an id to be parked under, which is the same on a redelivery.
+
+    It loses its ordering key, so that a stray record cannot block real events.
+    """
+    content = message.topic, message.place, message.id, message.key, message.value
+    name = SUBSTITUTE_ID + sha256(repr(content).encode()).hexdigest()[:24]
+    return Arrival(name, with_ordering_key(message, None), defect)
+
+
+def require_storable_id(given: object) -> None:
+    """Raise ValueError unless Postgres can store and index an id."""
+    text = "" if given is None else str(given)
+    if not 0 < len(text.encode()) <= _MAX_ID_BYTES or "\0" in text:
+        raise UsageError(
+            f"an id needs 1 to {_MAX_ID_BYTES} bytes without NUL, not {given!r:.60}"
+        )
 
 
 def read(message: Any) -> Message:  # noqa: PLR0911 - one for each client

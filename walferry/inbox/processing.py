@@ -11,26 +11,43 @@ import logging
 import random
 import time
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
 from walferry.connections import Query, is_sqlite
-from walferry.errors import UsageError
-from walferry.inbox import failures
-from walferry.inbox.deduplication import is_taken, take_one
+from walferry.errors import PermanentError, UsageError
+from walferry.inbox import failures, handlers
+from walferry.inbox.deduplication import is_taken, take, take_id, take_one, taken_among
+from walferry.inbox.failures import ParkedMessage
+from walferry.inbox.message import (
+    SUBSTITUTE_ID,
+    Arrival,
+    require_content,
+    require_storable_id,
+    unidentified,
+)
 from walferry.inbox.transient import causes, is_disconnect, is_transient
 from walferry.tracing import consumer_span
-from walferry.transactions import ask, committed, is_async, is_open, transaction
+from walferry.transactions import (
+    ask,
+    committed,
+    is_async,
+    is_open,
+    reconnects,
+    transaction,
+)
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Awaitable, Callable, Sequence
     from contextlib import AbstractContextManager
 
     from walferry.connections import Steps
-    from walferry.inbox.message import Arrival, Message
+    from walferry.inbox.message import Message
+    from walferry.inbox.status import Totals
     from walferry.inbox.tables import Tables
 
-Outcome = Literal["applied", "duplicate", "parked"]
+Outcome = Literal["applied", "duplicate", "parked", "skipped"]
 
+_FIRST_BACKOFF_S: Final = 1.0
 _MIN_BACKOFF_S: Final = 0.05
 _MAX_BACKOFF_S: Final = 10.0
 
@@ -52,96 +69,123 @@ _ROLLED_BACK: Final = (
 _log: Final = logging.getLogger("walferry.inbox")
 
 
-class _Misuse(UsageError):
-    """A mistake in the call, which must not be counted against the message.
+class Retries(NamedTuple):
+    """How to wait between the attempts at a message.
 
-    For example, the application passed a generator function as its handler. The message
-    is not at fault, so the failure does not count towards its retry limit.
+    Attributes:
+        delay_s: the wait after a failed attempt; None to back off.
+        transient_timeout_s: how long to retry transient errors.
+        wait: replaces sleeping. It gets the seconds, and the error if it is transient.
+
     """
 
+    delay_s: float | None
+    transient_timeout_s: float
+    wait: Callable[[float, Exception | None], Awaitable[None]] | None = None
 
-@dataclass(frozen=True, slots=True)
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Processor:
-    """Runs a consumer's handler on each message, in one transaction per message."""
+    """Runs a handler on messages, in the transaction that stores their ids."""
 
     database: Any
-    handler: Callable[[Any, Message], Any]
+    handler: handlers.Handlers[Any]
     tables: Tables
     consumer: str
     attempts: int
     by_key: bool
+    identify: Callable[[Message], Arrival]
+    parks_without_id: bool
+    totals: Totals
 
-    async def process(
-        self, arrival: Arrival, retry_delay_s: float, transient_timeout_s: float
-    ) -> Outcome:
-        """Run the handler on a message, with retries, unless it is a duplicate.
-
-        Attempts are ``retry_delay_s`` apart. A message that fails too often is stored
-        in a table for a later retry.
+    async def process(self, message: Message, retries: Retries) -> Outcome:
+        """Run the handler on a message, unless it is a duplicate, until it is parked.
 
         Transient errors, such as deadlocks, do not count as failures. They are retried
-        with backoff for up to ``transient_timeout_s``, and then raised.
+        with backoff until their time limit, and then raised.
         """
-        self._require_no_transaction()
-        deadline = time.monotonic() + transient_timeout_s
-        backoff_s = max(retry_delay_s, _MIN_BACKOFF_S)
+        self.require_no_transaction()
+        if (arrival := self._arrival(message)) is None:
+            self.totals.count("skipped")
+            return "skipped"
+        deadline = time.monotonic() + retries.transient_timeout_s
+        first_s = _FIRST_BACKOFF_S if retries.delay_s is None else retries.delay_s
+        delay_s, backoff_s = first_s, max(first_s, _MIN_BACKOFF_S)
         while True:
             try:
-                if outcome := await self._attempt(arrival):
+                if outcome := await self.attempt(arrival):
                     return outcome
-                wait_s = retry_delay_s
+                wait_s, transient = delay_s, None
+                if retries.delay_s is None:
+                    delay_s = min(delay_s * 2, _MAX_BACKOFF_S)
             except Exception as error:
-                remaining_s = deadline - time.monotonic()
-                if remaining_s <= 0 or not is_transient(error):
+                if (remaining_s := deadline - time.monotonic()) <= 0:
                     raise
-                await self._note_transient(arrival, error)
+                await self.tolerate(error, arrival.event_id)
                 # Jitter keeps two deadlocked consumers from colliding again.
                 wait_s = min(backoff_s * random.uniform(0.5, 1), remaining_s)  # noqa: S311
-                backoff_s = min(backoff_s * 2, max(retry_delay_s, _MAX_BACKOFF_S))
-            await self._sleep(wait_s)
+                backoff_s = min(backoff_s * 2, max(first_s, _MAX_BACKOFF_S))
+                transient = error
+            await (retries.wait or self._sleep)(wait_s, transient)
 
-    async def retry_parked(self) -> int:
-        """Try each parked message once, in order; return how many were applied."""
-        self._require_no_transaction()
-        blocked: set[tuple[str, str]] = set()
-        total = 0
-        # Repeat, because a running consumer keeps parking new messages until all parked
-        # messages of their key are applied.
-        while applied := await self._retry_pass(blocked):
-            total += applied
-        return total
+    async def process_many(
+        self, messages: Sequence[Message], retries: Retries
+    ) -> list[Outcome]:
+        """Apply messages in one transaction, or else one at a time."""
+        return await self.try_batch(messages) or [
+            await self.process(message, retries) for message in messages
+        ]
 
-    async def _retry_pass(self, blocked: set[tuple[str, str]]) -> int:
-        applied = 0
-        listing = failures.parked_ids(self.tables, self.consumer)
-        for event_id, key in await committed(self.database, listing):
-            queue = (
-                ("key", key) if self.by_key and key is not None else ("id", event_id)
-            )
-            if queue in blocked:
-                continue
-            lookup = failures.find(self.tables, self.consumer, event_id)
-            if arrival := await committed(self.database, lookup):
-                try:
-                    outcome = await self._attempt(arrival)
-                except Exception as error:
-                    if not is_transient(error):
-                        raise
-                    await self._note_transient(arrival, error)
-                    outcome = "parked"
-                applied += outcome == "applied"
-                if outcome == "parked":
-                    blocked.add(queue)
-        return applied
+    async def try_batch(self, messages: Sequence[Message]) -> list[Outcome] | None:
+        """Try several messages in one transaction; None if each needs its own.
 
-    def _require_no_transaction(self) -> None:
+        A failure counts against no message, because any of them may have caused it.
+        """
+        if len(messages) <= 1:
+            return None
+        self.require_no_transaction()
+        try:
+            arrivals = [self._arrival(message) for message in messages]
+            batch = [arrival for arrival in arrivals if arrival]
+            if any(a.defect or isinstance(a.message, ParkedMessage) for a in batch):
+                return None
+            results = iter(await self._apply_batch(batch) if batch else ())
+        except Exception as error:  # noqa: BLE001 - process() deals with it, if it recurs
+            _log.warning("consumer %r failed on a batch: %r", self.consumer, error)
+            return None
+        outcomes: list[Outcome] = [next(results) if a else "skipped" for a in arrivals]
+        self.totals.count(*outcomes)
+        return outcomes
+
+    def _arrival(self, message: Message) -> Arrival | None:
+        """Identify a message; None if it is skipped."""
+        if isinstance(message, ParkedMessage):
+            return Arrival(message.event_id, message)
+        if handlers.is_skipped(self.handler, message):
+            return None
+        require_content(message)
+        if self.parks_without_id:
+            return self._identify_leniently(message)
+        return self.identify(message)
+
+    def _identify_leniently(self, message: Message) -> Arrival:
+        try:
+            arrival = self.identify(message)
+            require_storable_id(arrival.event_id)
+        except Exception as error:  # noqa: BLE001 - from the user's id_of or key_of
+            is_ours = isinstance(error, UsageError)
+            defect = str(error) if is_ours else f"no usable id or key: {error!r}"
+            return unidentified(message, defect)
+        return arrival
+
+    def require_no_transaction(self) -> None:
         if is_open(self.database):
             raise UsageError(
                 "the connection is already in a transaction, so the inbox cannot commit"
                 " before you acknowledge the message: commit or roll back first"
             )
 
-    async def _sleep(self, seconds: float) -> None:
+    async def _sleep(self, seconds: float, _error: Exception | None) -> None:
         if is_async(self.database):
             import asyncio
 
@@ -149,17 +193,23 @@ class Processor:
         else:
             time.sleep(seconds)  # noqa: ASYNC251 - runs without an event loop
 
-    async def _note_transient(self, arrival: Arrival, error: Exception) -> None:
-        """Log a transient error, and test the database if the connection was lost.
+    async def tolerate(
+        self, error: Exception, event_id: str = "", *, needs_database: bool = False
+    ) -> None:
+        """Log an error that waiting can cure, and raise any other.
 
-        The test query raises an exception if no working connection is available.
+        A lost connection is such an error if it can be replaced: at once with
+        ``needs_database``, and otherwise at any time.
         """
-        names = self.consumer, arrival.event_id
-        _log.warning("consumer %r hit a transient error on event %r: %r", *names, error)
-        if is_disconnect(error):
+        if not is_transient(error):
+            raise error
+        names = self.consumer, f" on event {event_id!r}" if event_id else ""
+        _log.warning("consumer %r hit a transient error%s: %r", *names, error)
+        if is_disconnect(error) and (needs_database or not reconnects(self.database)):
+            # The handler may have lost a connection of its own instead.
             await committed(self.database, _execute("SELECT 1"))
 
-    async def _attempt(self, arrival: Arrival) -> Outcome | None:
+    async def attempt(self, arrival: Arrival) -> Outcome | None:
         """Try to process a message once; return None if it should be retried.
 
         A transient error, such as a deadlock, is raised to the caller. It does not
@@ -167,8 +217,8 @@ class Processor:
         """
         try:
             with self._span(arrival):
-                return await self._apply(arrival)
-        except _Misuse as misuse:
+                outcome: Outcome | None = await self._apply(arrival)
+        except handlers.Misuse as misuse:
             raise UsageError(str(misuse)) from None
         except Exception as error:
             if any(_COMMIT_REFUSED in str(cause) for cause in causes(error)):
@@ -178,18 +228,27 @@ class Processor:
                 ) from error
             if is_transient(error):
                 raise
-            names = self.consumer, arrival.event_id
-            _log.warning("consumer %r failed on event %r", *names, exc_info=True)
-            count = failures.count_failure(
-                self.tables, self.consumer, arrival, error, self.attempts
-            )
-            async with transaction(self.database) as connection:
-                if await ask(connection, is_sqlite()):
-                    raise  # SQLite cannot park, so the test gets the error
-                if not await ask(connection, count):
-                    return None
-                if await self._is_taken(connection, arrival):
-                    return "duplicate"
+            outcome = await self._count_failure(arrival, error)
+        if outcome:
+            self.totals.count(outcome)
+        return outcome
+
+    async def _count_failure(
+        self, arrival: Arrival, error: Exception
+    ) -> Outcome | None:
+        names = self.consumer, arrival.event_id
+        _log.warning("consumer %r failed on event %r", *names, exc_info=error)
+        self.totals.count("failed")
+        count = failures.count_failure(
+            self.tables, self.consumer, arrival, error, self.attempts
+        )
+        async with transaction(self.database) as connection:
+            if await ask(connection, is_sqlite()):
+                raise error  # SQLite cannot park, so the test gets the error
+            if not await ask(connection, count):
+                return None
+            if await self._is_taken(connection, arrival):
+                return "duplicate"
         _log.error("consumer %r parked event %r", *names)
         return "parked"
 
@@ -205,36 +264,74 @@ class Processor:
         return consumer_span(name, message.headers, attributes)
 
     async def _apply(self, arrival: Arrival) -> Outcome:
-        take = take_one(self.tables, self.consumer, arrival, by_key=self.by_key)
+        if arrival.defect:
+            raise PermanentError(arrival.defect)
+        steps = take_one(self.tables, self.consumer, arrival, by_key=self.by_key)
         async with transaction(self.database) as connection:
-            if not await ask(connection, take):
+            if not await ask(connection, steps):
                 is_duplicate = await self._is_taken(connection, arrival)
                 return "duplicate" if is_duplicate else "parked"
+            if await self._has_other_taken_id(connection, arrival):
+                return "duplicate"
             await ask(connection, _execute(_FORBID_COMMIT))
             await self._call_handler(connection, arrival.message)
-            try:
-                await ask(connection, _execute(_ALLOW_COMMIT))
-            except Exception as error:
-                raise RuntimeError(_ROLLED_BACK) from error
+            await _allow_commit(connection)
             return "applied"
         raise RuntimeError(_ROLLED_BACK)  # psycopg's block swallows psycopg.Rollback
+
+    async def _apply_batch(self, batch: Sequence[Arrival]) -> list[Outcome]:
+        inbox = self.tables, self.consumer
+        outcomes: list[Outcome] = []
+        async with transaction(self.database) as connection:
+            new = await ask(connection, take(*inbox, batch, by_key=self.by_key))
+            refused = {str(arrival.event_id) for arrival in batch} - new
+            parked = refused - await ask(connection, taken_among(*inbox, refused))
+            await ask(connection, _execute(_FORBID_COMMIT))
+            for arrival in batch:
+                if (event_id := str(arrival.event_id)) not in new:
+                    outcomes.append("parked" if event_id in parked else "duplicate")
+                    continue
+                new.remove(event_id)  # the batch may contain duplicates
+                with self._span(arrival):
+                    await self._call_handler(connection, arrival.message)
+                    await _prepare_for_next_handler(connection)
+                outcomes.append("applied")
+            await _allow_commit(connection)
+            return outcomes
+        raise RuntimeError(_ROLLED_BACK)
 
     async def _is_taken(self, connection: Any, arrival: Arrival) -> bool:
         return await ask(connection, is_taken(self.tables, self.consumer, arrival))
 
+    async def _has_other_taken_id(self, connection: Any, arrival: Arrival) -> bool:
+        """Deduplicate a message that was parked without an id, if it has one by now."""
+        if not str(arrival.event_id).startswith(SUBSTITUTE_ID):
+            return False
+        own = self._identify_leniently(arrival.message)
+        if own.defect or own.event_id == arrival.event_id:
+            return False
+        steps = take_id(self.tables, self.consumer, own.event_id)
+        return not await ask(connection, steps)
+
     async def _call_handler(self, connection: Any, message: Message) -> None:
-        result = self.handler(connection, message)
-        if inspect.isgenerator(result) or inspect.isasyncgen(result):
-            raise _Misuse("the handler is a generator and never ran: remove its yield")
-        if inspect.isawaitable(result) != is_async(self.database):
-            if inspect.iscoroutine(result):
-                result.close()
-            raise _Misuse(
-                "the handler does not match the connection: use 'async def' with an"
-                " asynchronous connection and 'def' with a synchronous one"
-            )
-        if inspect.isawaitable(result):
-            await result
+        awaits = is_async(self.database)
+        await handlers.call(self.handler, connection, message, is_async=awaits)
+
+
+async def _allow_commit(connection: Any) -> None:
+    try:
+        await ask(connection, _execute(_ALLOW_COMMIT))
+    except Exception as error:
+        raise RuntimeError(_ROLLED_BACK) from error
+
+
+async def _prepare_for_next_handler(connection: Any) -> None:
+    # After a rollback, the next handlers' statements could each commit by themselves.
+    if not is_open(connection):
+        raise RuntimeError(_ROLLED_BACK)
+    # They must also see the changes that a SQLAlchemy session has yet to write.
+    if hasattr(connection, "flush") and inspect.isawaitable(done := connection.flush()):
+        await done
 
 
 def _execute(sql: str) -> Steps[None]:

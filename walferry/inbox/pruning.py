@@ -16,6 +16,7 @@ from walferry.connections import Query, run
 from walferry.errors import UsageError
 from walferry.inbox import tables
 from walferry.inbox.failures import IS_LISTED
+from walferry.transactions import committed, complete, is_pool
 
 if TYPE_CHECKING:
     from walferry.connections import Steps
@@ -65,37 +66,73 @@ def prune(
     """Delete the event ids that are older than ``keep``, and return how many.
 
     Args:
-        connection: in autocommit mode, with no open transaction. Await the call if it
-            is asynchronous.
+        connection: a pool, an engine, or a connection in autocommit mode with no open
+            transaction. Await the call if it is asynchronous.
         keep: how long to keep an id.
         consumer: prune only this consumer; None for all.
         schema: the schema of the inbox tables.
 
     """
-    steps = _delete(tables.in_schema(schema), keep, consumer)
-    return run(connection, steps, autocommit=True)
+    pruning = Pruning(tables.in_schema(schema), keep, consumer)
+    if is_pool(connection):
+        return complete(connection, pruning.on_pool(connection))
+    return run(connection, pruning.steps(), autocommit=True)
 
 
-def _delete(names: Tables, keep: timedelta, consumer: str | None) -> Steps[int]:
-    if keep <= timedelta():
-        raise UsageError(f"keep must be a positive duration, not {keep}")
-    [(horizon, size, last)] = yield Query(_BEGIN, (keep.total_seconds(), names.taken))
-    deleted = 0
-    for block in range(0, size, _BLOCKS):
+class Pruning:
+    """A pass over the table of ids, in steps that each need their own transaction."""
+
+    def __init__(self, names: Tables, keep: object, consumer: str | None) -> None:
+        if not isinstance(keep, timedelta) or keep <= timedelta():
+            raise UsageError(
+                f"keep must be a positive duration, not {keep}: pass, for example,"
+                " timedelta(days=90)"
+            )
+        self.keep_s = keep.total_seconds()
+        self._names = names
+        self._consumer = consumer
+        self._blocks: range | None = None
+        self._horizon = self._last_began = 0.0
+        self._deleted = 0
+
+    def steps(self) -> Steps[int]:
+        """Make a whole pass in autocommit mode; return how many ids were deleted."""
+        while (yield from self.step()):
+            pass
+        return self._deleted
+
+    async def on_pool(self, pool: Any) -> int:
+        """Make a whole pass on a pool; return how many ids were deleted."""
+        while await committed(pool, self.step()):
+            pass
+        return self._deleted
+
+    def step(self) -> Steps[bool]:
+        """Run one query; return False at the end of a pass, which may be repeated."""
+        if self._blocks is None:
+            begin = Query(_BEGIN, (self.keep_s, self._names.taken))
+            [(self._horizon, size, self._last_began)] = yield begin
+            self._blocks = range(0, size, _BLOCKS)
+        elif self._blocks:
+            yield from self._delete(self._blocks[0])
+            self._blocks = self._blocks[1:]
+        else:
+            # Drop the failure counts of messages that were never redelivered.
+            forget = _FORGET.format(failed=self._names.failed)
+            yield Query(forget, (self._horizon, self._consumer), has_rows=False)
+            self._blocks = None
+        return self._blocks is not None
+
+    def _delete(self, block: int) -> Steps[None]:
+        sql = _DELETE.format(**self._names._asdict(), now=_NOW)
         places = f"({block},0)", f"({block + _BLOCKS},0)"
-        [(count, now)] = yield Query(
-            _DELETE.format(**names._asdict(), now=_NOW), (*places, horizon, consumer)
-        )
-        if now == last:
+        [(count, began)] = yield Query(sql, (*places, self._horizon, self._consumer))
+        if began == self._last_began:
             raise UsageError(
                 "this connection is in a transaction, and would lock all deleted"
                 " rows until it ends: pass one in autocommit mode"
             )
-        deleted, last = deleted + count, now
-    # Drop the failure counts of messages that were never redelivered.
-    forget = _FORGET.format(failed=names.failed)
-    yield Query(forget, (horizon, consumer), has_rows=False)
-    return deleted
+        self._deleted, self._last_began = self._deleted + count, began
 
 
 def duration(text: str) -> timedelta:

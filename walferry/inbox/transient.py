@@ -80,6 +80,8 @@ def _is_busy(error: BaseException) -> bool:
     if type(error).__name__ == "TimeoutError":
         # SQLAlchemy's pool timeout, or asyncpg's command_timeout.
         return _library(error) == "sqlalchemy" or _passed_through_asyncpg(error)
+    if _library(error) == "psycopg_pool":
+        return type(error).__name__ in {"PoolTimeout", "TooManyRequests"}
     return _sqlstate(error).startswith(_BUSY)
 
 
@@ -89,11 +91,13 @@ def _is_disconnect(error: BaseException) -> bool:
     if sqlstate := _sqlstate(error):
         return sqlstate.startswith(_DISCONNECTED)
     if _library(error) not in {"psycopg", "psycopg2", "asyncpg"}:
-        return isinstance(error, ConnectionError) and _passed_through_asyncpg(error)
+        # Not only ConnectionError: a restarting server's name may not resolve.
+        return isinstance(error, OSError) and _passed_through_asyncpg(error)
     # InterfaceError also stands for mistakes such as a wrong number of arguments.
     kind, text = type(error).__name__, str(error)
     is_gone = "connection" in text and ("closed" in text or "released" in text)
-    return kind == "OperationalError" or (kind == "InterfaceError" and is_gone)
+    has_failed = kind in {"OperationalError", "ConnectionTimeout"}
+    return has_failed or (kind == "InterfaceError" and is_gone)
 
 
 def _sqlstate(error: BaseException) -> str:

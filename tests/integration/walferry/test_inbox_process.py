@@ -1,6 +1,8 @@
 """When process() returns, the message is applied or parked, and that is committed."""
 
+import asyncio
 from contextlib import AsyncExitStack, closing, suppress
+from functools import wraps
 from types import SimpleNamespace
 
 import asyncpg
@@ -10,12 +12,14 @@ import pytest
 from django.db import DatabaseError, connections
 from django.db.transaction import atomic
 from pika import BasicProperties
+from psycopg_pool import AsyncConnectionPool, ConnectionPool
 from sqlalchemy import NullPool, create_engine, orm
 from sqlalchemy.ext import asyncio as aio
 
 from tests.services.transactions import known_to_django, result, uri
 from walferry import Inbox, Message, PermanentError, TransientError, UsageError, emit
 from walferry.connections import Query
+from walferry.outbox import create_table
 from walferry.transactions import ask, complete
 
 pytestmark = pytest.mark.postgres
@@ -32,7 +36,21 @@ def async_engine(dsn):
     return aio.create_async_engine(uri(dsn, "postgresql+asyncpg"), poolclass=NullPool)
 
 
+async def async_pool(dsn):
+    pool = AsyncConnectionPool(dsn, min_size=2, timeout=0.5, open=False)
+    await pool.open(wait=True)
+    return pool
+
+
+def sync_pool(dsn):
+    pool = ConnectionPool(dsn, min_size=2, timeout=0.5, open=False)
+    pool.open(wait=True)
+    return pool
+
+
 DATABASES = {
+    "psycopg pool": sync_pool,
+    "async psycopg pool": async_pool,
     "psycopg": psycopg.connect,
     "psycopg async": psycopg.AsyncConnection.connect,
     "psycopg2": psycopg2.connect,
@@ -353,3 +371,149 @@ def test_custom_key_function_decides_which_messages_stay_in_order(db):
 
     assert inbox.process(db, event("b1"), apply) == "parked"
     assert inbox.process(db, event("a2"), apply) == "applied"
+
+
+async def test_batch_is_one_transaction_or_has_the_outcomes_of_process(
+    database, any_db
+):
+    def handler(connection, message):
+        return (fail if message.id == "b2" else apply)(connection, message)
+
+    async def outcomes(names):
+        batch = map(event, names.split())
+        return " ".join(await result(INBOX.process_many(any_db, batch, handler)))
+
+    assert await outcomes("b1 a1 b1") == "applied applied duplicate"
+    assert await database.value("SELECT count(DISTINCT xmin::text) FROM outbox") == 1
+    assert await outcomes("a2 b2 b3 a3") == "applied parked parked applied"
+    assert await outcomes("a3 b4 b2 a4") == "duplicate parked parked applied"
+    assert [one.attempts for one in await result(INBOX.parked(any_db))] == [1, 0, 0]
+    await database.execute("UPDATE walferry_inbox_failed SET failed_at = '2000-01-01'")
+    assert await result(INBOX.retry_due(any_db, apply)) == 3
+    assert " ".join(await database.value(APPLIED)) == "b1 a1 a2 a3 a4 b2 b3 b4"
+
+
+def test_rollback_in_a_batch_does_not_apply_the_next_event_twice(db):
+    db.autocommit = True
+    db.execute("CREATE TABLE effect ()")
+    scripts = {"a": "ROLLBACK", "b": "INSERT INTO effect DEFAULT VALUES"}
+
+    INBOX.process_many(db, map(event, "ab"), lambda c, e: c.execute(scripts[e.id]))
+
+    assert db.execute("SELECT count(*) FROM effect").fetchone() == (1,)
+
+
+def test_handler_in_a_batch_sees_the_objects_that_earlier_ones_added(database, db):
+    class Effect(orm.declarative_base()):
+        __tablename__ = "effect"
+        id: orm.Mapped[str] = orm.mapped_column(primary_key=True)
+
+    def handler(session, message):
+        seen.append(session.query(Effect).count())
+        session.add(Effect(id=message.id))
+
+    seen, sessions = [], orm.sessionmaker(engine(database.dsn), autoflush=False)
+    db.execute("CREATE TABLE effect (id text); COMMIT")
+
+    INBOX.process_many(sessions, map(event, "ab"), handler)
+
+    assert seen == [0, 1]
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"), [({}, [1, 2, 4, 8, 10]), ({"retry_delay_s": 3}, [3] * 5)]
+)
+def test_retries_back_off_unless_a_delay_is_given(db, monkeypatch, options, expected):
+    waits = []
+    with monkeypatch.context() as patch:
+        patch.setattr("time.sleep", waits.append)
+        Inbox("billing", attempts=6).process(db, event("a"), fail, **options)
+
+    assert waits == expected
+
+
+def decorated(function, *extra):
+    return wraps(function)(lambda *given: function(*given, *extra))
+
+
+@pytest.mark.parametrize(
+    "handler",
+    [
+        None,
+        lambda _event: None,
+        decorated(lambda _event: None),
+        lambda message, _connection: message.json(),
+        lambda _message, connection: connection.execute("SELECT"),
+        {"Rare": lambda _event: None},
+        {b"Placed": apply},
+        {},
+    ],
+)
+def test_handler_with_the_wrong_signature_raises_and_parks_nothing(db, handler):
+    with pytest.raises(UsageError, match="the handler"):
+        INBOX.process_many(db, map(event, "ab"), handler)
+    assert INBOX.process(db, event("a"), apply) == "applied"
+
+
+def test_type_error_inside_a_decorated_handler_is_an_ordinary_failure(db):
+    handler = decorated(lambda _connection, _event, extra: len(extra), 1)
+
+    assert INBOX.process(db, event("a"), handler) == "parked"
+
+
+@pytest.mark.parametrize(
+    "any_db",
+    ["psycopg pool", "async psycopg pool", "asyncpg pool", "engine"],
+    indirect=True,
+)
+async def test_pruning_accepts_a_pool(database, any_db):
+    await database.execute(
+        "INSERT INTO walferry_inbox VALUES"
+        " ('billing', 'old', '2000-01-01'), ('billing', 'new', now())"
+    )
+
+    assert await result(INBOX.prune(any_db)) == 1
+
+
+class TestDatabaseRestart:
+    @pytest.fixture
+    def server(self, private_postgres):
+        return private_postgres()
+
+    @pytest.fixture
+    async def database(self, server, source_of):
+        source = await source_of(server=server)
+        await source.execute(f"{create_table()}; {Inbox.create_table()}")
+        return source
+
+    @pytest.mark.parametrize(
+        "any_db",
+        [
+            "psycopg pool",
+            "async psycopg pool",
+            "asyncpg pool",
+            "session",
+            "async engine",
+            "Django",
+        ],
+        indirect=True,
+    )
+    async def test_process_waits_for_it(self, server, any_db, caplog, monkeypatch):
+        errors = []
+
+        def start_after_three_errors(record):
+            if record.name == "walferry.inbox":
+                errors.append(record)
+                if len(errors) == 3:
+                    server.start()
+
+        await result(INBOX.process(any_db, event("a1"), apply))
+        await asyncio.to_thread(server.stop)
+        assert await result(INBOX.retry_due(any_db, apply)) == 0
+        monkeypatch.setattr(caplog.handler, "filters", [start_after_three_errors])
+
+        work = INBOX.process(
+            any_db, event("a2"), apply, retry_delay_s=0, transient_timeout_s=30
+        )
+
+        assert await result(work) == "applied"

@@ -22,6 +22,8 @@ from walferry.inbox.message import (
     ordering_keys,
     read,
     require_content,
+    require_storable_id,
+    unidentified,
     with_ordering_key,
 )
 
@@ -268,3 +270,26 @@ def test_rabbitmq_headers_are_not_read_as_a_redis_entry() -> None:
     found = read({"id": ID, "cdc.key": "4711"})
 
     assert (found.header("cdc.key"), found.ordered_by) == ("4711", None)
+
+
+def test_id_type_and_key_are_available_as_text():
+    full = Message(key="é".encode() + b"\xff", headers=(("id", b"a"), ("type", b"T")))
+
+    assert (full.id, full.type, full.key_text) == ("a", "T", "é\\xff")
+    assert (Message().id, Message().type, Message().key_text) == (None, None, None)
+
+
+def test_substitute_id_is_the_same_only_for_a_redelivery():
+    first, again, other = (
+        unidentified(Message(place=place, ordered_by="k"), "no id") for place in "aab"
+    )
+
+    assert first.event_id == again.event_id != other.event_id
+    assert first.message.ordered_by is None
+
+
+@pytest.mark.parametrize("given", [None, "", "a\0", "é" * 1001], ids=range(4))
+def test_id_that_postgres_cannot_index_is_rejected(given):
+    require_storable_id("é" * 1000)
+    with pytest.raises(UsageError):
+        require_storable_id(given)

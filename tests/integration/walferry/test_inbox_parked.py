@@ -1,0 +1,126 @@
+"""Parked messages are retried when they are due, and an operator can see them."""
+
+import time
+
+import psycopg
+import pytest
+
+from tests.services.transactions import uri
+from walferry import Inbox, Message, PermanentError, TransientError, UsageError
+from walferry import __main__ as program
+
+pytestmark = pytest.mark.postgres
+INBOX = Inbox("billing", attempts=1, park_without_id=True)
+
+
+@pytest.fixture
+def db(database):
+    with psycopg.connect(database.dsn, autocommit=True) as connection:
+        yield connection
+
+
+def event(name, kind=b"Placed", place=""):
+    headers = ("id", name.encode()), ("type", kind)
+    return Message(headers=headers, ordered_by=name[:1], place=place)
+
+
+def succeed(_connection, _event):
+    pass
+
+
+def raising(error):
+    def handler(_connection, _event):
+        raise error
+
+    return handler
+
+
+def failed_ago(db, seconds):
+    update = "UPDATE walferry_inbox_failed SET failed_at = now() - %s * interval '1 s'"
+    db.execute(update, [seconds])
+
+
+@pytest.mark.parametrize("error", [KeyError, TransientError])
+def test_pauses_double_up_to_five_minutes(db, error):
+    INBOX.process_many(db, [event("a1"), event("a2")], raising(KeyError))
+    db.execute("UPDATE walferry_inbox_failed SET attempts = attempts * 6")
+
+    for attempts, pause_s in enumerate([64, 128, 256, 300, 300], 6):
+        for seconds, expected in (pause_s - 20, attempts), (pause_s, attempts + 1):
+            failed_ago(db, seconds)
+            INBOX.retry_due(db, raising(error))
+            assert [one.attempts for one in INBOX.parked(db)] == [expected, 0]
+
+    failed_ago(db, 300)
+    assert INBOX.retry_due(db, succeed) == 2
+
+
+class Invalid(PermanentError):
+    pass
+
+
+@pytest.mark.parametrize("error", [PermanentError, Invalid])
+def test_permanent_error_waits_for_an_operator(db, error):
+    INBOX.process_many(db, [event("a1"), event("a2")], raising(error))
+    failed_ago(db, 1000)
+
+    assert INBOX.retry_due(db, succeed) == 0
+    assert INBOX.retry_parked(db, succeed) == 2
+
+
+def test_mapping_skips_other_types_but_drops_nothing_parked_or_untyped(db):
+    inbox, handlers = Inbox("billing", attempts=1), {"Placed": succeed}
+    inbox.process(db, event("a", b"Paid"), raising(KeyError))
+
+    assert inbox.process(db, event("b", b"Paid"), handlers) == "skipped"
+    assert inbox.process(db, event("c", None), handlers) == "parked"
+    assert inbox.retry_parked(db, handlers) == 0
+    assert inbox.status().skipped == 1
+    assert inbox.retry_parked(db, succeed) == 2
+    assert inbox.process(db, event("b", b"Paid"), succeed) == "applied"
+
+
+@pytest.mark.parametrize("name", ["", "17", "x" * 3000], ids=len)
+def test_message_without_a_usable_id_is_parked_once_and_blocks_no_key(db, name):
+    batch = [event(name), event(name), event(name[:1] + "a")]
+
+    assert INBOX.process_many(db, batch, succeed) == ["parked", "parked", "applied"]
+    assert len(INBOX.parked(db)) == 1
+
+
+def test_messages_parked_without_an_id_are_deduplicated_once_they_have_one(db):
+    with pytest.raises(UsageError, match="id_of"):
+        Inbox("billing").process(db, event("17"), succeed)
+    INBOX.process_many(db, [event("17", place=place) for place in "ab"], succeed)
+    fixed = Inbox("billing", id_of=lambda message: f"orders:{message.id}")
+
+    assert fixed.retry_parked(db, succeed) == 1
+    assert fixed.parked(db) == []
+    assert fixed.process(db, event("17"), succeed) == "duplicate"
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "asyncpg", "psycopg2"])
+def test_commands_list_and_discard(database, db, capsys, monkeypatch, driver):
+    monkeypatch.setattr(program, "find_spec", lambda name: name == driver or None)
+
+    def command(*words):
+        code = program.main(["inbox", *words, "--dsn", uri(database.dsn)])
+        return code, capsys.readouterr().out.splitlines()
+
+    an_hour_ago = time.time() - 3601
+    with monkeypatch.context() as patch:
+        patch.setattr(time, "time", lambda: an_hour_ago)
+        batch = [event("a1"), event("a2"), event("b1")]
+        INBOX.process_many(db, batch, raising(ValueError("no\n\x1b[2Jtotal")))
+
+    code, (first, second, total) = command("parked", "--limit", "2")
+    assert (code, second.split()[1], total.split()[0]) == (3, "b1", "3")
+    assert r"ValueError: no\n\x1b[2Jtotal" in first
+    assert " 1:0" in first
+    assert command("parked", "--consumer", "other") == (0, [])
+    assert [
+        command("discard", *one.split()[:2])[0] for one in (first, second, first)
+    ] == [0, 0, 2]
+    assert INBOX.retry_due(db, succeed) == 1
+    assert INBOX.process(db, event("a1"), succeed) == "duplicate"
+    assert command("parked") == (0, [])

@@ -1,0 +1,234 @@
+"""run() keeps a Kafka consumer going, and commits only what is finished."""
+
+import asyncio
+import time
+from contextlib import AsyncExitStack
+from datetime import timedelta
+
+import pytest
+from aiokafka import AIOKafkaConsumer, AIOKafkaProducer, TopicPartition
+from psycopg_pool import AsyncConnectionPool, ConnectionPool
+
+from tests.services.kafka_consumers import (
+    CLIENTS,
+    EFFECTS,
+    SESSION_S,
+    TABLES,
+    apply,
+    running,
+    send,
+    subscribed,
+)
+from tests.services.transactions import opened
+from tests.waiting import eventually
+from walferry import Inbox, Message, TransientError, UsageError
+
+pytestmark = [pytest.mark.postgres, pytest.mark.kafka]
+
+
+class Shop:
+    def __init__(self, client, database, servers, topic, stack):
+        self.client, self.database, self.servers = client, database, servers
+        self.topic, self._stack = topic, stack
+        self.inbox = Inbox("billing", attempts=1)
+        self.producer = AIOKafkaProducer(bootstrap_servers=servers)
+
+    def consumer(self):
+        consumer = subscribed(self.client, self.servers, self.topic)
+        if self.client == "aiokafka":
+            self._stack.push_async_callback(consumer.stop)
+        else:
+            self._stack.callback(consumer.close)
+        return consumer
+
+    def running(self, handler=apply, consumer=None, **options):
+        consumer = self.consumer() if consumer is None else consumer
+        return running(self.inbox, consumer, self.database.dsn, handler, **options)
+
+    async def send(self, *names, **options):
+        for name in names:
+            await (await send(self.producer, self.topic, name, **options))
+
+    async def applies(self, *names):
+        async def has_effects():
+            assert sorted(await self.database.value(EFFECTS)) == sorted(names)
+            return True
+
+        await eventually(has_effects)
+
+    async def committed(self):
+        async with AIOKafkaConsumer(
+            bootstrap_servers=self.servers,
+            group_id=self.topic,
+            enable_auto_commit=False,
+        ) as observer:
+            return await observer.committed(TopicPartition(self.topic, 0))
+
+
+@pytest.fixture(params=CLIENTS)
+async def shop(request, database, kafka, topic):
+    await database.execute(TABLES)
+    async with AsyncExitStack() as stack:
+        made = Shop(request.param, database, kafka.bootstrap_servers, topic, stack)
+        await stack.enter_async_context(made.producer)
+        yield made
+
+
+def failing_on(*names):
+    def handler(connection, event):
+        if event.id in names:
+            raise TransientError
+        return apply(connection, event)
+
+    return handler
+
+
+@pytest.mark.parametrize("batch_size", [1, 50])
+async def test_odd_records_stop_nothing(shop, topics, batch_size):
+    await topics.create(shop.topic, partitions=1)
+    await shop.send("a1", "a1")
+    await shop.send("a2", kind="Cancelled")
+    await shop.send("b1", value=b"invalid")
+    await shop.producer.send_and_wait(shop.topic, b"no id", b"a")
+    await shop.send("b2", "a3")
+
+    async with shop.running(batch_size=batch_size):
+        await shop.applies("a1", "a3")
+        await eventually(lambda: shop.inbox.status().parked == 3)
+        status = shop.inbox.status()
+
+    assert (status.applied, status.duplicates, status.skipped) == (2, 1, 1)
+    assert (status.oldest_parked.event_id, status.failures) == ("b1", 2)
+    assert (status.is_alive, shop.inbox.status().is_alive) == (True, False)
+    assert await shop.committed() == 7
+
+
+@pytest.mark.parametrize(("options", "commits"), [({}, 4), ({"batch_size": 2}, 2)])
+async def test_events_share_a_transaction_only_on_request(
+    shop, topics, options, commits
+):
+    await topics.create(shop.topic, partitions=1)
+    await shop.send("a1", "a2", "a3", "a4")
+
+    async with shop.running(**options):
+        await shop.applies("a1", "a2", "a3", "a4")
+
+    count = "SELECT count(DISTINCT xmin::text) FROM effect"
+    assert await shop.database.value(count) == commits
+
+
+async def test_consumer_waits_for_its_topic(shop, topics):
+    async with shop.running():
+        await eventually(lambda: shop.topic in (shop.inbox.status().error or ""))
+        await topics.create(shop.topic)
+        await shop.send("a1")
+
+        await shop.applies("a1")
+        await eventually(lambda: shop.inbox.status().error is None)
+
+
+async def test_stop_during_a_wait_loses_no_fetched_record(shop, topics):
+    await topics.create(shop.topic, partitions=1)
+    await shop.send("a1", "a2", "a3")
+    consumer = shop.consumer()
+    if shop.client == "aiokafka":
+        await consumer.start()
+
+    async with shop.running(failing_on("a2"), consumer, batch_size=10):
+        await eventually(lambda: "Transient" in (shop.inbox.status().error or ""))
+    assert await shop.committed() == 1
+
+    async with shop.running(apply, consumer):
+        await shop.applies("a1", "a2", "a3")
+
+
+async def test_start_retries_parked_events_of_its_topics_and_prunes(shop, topics):
+    await topics.create(shop.topic)
+    async with opened("psycopg", shop.database.dsn) as db:
+        shop.inbox.take(db, "old")
+        for name, topic in ("x1", "other"), ("a1", shop.topic):
+            headers = ("id", name.encode()), ("type", b"Placed")
+            shop.inbox.failed(db, Message(topic=topic, headers=headers), "a bug")
+        db.execute("UPDATE walferry_inbox SET taken_at = now() - interval '2 days'")
+        db.execute("UPDATE walferry_inbox_failed SET attempts = 5000")
+
+    async with shop.running(keep=timedelta(days=1)):
+        await shop.applies("a1")
+
+    ids = "SELECT array_agg(event_id) FROM walferry_inbox"
+    assert await shop.database.value(ids) == ["a1"]
+
+
+@pytest.mark.slow
+async def test_consumer_stays_in_its_group_while_it_waits(shop, topics):
+    await topics.create(shop.topic, partitions=2)
+    await shop.send("a1", "a2", partition=0)
+    await shop.send("b1", "b2", partition=1)
+    consumer, members = shop.consumer(), []
+
+    def handler(connection, event):
+        is_aio = shop.client == "aiokafka"
+        member = consumer._coordinator.member_id if is_aio else consumer.memberid()
+        members.append((time.monotonic(), member))
+        if time.monotonic() < members[0][0] + SESSION_S + 2:
+            raise TransientError
+        return apply(connection, event)
+
+    async with shop.running(handler, consumer):
+        await shop.applies("a1", "a2", "b1", "b2")
+
+    assert len({member for _, member in members}) == 1
+
+
+@pytest.mark.slow
+async def test_partition_that_moves_during_a_wait_is_read_on_its_return(shop, topics):
+    await topics.create(shop.topic, partitions=2)
+    await shop.send("a1", partition=0)
+    await shop.send("b1", partition=1)
+    handlers = [failing_on("a1", "b1")]
+
+    def handler(connection, event):
+        return handlers[-1](connection, event)
+
+    async with shop.running(handler, retry_delay_s=0):
+        await eventually(lambda: shop.inbox.status().error)
+        async with shop.running():
+            await eventually(lambda: shop.database.value(EFFECTS))
+            handlers.append(apply)
+            await shop.applies("a1", "b1")
+        await shop.send("a2", partition=0)
+        await shop.send("b2", partition=1)
+
+        await shop.applies("a1", "a2", "b1", "b2")
+
+
+async def test_error_that_waiting_cannot_cure_is_raised_and_reported(shop):
+    await shop.database.execute("DROP TABLE walferry_inbox_failed")
+
+    with pytest.raises(Exception, match="walferry_inbox_failed"):
+        async with shop.running() as task:
+            await asyncio.wait([task], timeout=30)
+
+    assert not shop.inbox.status().is_alive
+    assert "walferry_inbox_failed" in shop.inbox.status().error
+
+
+@pytest.mark.parametrize(
+    ("settings", "pool", "options", "remedy"),
+    [
+        ({"enable_auto_commit": True}, AsyncConnectionPool, {}, "commit=False"),
+        ({"group_id": None}, AsyncConnectionPool, {}, "group_id"),
+        ({}, ConnectionPool, {}, "asynchronous"),
+        ({}, AsyncConnectionPool, {"batch_size": 0}, "batch_size"),
+        ({}, AsyncConnectionPool, {"keep": "90d"}, "timedelta"),
+    ],
+)
+async def test_unsafe_call_is_refused(database, kafka, settings, pool, options, remedy):
+    settings = {"group_id": "g", "enable_auto_commit": False} | settings
+    consumer = AIOKafkaConsumer(
+        "t", bootstrap_servers=kafka.bootstrap_servers, **settings
+    )
+
+    with pytest.raises(UsageError, match=remedy):
+        Inbox("billing").run(consumer, pool(database.dsn, open=False), apply, **options)
+    await consumer.stop()

@@ -1,0 +1,102 @@
+"""Drives a ``confluent_kafka.Consumer``, which does not reveal its settings."""
+
+from __future__ import annotations
+
+import logging
+from contextlib import suppress
+from typing import Any, Final
+
+from confluent_kafka import KafkaException, TopicPartition
+
+from walferry.inbox.kafka.client import REQUEST_TIMEOUT_S, Client, Partition
+from walferry.inbox.message import read
+
+_MISSING_TOPIC: Final = {"UNKNOWN_TOPIC_OR_PART", "_UNKNOWN_TOPIC"}
+# librdkafka recovers from these by itself. Any other error is raised, because after
+# some, such as an unsupported compression, it would continue behind the unread records.
+_TRANSIENT: Final = {
+    *("_TRANSPORT", "_RESOLVE", "_ALL_BROKERS_DOWN", "NETWORK_EXCEPTION"),
+    *("_TIMED_OUT", "_TIMED_OUT_QUEUE", "REQUEST_TIMED_OUT", "_DESTROY_BROKER"),
+    *("_UNKNOWN_PARTITION", "UNKNOWN_TOPIC_ID", "BROKER_NOT_AVAILABLE"),
+    *("LEADER_NOT_AVAILABLE", "NOT_LEADER_FOR_PARTITION", "REPLICA_NOT_AVAILABLE"),
+    *("_WAIT_COORD", "NOT_COORDINATOR", "COORDINATOR_NOT_AVAILABLE"),
+    *("COORDINATOR_LOAD_IN_PROGRESS", "REBALANCE_IN_PROGRESS", "_ASSIGNMENT_LOST"),
+    *("_MAX_POLL_EXCEEDED", "UNKNOWN_MEMBER_ID", "ILLEGAL_GENERATION"),
+}
+_log: Final = logging.getLogger("walferry.inbox")
+
+
+class Confluent(Client):
+    """The client for confluent-kafka."""
+
+    def __init__(self, consumer: Any) -> None:
+        super().__init__(consumer)
+        self._paused: set[Partition] = set()
+
+    async def find_topics(self) -> None:
+        if self.missing_topics:
+            # Asking for a topic by name could create it.
+            with suppress(KafkaException):
+                found = self._consumer.list_topics(timeout=REQUEST_TIMEOUT_S)
+                self.missing_topics = self.missing_topics - set(found.topics)
+
+    async def poll(self, limit: int, timeout_s: float) -> None:
+        # Not consume(), which waits until its batch is full.
+        for number in range(limit):
+            record = self._consumer.poll(0 if number else timeout_s)
+            if record is None:
+                return
+            if (error := record.error()) is None:
+                self.pending.append(read(record))
+            else:
+                self._note(error, record.topic())
+
+    def _note(self, error: Any, topic: str | None) -> None:
+        if error.name() == "_PARTITION_EOF":
+            return
+        if error.name() in _MISSING_TOPIC:
+            if topic and not topic.startswith("^"):  # a pattern
+                self.missing_topics = self.missing_topics | {topic}
+        elif error.fatal() or not (error.retriable() or error.name() in _TRANSIENT):
+            raise KafkaException(error)
+        _log.warning("waiting for Kafka: %s", error.str())
+
+    def assignment(self) -> set[Partition]:
+        return {(one.topic, one.partition) for one in self._consumer.assignment()}
+
+    def pause(self) -> None:
+        assigned = self.assignment()
+        self._paused |= assigned
+        self._consumer.pause(_listed(assigned))
+
+    def resume(self) -> None:
+        # Revoked partitions too, or they would still be paused when they come back.
+        if self._paused:
+            self._consumer.resume(_listed(self._paused))
+            self._paused.clear()
+
+    async def commit(self, partitions: set[Partition]) -> bool:
+        positions = self._consumer.position(_listed(partitions))
+        offsets = {(one.topic, one.partition): one.offset for one in positions}
+        known = [
+            TopicPartition(*partition, offset)
+            for partition, offset in (offsets | self.first_pending()).items()
+            if offset >= 0  # negative until the first record after a rebalance
+        ]
+        try:
+            results = known and self._consumer.commit(offsets=known, asynchronous=False)
+        except KafkaException as error:
+            _log.warning("offsets were not committed: %s", error)
+            return False
+        return not any(one.error for one in results)
+
+    async def release(self) -> None:
+        self.resume()
+        for partition, offset in self.first_pending().items():
+            # This fails if fetching has yet to start, at the committed offset.
+            with suppress(KafkaException):
+                self._consumer.seek(TopicPartition(*partition, offset))
+
+
+def _listed(partitions: set[Partition]) -> list[TopicPartition]:
+    return [TopicPartition(*partition) for partition in partitions]

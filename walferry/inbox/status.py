@@ -1,0 +1,82 @@
+"""What a consumer reports about itself, for a health route or metrics."""
+
+from __future__ import annotations
+
+import threading
+from collections import Counter
+from dataclasses import dataclass
+from typing import Final
+
+_COUNTING: Final = threading.Lock()
+
+
+@dataclass(frozen=True, slots=True)
+class ParkedEvent:
+    """Describes a parked message, without its content.
+
+    Attributes:
+        attempts: how often it has failed; 0 if it only waits for an earlier message.
+        error: the last error.
+        age_s: the time since it first failed, or began to wait.
+
+    """
+
+    consumer: str
+    topic: str
+    event_id: str
+    attempts: int
+    error: str | None
+    age_s: float
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Status:
+    """A snapshot of an inbox. The four counters cover only this ``Inbox`` object.
+
+    Attributes:
+        is_alive: whether ``run()`` is running, and has polled Kafka within five
+            minutes. It stays true during an outage, which a restart would not end.
+        error: what ``run()`` is waiting for, or what has ended it.
+        applied: counts the events that were applied.
+        duplicates: counts the messages whose event had already been applied.
+        skipped: counts the messages whose type has no handler.
+        failures: counts the attempts that failed, apart from transient errors.
+        parked: how many messages of this consumer are parked now, by any process; None
+            until ``run()`` has looked.
+        oldest_parked: the first of them.
+
+    """
+
+    is_alive: bool
+    error: str | None
+    applied: int
+    duplicates: int
+    skipped: int
+    failures: int
+    parked: int | None
+    oldest_parked: ParkedEvent | None
+
+
+class Totals:
+    """The figures behind a :class:`Status`, which several threads may update."""
+
+    def __init__(self) -> None:
+        self.counts = Counter[str]()
+        self.parked: int | None = None
+        self.oldest_parked: ParkedEvent | None = None
+
+    def count(self, *outcomes: str) -> None:
+        with _COUNTING:
+            self.counts.update(outcomes)
+
+    def status(self, *, is_alive: bool, error: str | None) -> Status:
+        return Status(
+            is_alive=is_alive,
+            error=error,
+            applied=self.counts["applied"],
+            duplicates=self.counts["duplicate"],
+            skipped=self.counts["skipped"],
+            failures=self.counts["failed"],
+            parked=self.parked,
+            oldest_parked=self.oldest_parked,
+        )
