@@ -1,0 +1,97 @@
+"""The consumers that ``bench/consumer.py`` compares; each runs in its own process.
+
+Usage: ``python -m bench.consumer_loops LOOP DSN KAFKA TOPIC EVENTS``. It prints its
+rate from the first event to the last commit, and its peak memory.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+import time
+from contextlib import closing
+from typing import TYPE_CHECKING, Any, Final
+from uuid import uuid4
+
+from confluent_kafka import Consumer
+from psycopg_pool import ConnectionPool
+
+from bench.usage import usage_of
+from walferry import Inbox, Message
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+EACH_OFFSET: Final = "process(), committing each offset"
+NO_INBOX: Final = "no deduplication, committing each row"
+RUN: Final = "run()"
+BATCHES: Final = "run(batch_size=500)"
+
+
+class _Billing:
+    """A handler that inserts one row, and says when it has seen enough events."""
+
+    def __init__(self, events: int) -> None:
+        self._remaining = events
+        self.began = 0.0
+        self.done = threading.Event()
+
+    def __call__(self, connection: Any, event: Message) -> None:
+        self.began = self.began or time.perf_counter()
+        order = event.json()
+        connection.execute(
+            "INSERT INTO invoice VALUES (%s, %s)", [order["id"], order["total"]]
+        )
+        self._remaining -= 1
+        if not self._remaining:
+            self.done.set()
+
+    def records(self, consumer: Consumer) -> Iterator[Any]:
+        while not self.done.is_set():
+            if (record := consumer.poll(1)) is not None:
+                yield record
+
+
+def _consume(loop: str, consumer: Consumer, pool: Any, bill: _Billing) -> None:
+    inbox = Inbox("billing")
+    if loop in {RUN, BATCHES}:
+        size = 500 if loop == BATCHES else 1
+        inbox.run(consumer, pool, {"Placed": bill}, batch_size=size, stop=bill.done)
+        return
+    with pool.connection() as connection:
+        connection.autocommit = True
+        for record in bill.records(consumer):
+            if loop == NO_INBOX:
+                bill(connection, Message(value=record.value()))
+            else:
+                inbox.process(connection, record, bill)
+                consumer.commit(message=record, asynchronous=False)
+
+
+def main(loop: str, dsn: str, kafka: str, topic: str, events: str) -> None:
+    settings = {
+        "bootstrap.servers": kafka,
+        "group.id": str(uuid4()),
+        "enable.auto.commit": loop == NO_INBOX,
+        "auto.offset.reset": "earliest",
+        # The default prefetch, 64 MB, would hide any growth of ours.
+        "queued.max.messages.kbytes": 2048,
+        "fetch.queue.backoff.ms": 10,
+    }
+    bill, pool = _Billing(int(events)), ConnectionPool(dsn, min_size=1, open=False)
+    with pool, closing(Consumer(settings)) as consumer:
+        consumer.subscribe([topic])
+        _consume(loop, consumer, pool, bill)
+        seconds = time.perf_counter() - bill.began
+        with pool.connection() as connection:
+            count = "SELECT count(*), count(DISTINCT order_id) FROM invoice"
+            [(rows, orders)] = connection.execute(count)
+    assert rows == orders >= int(events), f"{rows} invoices for {orders} orders"
+    usage = usage_of(os.getpid())
+    assert usage is not None
+    print(rows / seconds, usage.rss_peak_bytes)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
