@@ -7,14 +7,17 @@ DATABASE_URL=postgresql://... RABBITMQ=amqp://... python with_aio_pika.py
 
 import asyncio
 import os
+import signal
+from contextlib import suppress
 from typing import Any
 
 import aio_pika
 import asyncpg
+from aio_pika.exceptions import AMQPError, ChannelInvalidStateError
 
 from walferry import Inbox, Message
 
-inbox = Inbox("billing")
+inbox = Inbox("billing", park_without_id=True)
 
 
 async def bill(connection: Any, event: Message) -> None:
@@ -24,9 +27,18 @@ async def bill(connection: Any, event: Message) -> None:
     await connection.execute(invoice, order["id"], order["total"])
 
 
-async def main() -> None:
+HANDLERS = {"OrderPlaced": bill}
+
+
+async def retry(pool: Any) -> None:
+    """Retry parked events, so that an outage needs no operator."""
+    while True:
+        await inbox.retry_due(pool, HANDLERS)
+        await asyncio.sleep(5)
+
+
+async def consume(pool: Any) -> None:
     """Acknowledge each message after it is applied or parked."""
-    pool = await asyncpg.create_pool(os.environ["DATABASE_URL"])
     connection = await aio_pika.connect_robust(os.environ["RABBITMQ"])
     channel = await connection.channel()
     await channel.set_qos(prefetch_count=1)  # one at a time, in order
@@ -34,9 +46,23 @@ async def main() -> None:
     # Close the connection after an error: reconnecting would keep the process alive.
     async with connection, queue.iterator() as messages:
         async for message in messages:
-            await inbox.process(pool, message, bill)
+            await inbox.process(pool, message, HANDLERS)
             # Not message.process(): after an error that drops the message.
-            await message.ack()
+            # If the connection was lost, RabbitMQ redelivers it.
+            with suppress(AMQPError, ChannelInvalidStateError):
+                await message.ack()
+
+
+async def main() -> None:
+    """Consume until SIGTERM or Ctrl-C."""
+    pool = asyncpg.create_pool(os.environ["DATABASE_URL"], min_size=0)
+    async with pool, asyncio.TaskGroup() as tasks:
+        retrying = tasks.create_task(retry(pool))
+        consuming = tasks.create_task(consume(pool))
+        for number in (signal.SIGTERM, signal.SIGINT):
+            asyncio.get_running_loop().add_signal_handler(number, consuming.cancel)
+        await asyncio.wait([consuming])
+        retrying.cancel()
 
 
 if __name__ == "__main__":

@@ -28,7 +28,7 @@ async def bill(session: AsyncSession, event: Message) -> None:
 
 
 async def main() -> None:
-    """Commit each offset after its record is applied or parked."""
+    """Consume until SIGTERM or Ctrl-C."""
     consumer = AIOKafkaConsumer(
         "outbox.event.order",
         bootstrap_servers=os.environ["KAFKA"],
@@ -36,10 +36,8 @@ async def main() -> None:
         enable_auto_commit=False,  # would commit unprocessed records
         auto_offset_reset="earliest",  # "latest" skips earlier events
     )
-    async with consumer:
-        async for record in consumer:
-            await inbox.process(sessions, record, bill)
-            await consumer.commit()
+    # run() starts the consumer, because start() would fail on a missing topic.
+    await inbox.run(consumer, sessions, {"OrderPlaced": bill})
 
 
 if __name__ == "__main__":

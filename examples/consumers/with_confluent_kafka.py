@@ -1,12 +1,14 @@
-"""Bills each order once: confluent-kafka and psycopg.
+"""Bills each order once: confluent-kafka and psycopg[pool].
 
 DATABASE_URL=postgresql://... KAFKA=localhost:9092 python with_confluent_kafka.py
 """
 
 import os
+from contextlib import closing
 
 import psycopg
-from confluent_kafka import Consumer, KafkaException
+from confluent_kafka import Consumer
+from psycopg_pool import ConnectionPool
 
 from walferry import Inbox, Message
 
@@ -21,7 +23,7 @@ def bill(connection: psycopg.Connection, event: Message) -> None:
 
 
 def main() -> None:
-    """Commit each offset after its record is applied or parked."""
+    """Consume until SIGTERM or Ctrl-C."""
     consumer = Consumer(
         {
             "bootstrap.servers": os.environ["KAFKA"],
@@ -31,15 +33,10 @@ def main() -> None:
         }
     )
     consumer.subscribe(["outbox.event.order"])
-    with psycopg.connect(os.environ["DATABASE_URL"], autocommit=True) as connection:
-        while True:
-            record = consumer.poll(1)
-            if record is None:
-                continue
-            if record.error():
-                raise KafkaException(record.error())
-            inbox.process(connection, record, bill)
-            consumer.commit(message=record, asynchronous=False)
+    # Unlike a connection, a pool survives a restart of the database.
+    pool = ConnectionPool(os.environ["DATABASE_URL"], min_size=1, open=False)
+    with pool, closing(consumer):  # closing hands over the partitions at once
+        inbox.run(consumer, pool, {"OrderPlaced": bill})
 
 
 if __name__ == "__main__":

@@ -20,8 +20,11 @@ from sqlalchemy.ext.asyncio import (
 from walferry import Inbox, Message
 
 sessions = async_sessionmaker(create_async_engine(os.environ["DATABASE_URL"]))
-inbox = Inbox("billing")
-broker = KafkaBroker(os.environ["KAFKA"])
+inbox = Inbox("billing", park_without_id=True)
+broker = KafkaBroker(
+    os.environ["KAFKA"],
+    metadata_max_age_ms=10_000,  # how soon a new topic is found
+)
 app = FastStream(broker)
 
 
@@ -32,16 +35,35 @@ async def bill(session: AsyncSession, event: Message) -> None:
     await session.execute(invoice, {"id": order["id"], "total": order["total"]})
 
 
+HANDLERS = {"OrderPlaced": bill}
+
+
+async def retry() -> None:
+    """Retry parked events, so that an outage needs no operator."""
+    while True:
+        await inbox.retry_due(sessions, HANDLERS)
+        await asyncio.sleep(5)
+
+
 @broker.subscriber(
-    "outbox.event.order",
+    pattern="outbox.event.order$",  # a plain name would create a missing topic
     group_id="billing",
     ack_policy=AckPolicy.NACK_ON_ERROR,  # the default acknowledges before the work
     auto_offset_reset="earliest",  # the default skips earlier events
+    decoder=lambda message: message.body,  # lets a malformed payload be parked
 )
 async def handle(message: KafkaMessage) -> None:
-    """Accept the raw message, so that a malformed payload is parked too."""
-    await inbox.process(sessions, message, bill)
+    """Return, and so acknowledge the message, once it is applied or parked."""
+    await inbox.process(sessions, message, HANDLERS)
+
+
+async def main() -> None:
+    """Consume until SIGTERM or Ctrl-C."""
+    async with asyncio.TaskGroup() as tasks:
+        retrying = tasks.create_task(retry())
+        await app.run()
+        retrying.cancel()
 
 
 if __name__ == "__main__":
-    asyncio.run(app.run())
+    asyncio.run(main())

@@ -22,7 +22,7 @@ from sqlalchemy.ext.asyncio import (
 from walferry import Inbox, Message
 
 sessions = async_sessionmaker(create_async_engine(os.environ["DATABASE_URL"]))
-inbox = Inbox("billing")
+inbox = Inbox("billing", park_without_id=True)
 broker = RabbitBroker(
     os.environ["RABBITMQ"],
     default_channel=Channel(prefetch_count=1),  # one at a time, in order
@@ -37,14 +37,33 @@ async def bill(session: AsyncSession, event: Message) -> None:
     await session.execute(invoice, {"id": order["id"], "total": order["total"]})
 
 
+HANDLERS = {"OrderPlaced": bill}
+
+
+async def retry() -> None:
+    """Retry parked events, so that an outage needs no operator."""
+    while True:
+        await inbox.retry_due(sessions, HANDLERS)
+        await asyncio.sleep(5)
+
+
 @broker.subscriber(
     RabbitQueue("billing", declare=False),
     ack_policy=AckPolicy.NACK_ON_ERROR,  # the default drops a message that fails
+    decoder=lambda message: message.body,  # lets a malformed payload be parked
 )
 async def handle(message: RabbitMessage) -> None:
-    """Accept the raw message, so that a malformed payload is parked too."""
-    await inbox.process(sessions, message, bill)
+    """Return, and so acknowledge the message, once it is applied or parked."""
+    await inbox.process(sessions, message, HANDLERS)
+
+
+async def main() -> None:
+    """Consume until SIGTERM or Ctrl-C."""
+    async with asyncio.TaskGroup() as tasks:
+        retrying = tasks.create_task(retry())
+        await app.run()
+        retrying.cancel()
 
 
 if __name__ == "__main__":
-    asyncio.run(app.run())
+    asyncio.run(main())

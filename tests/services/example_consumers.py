@@ -23,10 +23,26 @@ EXAMPLES = {
     path.stem: path.read_text("utf-8")
     for path in sorted((ROOT / "examples" / "consumers").glob("*.py"))
 }
-WITH_KAFKA = [name for name in EXAMPLES if "kafka" in name]
-WITH_RABBITMQ = [name for name in EXAMPLES if "kafka" not in name]
+WITH_KAFKA = [name for name in EXAMPLES if "KAFKA" in EXAMPLES[name]]
+WITH_RABBITMQ = [name for name in EXAMPLES if name not in WITH_KAFKA]
 
 _PAUSE_S = 1.0
+# What manage.py and the uvicorn command would do.
+_LAUNCHERS = {
+    "with_django": """
+import django.conf, psycopg.conninfo
+options = psycopg.conninfo.conninfo_to_dict(os.environ["DATABASE_URL"])
+database = {"ENGINE": "django.db.backends.postgresql", "NAME": options.pop("dbname")}
+django.conf.settings.configure(DATABASES={"default": database | {"OPTIONS": options}})
+django.setup()
+Command().run_from_argv(["manage.py", "bill"])
+""",
+    "with_fastapi": """
+import signal, uvicorn
+signal.signal(signal.SIGTERM, lambda *_: None)  # uvicorn raises it again at its end
+uvicorn.run(app, host="127.0.0.1", port=0)
+""",
+}
 
 
 class Example:
@@ -44,9 +60,12 @@ class Example:
     def __init__(
         self, example: str, name: str, folder: Path, shop: Source, **broker: str
     ) -> None:
-        text = EXAMPLES[example]
-        for theirs in ('"billing"', '"outbox.event.order"'):
-            text = text.replace(theirs, f'"{name}"')
+        text = EXAMPLES[example] + _LAUNCHERS.get(example, "")
+        # Five attempts would take 15 s.
+        text = text.replace('Inbox("billing"', 'Inbox("billing", attempts=2')
+        text = text.replace('"billing"', f'"{name}"').replace(
+            "outbox.event.order", name
+        )
         # Otherwise a killed consumer keeps its partitions for 45 s.
         text = text.replace('"group.id"', '"session.timeout.ms": 6000, "group.id"')
         scheme = "postgresql+asyncpg" if "sqlalchemy" in text else "postgresql"
@@ -56,12 +75,15 @@ class Example:
         self._process: asyncio.subprocess.Process | None = None
 
     @asynccontextmanager
-    async def running(self) -> AsyncIterator[None]:
-        """Run the consumer during the block, then kill it."""
+    async def running(self, *, stops_cleanly: bool = False) -> AsyncIterator[None]:
+        """Run the consumer during the block, then kill it or send it SIGTERM."""
         process = await self._start()
         try:
             yield
             assert process.returncode is None, "the example has ended"
+            if stops_cleanly:
+                process.terminate()
+                assert await asyncio.wait_for(process.wait(), 30) == 0
         finally:
             self.kill()
             await process.wait()
@@ -107,12 +129,14 @@ async def open_shop(shop: Source, *options: str, **settings: str) -> dict[str, s
     return relay
 
 
-async def place(shop: Source, *orders: dict[str, Any]) -> None:
+async def place(
+    shop: Source, *orders: dict[str, Any], kind: str = "OrderPlaced"
+) -> None:
     """Emit the events of orders in one transaction."""
     connection = await shop.open()
     async with connection.transaction():
         for order in orders:
-            await emit(connection, "order", order["key"], "placed", order)
+            await emit(connection, "order", order["key"], kind, order)
 
 
 async def invoices(shop: Source) -> int:

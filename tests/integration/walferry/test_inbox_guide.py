@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
+import os
 import re
+import sys
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -48,19 +52,45 @@ async def test_documented_consumer_commits_before_it_acknowledges(database, sess
     await database.execute("CREATE TABLE invoice (total int)")
     billed = []
 
-    class Redelivering:
-        async def __aiter__(self):
-            for name in "aab":
-                yield {}, Properties({"id": name}), b'{"total": 12}'
+    async def ack():
+        billed.append(await database.value("SELECT sum(total) FROM invoice"))
 
-        async def commit(self):
-            billed.append(await database.value("SELECT sum(total) FROM invoice"))
+    async def redelivering():
+        for name in "aab":
+            headers, body = {"type": "OrderPlaced"}, b'{"total": 12}'
+            yield SimpleNamespace(message_id=name, headers=headers, body=body, ack=ack)
 
     names = {"text": text}
     exec(block("from walferry import Inbox"), names)  # noqa: S102 - the guide's example
-    await names["consume"](Redelivering(), sessions)
+    await names["consume"](redelivering(), sessions)
 
     assert billed == [12, 12, 24]
+
+
+@pytest.mark.postgres
+@pytest.mark.kafka
+async def test_documented_kafka_consumer_bills_and_a_new_name_rebuilds(
+    database, kafka, topics, topic
+):
+    await database.execute("CREATE TABLE invoice (total int)")
+    await topics.create(topic)
+    async with AIOKafkaProducer(bootstrap_servers=kafka.bootstrap_servers) as producer:
+        headers = [("id", b"a"), ("type", b"OrderPlaced")]
+        await producer.send_and_wait(topic, b'{"total": 12}', headers=headers)
+    program = block("import os").replace("outbox.event.order", topic)
+    settings = {"KAFKA": kafka.bootstrap_servers, "DATABASE_URL": database.dsn}
+
+    for name in (topic, f"{topic}-v2"):
+        await database.execute("TRUNCATE invoice")
+        process = await asyncio.create_subprocess_exec(
+            *(sys.executable, "-Werror", "-c", program.replace("billing", name)),
+            env=os.environ | settings,
+        )
+        try:
+            await eventually(lambda: database.value("SELECT sum(total) FROM invoice"))
+        finally:
+            process.terminate()
+        assert await process.wait() == 0
 
 
 def test_guide_lists_every_example() -> None:

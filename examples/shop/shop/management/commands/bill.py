@@ -13,12 +13,15 @@ from shop.models import Invoice
 STREAM = "outbox.event.order"
 GROUP = "billing"
 
-inbox = walferry.Inbox(GROUP)
+inbox = walferry.Inbox(GROUP, park_without_id=True)
 
 
 def write_invoice(_connection: object, event: walferry.Message) -> None:
     """Apply an event in the transaction that records its id."""
-    Invoice.objects.create(order_id=int(event.key), total=event.json()["total"])
+    Invoice.objects.create(order_id=int(event.key_text), total=event.json()["total"])
+
+
+HANDLERS = {"OrderPlaced": write_invoice}
 
 
 def consume(client: redis.Redis) -> None:
@@ -33,10 +36,12 @@ def consume(client: redis.Redis) -> None:
         reply = client.xreadgroup(GROUP, "main", {STREAM: start}, 100, block=1000)
         entries = reply[0][1] if reply else []
         for entry_id, fields in entries:
-            inbox.process(connection, (STREAM, entry_id, fields), write_invoice)
+            if fields:  # empty if trimmed while pending
+                inbox.process(connection, (STREAM, entry_id, fields), HANDLERS)
             client.xack(STREAM, GROUP, entry_id)
         if not entries:
             start = ">"
+        inbox.retry_due(connection, HANDLERS)
 
 
 class Command(BaseCommand):
