@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from tests.system import (  # noqa: F401 - they add steps
     delayed,
+    deploys,
     losses,
     maintenance,
     redis_steps,

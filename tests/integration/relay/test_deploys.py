@@ -1,0 +1,121 @@
+"""Graceful restarts repeat nothing while one topic waits, on real destinations."""
+
+from typing import Any, NamedTuple
+
+import pytest
+from aiohttp import web
+
+from tests.relays.harness import Relay
+from tests.servers.receiver import Receiver
+from tests.waiting import eventually
+
+pytestmark = pytest.mark.postgres
+
+INSERT = """
+INSERT INTO outbox (aggregatetype, aggregateid, type, payload)
+SELECT CASE WHEN mod(n, 2) = 0 THEN %s ELSE %s END, 'k', 'Placed', to_jsonb(n)
+  FROM generate_series(%s::int, %s::int) AS n"""
+
+
+class Destination(NamedTuple):
+    settings: dict[str, str]
+    create: Any
+    values: Any
+
+
+@pytest.fixture
+async def to_http():
+    topics = {}
+
+    async def respond(seen):
+        if seen.target[1:] not in topics:
+            return web.Response(status=404)
+        topics[seen.target[1:]].append(seen.body)
+        return web.Response()
+
+    async def create(name):
+        topics[name] = []
+
+    async def values(name):
+        return topics[name]
+
+    async with Receiver().listening() as receiver:
+        receiver.respond = respond
+        settings = {
+            "CDC_SINK": "http",
+            "CDC_HTTP_SINK__URL": receiver.url + "/{topic}",
+            "CDC_OUTBOX__TOPIC": "{aggregatetype}",
+        }
+        yield Destination(settings, create, values)
+
+
+@pytest.fixture
+def to_rabbitmq(rabbitmq, queues):
+    async def values(name):
+        return [message.value for message in await queues.read_to_end(name, 30)]
+
+    settings = {
+        "CDC_SINK": "rabbitmq",
+        "CDC_RABBITMQ__URL": rabbitmq.url,
+        "CDC_RABBITMQ__EXCHANGE": queues.exchange,
+    }
+    return Destination(settings, lambda name: queues.create(name, f"{name}.#"), values)
+
+
+@pytest.fixture
+def to_kafka(kafka, topics):
+    async def values(name):
+        return [record.value for record in await topics.read_to_end(name)]
+
+    settings = {
+        "CDC_SINK": "kafka",
+        "CDC_KAFKA__BOOTSTRAP_SERVERS": kafka.bootstrap_servers,
+        "CDC_KAFKA__DELIVERY": "at_least_once",
+        "CDC_OUTBOX__TOPIC": "{aggregatetype}",
+    }
+    return Destination(settings, topics.create, values)
+
+
+async def test_http(source_of, to_http, topic):
+    await deploy_twice(source_of, to_http, "polling", topic)
+
+
+@pytest.mark.rabbitmq
+async def test_rabbitmq(source_of, to_rabbitmq, topic):
+    await deploy_twice(source_of, to_rabbitmq, "slot", topic)
+
+
+@pytest.mark.kafka
+async def test_kafka_at_least_once(source_of, to_kafka, topic):
+    await deploy_twice(source_of, to_kafka, "slot", topic)
+
+
+async def deploy_twice(source_of, destination, reads, topic):
+    """The waiting topic keeps alerting, and arrives without a command."""
+    source, late = await source_of("18", "pgoutput"), f"{topic}-late"
+    relay = Relay(source=source, overrides=destination.settings | {"CDC_SOURCE": reads})
+    await destination.create(topic)
+    await relay.succeeds("init", "--yes")
+
+    async def numbers(name, newest):
+        async def complete():
+            found = [*map(int, await destination.values(name))]
+            return newest in found and found
+
+        return await eventually(complete, 90)
+
+    async def is_delayed():
+        return (await process.status())["troubles"]
+
+    for first in (0, 10, 20):
+        await source.execute(INSERT, late, topic, first, first + 9)
+        async with relay.process() as process:
+            assert await numbers(topic, first + 9) == [*range(1, first + 10, 2)]
+            await eventually(is_delayed)
+            if first == 20:  # each stop has taken half of the grace period
+                assert await process.metric("walferry_oldest_unacked_seconds") > 10
+                await destination.create(late)
+                assert await numbers(late, 28) == [*range(0, 30, 2)]
+            assert await process.stop() == 0, process.stderr
+
+    assert await relay.succeeds("parked", "list", "--json") == "[]\n"
