@@ -24,11 +24,12 @@ INBOX_TABLES = [
 
 
 def python(folder, *arguments, **environment):
+    releases = os.environ.get("PYTHONPATH", "")  # from test_releases.py
     done = subprocess.run(
         [sys.executable, *arguments],
         cwd=folder,
         env={
-            "PYTHONPATH": os.pathsep.join([str(PROJECT), str(ROOT)]),
+            "PYTHONPATH": os.pathsep.join([str(PROJECT), str(ROOT), releases]),
             "DJANGO_SETTINGS_MODULE": "settings",
             "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
             **environment,
