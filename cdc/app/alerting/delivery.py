@@ -73,7 +73,7 @@ class DeliveryWatch:
         self._previous = Sample(state=State.STARTING)
         self._sampled_at = self._entered_at = now_s
         self._stuck_at = -math.inf
-        self._failing_s = 0.0
+        self._failing_s = self._late_for_s = 0.0
         self._has_delivered = False
         self.is_delivering = False
         self.incident: Incident | None = None
@@ -81,7 +81,7 @@ class DeliveryWatch:
     @property
     def is_in_doubt(self) -> bool:
         """Whether it would help to know if another process delivers."""
-        has_trouble = self.incident is not None or self._failing_s >= self.late_s
+        has_trouble = self.incident is not None or self._failing_s > self.steady_s
         return has_trouble and self._previous.state is not State.STREAMING
 
     def observe(
@@ -95,6 +95,8 @@ class DeliveryWatch:
             self._entered_at = now_s
         if sample.state is State.STUCK:
             self._stuck_at = now_s
+        is_late = sample.oldest_event_s >= self.late_s
+        self._late_for_s = self._late_for_s + elapsed_s if is_late else 0.0
         self.is_delivering = self._delivers(sample, previous, now_s)
         self._has_delivered |= self.is_delivering
         # Failing relays take turns with the lock, so a short time as the standby proves
@@ -135,7 +137,7 @@ class DeliveryWatch:
         elif has_lasted and sample.state is not State.STREAMING:
             detail = f"the relay has not delivered for {show_seconds(self._failing_s)}"
             section = "walferrynoleader"
-        elif has_lasted and sample.oldest_event_s >= self.late_s:
+        elif self._late_for_s >= self._page_after_s:
             detail = f"events have waited for {show_seconds(sample.oldest_event_s)}"
             section = "walferryeventswait"
         else:

@@ -46,7 +46,7 @@ _SAMPLE_S: Final = 1.0
 _CONSEQUENCES: Final = frozenset(
     {
         *(Kind.BACKLOG, Kind.DELAYED_EVENTS, Kind.INACTIVE, Kind.LAG),
-        *(Kind.NO_PROGRESS, Kind.READING_FAILED),
+        *(Kind.MISSING, Kind.NO_PROGRESS, Kind.READING_FAILED),
     }
 )
 """Alarms that follow when delivery stops, and would report that incident again."""
@@ -171,9 +171,7 @@ class Alerting:
     def _show(self, seen: Observation) -> None:
         state, key = seen.sample.state, Key(self._slot, Kind.CONSUMER)
         view, judged = self._view(seen), []
-        notices = self._without_repeats(
-            self._grading.notices(view, time.monotonic()), state
-        )
+        notices = self._without_repeats(self._grading.notices(view, time.monotonic()))
         if state is State.STANDBY:
             self._notifier.hand_over(keeping=key)
         elif seen.view is None:  # restarted, and not polled yet
@@ -199,27 +197,27 @@ class Alerting:
             for found in seen.findings
             if found.kind in _LOSSES and found.level is Level.CRITICAL
         }
-        replaced = {Kind.CONSUMER, *losses}
-        others = (alarm for alarm in view.alarms if alarm.kind not in replaced)
+        # The relay reports a lost slot itself, unless it cannot get that far.
+        is_held_up = self._delivery.incident and seen.sample.state is State.RETRYING
+        others = (
+            alarm
+            for alarm in view.alarms
+            if alarm.kind not in {Kind.CONSUMER, *losses}
+            if alarm.kind not in SLOT_GONE
+            or alarm.level is Level.WARNING
+            or (is_held_up and alarm.kind is Kind.LOST)
+            or (alarm.slot_name, alarm.kind) in self._shown
+        )
         return replace(view, alarms=(*losses.values(), *others))
 
-    def _without_repeats(self, found: list[Notice], state: State) -> dict[Key, Notice]:
+    def _without_repeats(self, found: list[Notice]) -> dict[Key, Notice]:
         """Keep alarms from being raised or escalated if they repeat the incident."""
-        now_s, repeats = time.monotonic(), set[Kind]()
+        now_s, notices = time.monotonic(), {}
         if self._delivery.incident:
             # They outlast the incident, at least until the next poll.
             self._quiet_until = now_s + self._settings.alarms.page_after_s
-        if now_s < self._quiet_until:
-            repeats |= _CONSEQUENCES
-        notices = {}
         for notice in found:
-            # The relay reports a lost slot itself, unless it cannot get that far.
-            is_reported = (
-                notice.kind in SLOT_GONE
-                and notice.level is Level.CRITICAL
-                and not (state is State.RETRYING and self._delivery.incident)
-            )
-            if not (is_reported or notice.kind in repeats):
+            if now_s >= self._quiet_until or notice.kind not in _CONSEQUENCES:
                 notices[notice.key] = notice
             elif shown := self._shown.get(notice.key):
                 level = min(notice.level, shown.level)
