@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import os
 import re
 import shlex
 import time
@@ -13,6 +14,7 @@ from tests.ordinary import manual
 from tests.ordinary.application import Application
 from tests.ordinary.consumers import TOPIC_RETENTION_S
 from tests.ordinary.database import PATIENCE_S, Database, wait
+from tests.ordinary.on_call import ALARMS, OnCall
 from tests.ordinary.prometheus import Prometheus
 from tests.relays.process import RelayProcess, one_leads, program
 
@@ -26,9 +28,12 @@ _UNSTORED_S = 10
 class Shop(contextlib.AsyncExitStack):
     """Wrap each event in ``routine`` or ``incident``, which make the assertions.
 
+    Prometheus must notice each incident, and so must a webhook with a heartbeat. With
+    WALFERRY_TEST_NO_PROMETHEUS=1, there are only the latter.
+
     Args:
         consumer: determines the sink.
-        folder: for the password file.
+        folder: for the password file, and each relay's temporary files.
         version: of Postgres.
         speedup: divides the times of the alert rules, and the relay's that feed them.
         settings: for the relays, in addition to those of every shop.
@@ -45,8 +50,12 @@ class Shop(contextlib.AsyncExitStack):
         self.relays = dict.fromkeys(
             self.enter_context(PortLease()).port for _ in range(2)
         )
-        self.prometheus = Prometheus(self.relays, speedup)
-        self.callback(self.prometheus.close)
+        self._folder = folder
+        self.on_call = self.enter_context(OnCall(speedup).serving())
+        self.prometheus = None
+        if not os.environ.get("WALFERRY_TEST_NO_PROMETHEUS"):
+            self.prometheus = Prometheus(self.relays, speedup)
+            self.callback(self.prometheus.close)
         # An outage of this length pages, so no routine event may resemble one.
         self.paging_s = 240 / speedup
         long_wait = f"{300 // speedup}s:{1800 // speedup}s"
@@ -61,6 +70,7 @@ class Shop(contextlib.AsyncExitStack):
             "CDC_POLLING__BACKLOG_AGE": long_wait,
             "CDC_ALARMS__INACTIVE": long_wait,
             "CDC_ALARMS__NO_PROGRESS": long_wait,
+            **self.on_call.settings,
             **(settings or {}),
         }
         self.polls = self.settings.get("CDC_SOURCE") == "polling"
@@ -70,7 +80,8 @@ class Shop(contextlib.AsyncExitStack):
 
     async def open(self, *schema):
         """Set everything up, after the application has run these statements."""
-        await asyncio.to_thread(self.prometheus.start)
+        if self.prometheus:
+            await asyncio.to_thread(self.prometheus.start)
         await self.enter_async_context(self.consumer)
         await self.consumer.open()
         self.settings |= self.consumer.settings
@@ -133,8 +144,10 @@ class Shop(contextlib.AsyncExitStack):
             await self.start_relay(port)
 
     async def start_relay(self, port):
-        listen = {"CDC_HTTP__LISTEN": f"{LOOPBACK}:{port}"}
-        relay = self.relays[port] = RelayProcess(self.settings | listen)
+        host = self._folder / str(port)
+        host.mkdir(exist_ok=True)
+        own = {"CDC_HTTP__LISTEN": f"{LOOPBACK}:{port}", "TMPDIR": str(host)}
+        relay = self.relays[port] = RelayProcess(self.settings | own)
         relay.port = port
         self._started.append(await self.enter_async_context(relay))
 
@@ -185,7 +198,10 @@ class Shop(contextlib.AsyncExitStack):
         began = time.time()
         yield
         await self._recovers(began)
-        assert not await self.prometheus.alerts(_PAGES, since=began)
+        assert not self.on_call.raised("critical", since=began)
+        assert not self.on_call.missed_heartbeats(since=began)
+        if self.prometheus:
+            assert not await self.prometheus.alerts(_PAGES, since=began)
 
     @contextlib.asynccontextmanager
     async def incident(self):
@@ -193,13 +209,43 @@ class Shop(contextlib.AsyncExitStack):
         began = time.time()
         yield
         await self._recovers(began)
-        assert await self.prometheus.alerts('alertstate="firing"', since=began)
+        pages = self.on_call.raised("critical", since=began)
+        warnings = self.on_call.raised("warning", since=began)
+        assert pages or warnings or self.on_call.missed_heartbeats(since=began)
+        # One alarm, though hosts that cannot reach each other each send it.
+        assert len({page["alarm"] for page in pages}) <= 1, pages
+        assert len(pages) <= len(self.relays), pages
+        assert all(one["remedy"] and one["runbook"] for one in pages + warnings)
+        if self.prometheus:
+            assert await self.prometheus.alerts('alertstate="firing"', since=began)
 
-    async def pages(self, name):
+    async def pages(self, name, remedy=""):
+        """Wait for an alert, and for its alarm, whose text must include ``remedy``."""
         await self._fires(name, _PAGES)
+        await self._is_sent(ALARMS[name], "critical")
+        assert remedy in self.on_call.raised("critical", since=0)[-1]["text"]
+        if ALARMS[name] == "consumer":
+            await self._heartbeats_stop()
+
+    async def is_found_dead(self):
+        await self._fires("WalferryNoLeader", _PAGES)
+        await self._heartbeats_stop()
 
     async def opens_ticket(self, name):
         await self._fires(name, _TICKETS)
+        await self._is_sent(ALARMS[name], "warning")
+
+    async def _is_sent(self, alarm, level):
+        async def is_open():
+            return alarm in self.on_call.open(level)
+
+        await wait(is_open, f"the webhook has {alarm}")
+
+    async def _heartbeats_stop(self):
+        async def are_missed():
+            return self.on_call.missed_heartbeats(since=self.on_call.heartbeats[-1])
+
+        await wait(are_missed, "the heartbeats stop")
 
     async def _fires(self, name, labels):
         async def is_firing():
@@ -207,7 +253,8 @@ class Shop(contextlib.AsyncExitStack):
             assert name in firing, firing
             return True
 
-        await wait(is_firing, f"{name} fires")
+        if self.prometheus:
+            await wait(is_firing, f"{name} fires")
 
     async def delivers(self):
         """Wait for the events that have been committed so far."""
@@ -265,9 +312,15 @@ class Shop(contextlib.AsyncExitStack):
         assert all(seen == sorted(seen) for seen in versions.values())
 
     async def _is_calm(self):
-        """Wait until Prometheus sees two healthy relays, and no alarm or alert."""
+        """Wait for a heartbeat and two healthy relays, with no alarm or alert."""
+        heartbeats = len(self.on_call.heartbeats)
 
         async def is_calm():
+            assert len(self.on_call.heartbeats) > heartbeats
+            assert not self.on_call.open("critical")
+            if not self.prometheus:
+                statuses = [await relay.status() for relay in self.relays.values()]
+                return all(status["healthy"] for status in statuses)
             alarms = await self.prometheus.query("walferry_slot_alarm == 1")
             assert not alarms, [one["alarm"] for one in alarms]
             alerts = await self.prometheus.alerts()
@@ -289,3 +342,5 @@ class Shop(contextlib.AsyncExitStack):
         ]
         for _, port, line in sorted(lines, key=lambda one: one[0]):
             print(port, *line.values())  # noqa: T201
+        for body in self.on_call.bodies:
+            print("webhook", body["at"], body["text"])  # noqa: T201

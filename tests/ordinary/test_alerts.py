@@ -51,7 +51,7 @@ async def test_no_relay_can_lead(open_shop, consumer, source):
     async with shop.incident():
         for relay in shop.relays.values():
             await relay.kill()
-        await shop.pages("WalferryNoLeader")
+        await shop.is_found_dead()
         await shop.start_relays()
     async with shop.incident():
         await asyncio.to_thread(database.primary.stop)
@@ -60,7 +60,7 @@ async def test_no_relay_can_lead(open_shop, consumer, source):
     async with shop.incident():
         await database.sql("ALTER ROLE relay PASSWORD 'second'")
         await database.end_relay_sessions()
-        await shop.pages("WalferryNoLeader")
+        await shop.pages("WalferryNoLeader", "password")
         shop.password_file.write_text("second\n")
 
 
@@ -89,7 +89,9 @@ async def test_retention_is_stalled(open_shop, consumer):
     async with shop.routine(), shop.application.transaction() as batch_job:
         await shop.application.change_order(batch_job)
         await wait(is_stalled, "pruning has been stalled for 30 s")
-        assert not await shop.prometheus.alerts('alertname="WalferryRetentionStalled"')
+        assert not shop.on_call.open("warning")
+        if shop.prometheus:
+            assert "WalferryRetentionStalled" not in await shop.prometheus.alerts()
 
 
 @pytest.mark.slow
@@ -102,7 +104,7 @@ async def test_failovers_that_need_an_operator(open_shop, consumer):
     await database.add_standby()
     async with shop.incident():
         await database.switch_over()
-        await shop.pages("WalferryNoLeader")
+        await shop.pages("WalferryNoLeader", "cdc recover")
         await shop.run("cdc recover --yes")
 
     await database.add_standby()

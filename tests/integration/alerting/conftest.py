@@ -1,7 +1,5 @@
 """Every test here runs with Apprise redirected to the loopback stand-ins."""
 
-import tempfile
-
 import pytest
 
 from tests.integration.slots.webhook_receiver import WebhookReceiver
@@ -11,7 +9,7 @@ from tests.servers.alert_services import TOKEN, AlertServices
 @pytest.fixture(autouse=True)
 def services(tmp_path, monkeypatch):
     with AlertServices() as running:
-        monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+        monkeypatch.setenv("RUNTIME_DIRECTORY", str(tmp_path))
         running.environment["TMPDIR"] = str(tmp_path)
         yield running
 

@@ -91,6 +91,23 @@ async def test_exiting_relay_waits_for_the_webhook_until_a_signal(shop, chat):
     await relay.logged(event="webhook_not_delivered")
 
 
+async def test_relay_that_waits_after_a_slot_loss_sends_one_alarm(shop, chat):
+    await shop.run_once()
+    drop = ["drop", shop.source.slot, "--yes"]
+    await shop.source.slot_at_rest()
+    assert (await program("slots.cli", drop, shop.settings()))[0] == 0
+
+    async with shop.process() as relay:
+        await relay.logged(event="alarm_raised", alarm="missing")
+        await eventually(lambda: heard(chat))
+        (remedy,) = [one["remedy"] for one in chat.bodies if one["alarm"] == "consumer"]
+        await shop.follow(remedy)
+        await eventually(lambda: RESUMED in heard(chat))
+
+    assert heard(chat) == [STOPPED, RESUMED]
+    assert "missing" not in {body["alarm"] for body in chat.bodies}
+
+
 async def test_relay_that_cannot_start_says_so(shop, chat):
     with PortLease() as closed:
         dsn = f"host=127.0.0.1 port={closed.port} password={TOKEN}"
@@ -118,16 +135,19 @@ async def test_only_the_leader_beats_and_a_failed_standby_only_warns(shop, chat)
 async def test_embedded_relay_repeats_no_alarm_even_without_files(
     shop, chat, caplog, monkeypatch, tmp_path
 ):
-    monkeypatch.setattr("tempfile.tempdir", str(tmp_path / "missing"))
+    monkeypatch.setenv("RUNTIME_DIRECTORY", str(tmp_path / "missing"))
     settings = {k: v for k, v in shop.settings().items() if k.startswith("CDC_")}
-    caplog.set_level("INFO", "cdc")
+
+    def restarts():
+        events = [one.cdc["event"] for one in caplog.records if hasattr(one, "cdc")]
+        return events.count("restarting")
 
     async with EmbeddedRelay(settings | {"CDC_ALARMS__NOTIFY": [chat.url]}):
         await eventually(lambda: chat.heartbeats)
         await shop.source.insert_event("not a topic")
         await eventually(lambda: heard(chat))
         stopped_at = time.time()
-        await eventually(lambda: caplog.text.lower().count("restarting") >= 3)
+        await eventually(lambda: restarts() >= 3)
 
     assert heard(chat) == [STOPPED]
     assert max(chat.heartbeats) < stopped_at + 1

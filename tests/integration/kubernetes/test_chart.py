@@ -326,6 +326,7 @@ def test_relays_may_share_a_setting_that_does_not_collide(values):
                 "CDC_HTTP_SINK__AUTHORIZATION": "Bearer hunter2",
                 "CDC_HTTP_SINK__SIGNING_SECRETS": ["hunter2"],
                 "CDC_ALARMS__NOTIFY": "https://chat.example/hunter2",
+                "CDC_ALARMS__HEARTBEAT": "https://ping.example/hunter2",
                 "CDC_HTTP_SINK__URL": "https://shop.example/?access_token=hunter2",
                 "CDC_POSTGRES__DSN": "host=db sslpassword=hunter2",
                 "AWS_SECRET_ACCESS_KEY": "hunter2",

@@ -58,6 +58,11 @@ def _redirected():
 
 
 @pytest.fixture(autouse=True)
+def own_files(monkeypatch, tmp_path):
+    monkeypatch.setenv("RUNTIME_DIRECTORY", str(tmp_path))
+
+
+@pytest.fixture(autouse=True)
 def no_delays(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(notifier, "RETRY_DELAYS_S", (0.01,))
     monkeypatch.setattr(notifier, "REFUSED_DELAY_S", 0.01)

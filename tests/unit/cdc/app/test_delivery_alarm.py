@@ -1,0 +1,101 @@
+"""A relay pages when the Prometheus rules would, and beats only while it delivers."""
+
+import pytest
+
+from cdc.app.alerting.delivery import DeliveryWatch, Incident, Sample
+from cdc.relay.health import Problem
+from cdc.relay_states import State
+from slots.state import Level
+
+
+class Process:
+    def __init__(self):
+        self.watch, self.now_s, self.beats = DeliveryWatch(180, 0), 0, 0
+
+    def spends(self, seconds, state, *, other=None, **facts):
+        """Return the alarm's level after some time in a state."""
+        for _ in range(seconds):
+            self.now_s += 1
+            sample = Sample(state=State(state), **facts)
+            self.watch.observe(sample, self.now_s, other_delivers=other)
+            self.beats += self.watch.is_delivering
+        return self.watch.incident.level if self.watch.incident else Level.OK
+
+
+@pytest.fixture
+def relay():
+    return Process()
+
+
+@pytest.mark.parametrize("state", ["retrying", "waiting", "starting", "streaming"])
+def test_outage_pages_once_it_lasts_and_until_delivery_resumes(relay, state):
+    facts = {"oldest_event_s": 61, "obstacle": Problem("down", "start it")}
+
+    assert not relay.spends(179, state, **facts)
+    assert relay.spends(1, state, **facts) is Level.CRITICAL
+    assert (relay.watch.incident.remedy, relay.beats) == ("start it", 0)
+    assert relay.spends(5, "streaming", sessions=2)
+    assert not relay.spends(6, "streaming", sessions=2)
+    assert relay.beats
+    assert not relay.spends(179, state, **facts)
+
+
+@pytest.mark.parametrize(
+    ("failing", "between", "seconds"),
+    [
+        ("retrying", "streaming", 5),
+        ("stuck", "streaming", 40),
+        ("retrying", "standby", 90),
+    ],
+)
+def test_relay_that_looks_well_between_failures_pages(relay, failing, between, seconds):
+    for _ in range(18):
+        relay.spends(10, failing)
+        level = relay.spends(seconds, between)
+
+    assert (level, relay.beats) == (Level.CRITICAL, 0)
+
+
+def test_reconnecting_relay_that_makes_progress_pages_nobody(relay):
+    relay.spends(11, "streaming")
+
+    for count in range(200):
+        relay.spends(1, "streaming", acknowledged_events=count)
+        assert not relay.spends(2, "retrying", acknowledged_events=count)
+
+
+def test_catch_up_after_a_slow_failover_pages_nobody(relay):
+    relay.spends(170, "retrying")
+
+    assert not relay.spends(60, "streaming", oldest_event_s=170)
+
+
+def test_takeover_and_freeze_page_nobody(relay):
+    relay.spends(179, "standby")
+    relay.now_s += 3600
+
+    assert not relay.spends(60, "starting")
+
+
+def test_lost_slot_pages_at_once_and_an_upgrade_has_time(relay):
+    assert Process().spends(1, "slot_lost") is Level.CRITICAL
+    assert relay.spends(179, "position_mismatch") is Level.WARNING
+    assert relay.spends(1, "position_mismatch") is Level.CRITICAL
+
+
+def test_restart_does_not_clear_a_stop_while_its_event_is_pending(relay):
+    relay.watch.report(Incident(Level.CRITICAL, "rejected", "", ""))
+
+    assert relay.spends(1, "position_mismatch") is Level.CRITICAL
+    assert relay.spends(30, "streaming", oldest_event_s=40) is Level.CRITICAL
+
+
+def test_standby_clears_its_alarm_when_the_leader_delivers(relay):
+    assert not relay.watch.is_in_doubt
+    relay.spends(180, "retrying")
+
+    assert relay.spends(600, "standby", other=False) is Level.CRITICAL
+    assert relay.watch.is_in_doubt
+    assert relay.spends(1, "retrying", other=True) is Level.WARNING
+    assert not relay.spends(1, "standby", other=True)
+    assert not relay.beats

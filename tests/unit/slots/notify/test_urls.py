@@ -1,0 +1,43 @@
+"""Lists of URLs are read as people type them. Nothing here imports Apprise."""
+
+import pytest
+
+from slots.errors import BadWebhook
+from slots.notify.urls import for_apprise, split
+
+A, B = "https://a.invalid/x?to=1,2&room=a b&next=https://c.invalid", "pagerduty://k"
+
+
+@pytest.mark.parametrize(
+    "form", ["{} {}", "{},{}", " {}, {},\n", "{}\r\n{}", '["{}","{}"]', "{0};{1};{0}"]
+)
+def test_list_is_split_only_between_urls(form):
+    assert split(form.format(A, B)) == [A, B]
+
+
+@pytest.mark.parametrize(
+    "url",
+    [
+        "https://hooks.slack.com/services/T0/B0/x",
+        "https://discord.com/api/webhooks/1/x/slack",
+        "https://shop.webhook.office.com/webhookb2/x",
+        "https://events.pagerduty.com.invalid/",
+        "json+https://prod-00.westus.logic.azure.com/workflows/x",
+        "HTTP://a.invalid",
+    ],
+)
+def test_other_urls_keep_our_json(url):
+    assert for_apprise(url) is None
+
+
+def test_pasted_urls_are_translated():
+    assert for_apprise("https://discord.com/api/webhooks/1/x/") == "discord://1/x"
+    pasted = "https://events.eu.pagerduty.com/integration/k/enqueue"
+    assert for_apprise(pasted) == for_apprise("pagerduty://k?region=eu")
+
+
+def test_pagerduty_address_without_a_key_names_a_form_that_works():
+    with pytest.raises(BadWebhook) as caught:
+        for_apprise("https://events.pagerduty.com/v2/enqueue")
+
+    assert "INTEGRATION_KEY@" in for_apprise(caught.value.hint.split()[-1])
