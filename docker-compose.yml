@@ -12,7 +12,7 @@ x-relay: &relay
   build: .
   read_only: true
   # A resnapshot keeps the ids of published events here.
-  tmpfs: [/tmp]
+  tmpfs: [/tmp] # holds up to 64 MiB of a large transaction; use a volume for more
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
   environment:

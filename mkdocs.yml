@@ -70,4 +70,5 @@ nav:
       - Rare cases: rare-cases.md
       - Benchmarks: benchmarks.md
       - Upgrading walferry: upgrading.md
+      - Upgrading from before 0.4.0: upgrading-from-early-releases.md
       - Glossary: glossary.md

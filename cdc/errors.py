@@ -39,12 +39,12 @@ class ExitCode(enum.IntEnum):
         member.meaning = meaning
         return member
 
-    CLEAN = 0, "success; for `cdc run`, every sent event is acknowledged"
+    CLEAN = 0, "success; for `cdc run`, a graceful stop"
     FAILED = 1, "internal error"
     USAGE = 2, "invalid arguments or settings"
     REQUIREMENT = 3, "a requirement is not met; `cdc check` lists it"
     OPERATOR = 4, "recovery is needed, for example after a lost or moved slot"
-    UNACKNOWLEDGED = 5, "stopped with events unacknowledged, which the slot still has"
+    UNACKNOWLEDGED = 5, "stopped at a rejected event, or with events unacknowledged"
     SLOT_WAIT = 6, "another process used the slot for longer than `CDC_SLOT__WAIT_S`"
     FINDINGS = 7, "`cdc audit` has findings"
     UNHEALTHY = 8, "`cdc status` finds the relay stopped or not healthy"

@@ -10,12 +10,15 @@ import os
 import signal
 import sys
 from pathlib import Path
-from typing import Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 from typer.core import TyperGroup
 
 from slots.text import printable
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
 
 debugging: Final = {"on": False}
 """Whether to show tracebacks (--debug)."""
@@ -35,7 +38,14 @@ if "prometheus_client" not in sys.modules:
 
 
 class _Program(TyperGroup):
-    """Accepts --config after the name of a command as well as before it."""
+    """Accepts --config after the name of a command as well as before it.
+
+    Attributes:
+        sections: the commands under each heading of --help.
+
+    """
+
+    sections: Mapping[str, Sequence[str]]
 
     def __init__(self, **attributes: Any) -> None:
         super().__init__(**attributes)
@@ -46,12 +56,35 @@ class _Program(TyperGroup):
             command.params.extend(shared)
             commands += getattr(command, "commands", {}).values()
 
+    def format_commands(self, ctx: Any, formatter: Any) -> None:
+        """List the commands by section; a summary wraps instead of being cut off."""
+        names = [
+            one for one in self.list_commands(ctx) if not self.commands[one].hidden
+        ]
+        width = max(map(len, names), default=0)
+        for heading, listed in (self.sections or {"Commands": names}).items():
+            with formatter.section(heading):
+                formatter.write_dl(
+                    [
+                        (
+                            one.ljust(width),
+                            self.commands[one].get_short_help_str(sys.maxsize),
+                        )
+                        for one in listed
+                    ]
+                )
 
-def program(name: str, description: str) -> typer.Typer:
-    """Return an empty Typer app with the global options, such as --debug."""
+
+def program(
+    name: str, description: str, sections: Mapping[str, Sequence[str]] | None = None
+) -> typer.Typer:
+    """Return an empty Typer app with the global options, such as --debug.
+
+    ``sections`` groups the commands under headings in --help.
+    """
     app = typer.Typer(
         name=name,
-        cls=_Program,
+        cls=type(name, (_Program,), {"sections": sections or {}}),
         help=description,
         no_args_is_help=True,
         add_completion=False,

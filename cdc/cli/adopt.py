@@ -48,9 +48,11 @@ def adopt(
     ] = False,
     yes: Yes = False,
 ) -> None:
-    """Switch to a new server, or skip events (--accept-gap).
+    """Continue on a new server, or accept the loss of events.
 
-    Skipped events are not published; `cdc recover` publishes them instead.
+    Without an option, makes the relay accept the server that its DSN now leads to.
+    This command publishes nothing. To publish the events that the relay has missed,
+    run `cdc recover` instead.
     """
     from cdc.sources.registry import source_of
     from cdc.wiring import relay_name, sink_of

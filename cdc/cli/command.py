@@ -47,6 +47,12 @@ app = program(
     "Publish committed outbox rows from Postgres to Kafka, RabbitMQ, Redis, SQS, SNS"
     " or HTTP.\n\n"
     "Settings come from CDC_ variables, .env and cdc.toml; `cdc config` shows them.",
+    {
+        "Set up and run": ("demo", "init", "check", "config", "test-alarm", "run"),
+        "Inspect": ("status", "audit", "trace", "runbook"),
+        "Recover": ("recover", "parked", "replay", "resnapshot", "adopt"),
+        "Maintain": ("prune", "delayed", "switch", "destroy"),
+    },
 )
 app.add_typer(run.commands)
 app.add_typer(status.commands)

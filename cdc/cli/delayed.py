@@ -61,7 +61,7 @@ def delayed(
     yes: Yes = False,
     as_json: Json = False,
 ) -> None:
-    """List or cancel the events and tasks that wait until they are due."""
+    """List or cancel delayed events and tasks."""
     from cdc.wiring import relay_of
 
     names = list(dict.fromkeys(names or ()))

@@ -61,7 +61,7 @@ def recover(
     yes: Yes = False,
     as_json: Json = False,
 ) -> None:
-    """Get a relay going again after a lost slot, a failover, an upgrade or a restore.
+    """Recover from a lost slot, failover, upgrade or restore.
 
     It shows what happened and what it will publish, and asks before it does so.
     """

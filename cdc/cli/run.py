@@ -39,7 +39,7 @@ def check(
     ] = None,
     as_json: Json = False,
 ) -> None:
-    """Check everything that `cdc run` needs, and print a fix for each problem."""
+    """Check what `cdc run` needs, and print a fix for each problem."""
     from cdc.check_result import Status
     from cdc.setup.check import check_all
 
@@ -115,7 +115,7 @@ def demo(
         ),
     ] = False,
 ) -> None:
-    """Try walferry on a temporary Postgres and Kafka, or another sink.
+    """Try walferry on a temporary Postgres and broker.
 
     Takes about a minute, and removes everything again.
     """

@@ -22,8 +22,9 @@ def runbook(
         ),
     ] = None,
 ) -> None:
-    """Show what to do about an alert or an error; without a name, list the sections.
+    """Show what to do about an alert or an error.
 
+    Without a name, lists the sections.
     It needs no settings and no server.
     """
     from slots.runbook import find, sections, similar

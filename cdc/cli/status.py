@@ -23,7 +23,7 @@ commands = typer.Typer()
     f"Exits with 0 only when healthy, otherwise with {ExitCode.UNHEALTHY}."
 )
 def status(timeout: Timeout = "15s", as_json: Json = False) -> None:
-    """Show whether the relay is running and healthy, or why it stopped.
+    """Show whether the relay is healthy, or why it stopped.
 
     Read-only; it needs neither a running relay nor its HTTP endpoint.
     """

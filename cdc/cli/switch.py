@@ -21,8 +21,9 @@ commands = typer.Typer()
 
 @commands.command(
     epilog="Example: cdc switch polling\n\n"
-    "Stop the relay first; applications can keep writing. No event is lost or"
-    " duplicated, and an interrupted switch can be run again. Switching to polling"
+    "Stop the relay first; applications can keep writing. No event is lost. If the"
+    " switch is interrupted, run it again; only then can an at-least-once sink get"
+    " duplicates. Switching to polling"
     " drops the slot. Needs a direct connection and the privileges of both sources."
 )
 def switch(

@@ -407,7 +407,7 @@ class Settings(BaseSettings, _SinkGroups):
     on_slot_loss: Literal["stop", "resnapshot"] = Field(
         "stop",
         description="`resnapshot`: recreate a lost slot and publish what may be"
-        " missing, once per cause",
+        " missing; some causes still need `cdc recover`",
     )
     on_refused: Literal["stop", "park", "skip"] = Field(
         "stop",

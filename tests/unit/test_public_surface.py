@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 RELEASED = Path(__file__).parents[1] / "released"
-# Each of these is explained in docs/upgrading.md.
+# Each of these is explained in the upgrade notes.
 CHANGED = {
     "setting CDC_KAFKA__DELIVERY = 'at_least_once'",
     "setting CDC_OUTBOX__COLUMNS__HEADERS = ''",

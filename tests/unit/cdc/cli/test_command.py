@@ -97,7 +97,8 @@ def test_no_command_prints_help_and_exits_2(folder: Path) -> None:
     done = cdc(folder)
 
     assert done.returncode == 2
-    assert "Commands:" in done.stdout
+    assert done.stdout.startswith("Usage:")
+    assert "resnapshot" in done.stdout
 
 
 def test_unknown_command_is_usage_error(folder: Path) -> None:
