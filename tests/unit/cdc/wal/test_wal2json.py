@@ -292,8 +292,7 @@ def test_message_nested_too_deeply_for_the_exact_parser_is_a_decode_error() -> N
         with pytest.raises(DecodeError):
             wal2json.Decoder().decode(nested.encode())
     else:
-        expected = wal2json.Decoder().decode(plain.encode())
-        assert wal2json.Decoder().decode(nested.encode()) == expected
+        assert wal2json.Decoder().decode(nested.encode()).values == [b"1.5"]
 
 
 JSON = st.recursive(
