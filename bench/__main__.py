@@ -19,6 +19,7 @@ from bench.audit import audit
 from bench.batch_jobs import BATCH_JOBS
 from bench.broker import Broker
 from bench.catch_up import catch_up
+from bench.consumer import consumer
 from bench.cost import cost
 from bench.delayed import delayed
 from bench.distant import distant
@@ -57,6 +58,7 @@ SCENARIOS: Final[Mapping[str, Callable[[Session], Awaitable[None]]]] = {
     "polling": polling,
     "delayed": delayed,
     "library": library,
+    "consumer": consumer,
     "catch-up": catch_up,
     "latency": latency,
     **BATCH_JOBS,
