@@ -26,7 +26,7 @@ from functools import cache
 from typing import TYPE_CHECKING, Any, Final
 
 from walferry.callers import is_after_error_handlers
-from walferry.connections import Query, run
+from walferry.connections import Query, run, unproxied
 from walferry.errors import NoTransaction
 from walferry.session_hooks import is_session, resolved, sync_session
 from walferry.transactions import ask, complete, is_open
@@ -63,6 +63,10 @@ _DISCARDED: Final = (
 _PSYCOPG2_STATUS_BEGIN: Final = 2
 
 _guards: Final[weakref.WeakKeyDictionary[Any, _Guard]] = weakref.WeakKeyDictionary()
+# An AsyncSession and the session behind it can each have a guard.
+_session_guards: Final[weakref.WeakKeyDictionary[Any, list[_Guard]]] = (
+    weakref.WeakKeyDictionary()
+)
 _committed_sessions: Final[weakref.WeakSet[Any]] = weakref.WeakSet()
 _check_after_request: Final[ContextVar[list[Any]]] = ContextVar("walferry_unguarded")
 _log: Final = logging.getLogger("walferry")
@@ -109,10 +113,8 @@ class _Guard:
         if self.is_installed:
             connection.close = self
         if is_session(connection):
-            from sqlalchemy import event
-
             _watch_commits()
-            event.listen(sync_session(connection), "after_commit", self._after_commit)
+            _session_guards.setdefault(sync_session(connection), []).append(self)
 
     def __call__(self) -> Any:
         connection = self._connection()
@@ -122,6 +124,9 @@ class _Guard:
         error = sys.exc_info()[1]
         if error is not None and id(error) != self.handled_error_id:
             self.tables.clear()
+        if not self.tables:
+            _committed_sessions.discard(sync_session(connection))
+            return type(connection).close(connection)
         may_raise = self.has_scope_succeeded and not is_after_error_handlers()
         return complete(connection, self._close(connection, may_raise=may_raise))
 
@@ -158,10 +163,6 @@ class _Guard:
                     written.discard("other")
                 return written == {"outbox"}
         return False
-
-    def _after_commit(self, session: Any) -> None:
-        if not session.in_nested_transaction():
-            self.tables.clear()
 
 
 def watch_row(connection: Any, table: str) -> None:
@@ -267,23 +268,19 @@ def _watch_commits() -> None:
     def note(session: Session) -> None:
         if not session.in_nested_transaction():
             _committed_sessions.add(session)
+            for guard in _session_guards.get(session, ()):
+                guard.tables.clear()
 
 
 def _guard(connection: Any) -> _Guard:
-    if connection not in _guards:
-        _guards[connection] = _Guard(connection)
-    return _guards[connection]
+    if (guard := _guards.get(connection)) is None:
+        guard = _guards[connection] = _Guard(connection)
+    return guard
 
 
 def _unwrapped(connection: Any) -> Any:
     """Return the object behind a scoped session or ``django.db.connection``."""
-    if hasattr(connection, "registry"):
-        return connection()
-    if hasattr(connection, "in_atomic_block"):
-        from django.db import connections
-
-        return connections[connection.alias]
-    return connection
+    return connection() if hasattr(connection, "registry") else unproxied(connection)
 
 
 def _owns_transaction(connection: Any) -> bool:

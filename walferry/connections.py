@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Generator
-from functools import lru_cache, partial
+from functools import cache, lru_cache, partial
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 from weakref import WeakKeyDictionary
@@ -39,6 +39,8 @@ class Query(NamedTuple):
         is_logged: whether the statement appears in Django's query log. Cached queries
             are never logged, so that the count in ``assertNumQueries`` does not depend
             on the order of tests.
+        literal_sql: a simpler form of the statement, for drivers that send parameters
+            as untyped literals. Postgres then plans it anew each time.
 
     """
 
@@ -48,6 +50,7 @@ class Query(NamedTuple):
     is_cached: bool = False
     is_logged: bool = True
     dialect: str = POSTGRES
+    literal_sql: str = ""
 
 
 Rows = list[tuple[Any, ...]]
@@ -82,14 +85,27 @@ def by_class(connection: Any, choices: Mapping[str, T]) -> T:
 
     The keys look like ``psycopg.Connection``. Raises UsageError if none matches.
     """
-    for kind in type(connection).__mro__:
-        found = choices.get(f"{kind.__module__.partition('.')[0]}.{kind.__name__}")
+    for name in _class_names(type(connection)):
+        found = choices.get(name)
         if found is not None:
             return found
     raise UsageError(
         f"{type(connection).__module__}.{type(connection).__name__} is not a"
         " connection: pass one of psycopg, psycopg2, asyncpg, SQLAlchemy or Django"
     )
+
+
+@lru_cache(maxsize=64)
+def _class_names(kind: type) -> list[str]:
+    return [
+        f"{base.__module__.partition('.')[0]}.{base.__name__}" for base in kind.__mro__
+    ]
+
+
+@cache
+def _module(name: str) -> Any:
+    """Import a driver on first use; an import statement costs time at each call."""
+    return import_module(name)
 
 
 def _check(*, autocommit: bool | None, is_open: bool) -> None:
@@ -172,8 +188,9 @@ def _cached(steps: Steps[T], owner: Any, dialect: str = POSTGRES) -> Steps[T]:
                     " send tasks, and call an inbox's take(), take_all() and process()"
                 )
             elif query.is_cached:
-                known = _CACHED.setdefault(owner, {})
-                rows = known[query] = known.get(query) or (yield query)
+                known = _CACHED.get(owner) or _CACHED.setdefault(owner, {})
+                if not (rows := known.get(query, [])):
+                    rows = known[query] = yield query
             else:
                 rows = yield query
             query = steps.send(rows)
@@ -220,12 +237,17 @@ def _with_percent(sql: str) -> str:
 
 
 @lru_cache(maxsize=256)
-def _with_colon(sql: str) -> str:
-    return _PARAMETER.sub(r":p\1", sql.replace(":", r"\:"))
+def _as_clause(sql: str) -> Any:
+    return _module("sqlalchemy").text(_PARAMETER.sub(r":p\1", sql.replace(":", r"\:")))
 
 
 def _named(values: Sequence[object]) -> dict[str, object]:
-    return {f"p{number}": value for number, value in enumerate(values, 1)}
+    return dict(zip(_parameter_names(len(values)), values, strict=True))
+
+
+@cache
+def _parameter_names(count: int) -> list[str]:
+    return [f"p{number}" for number in range(1, count + 1)]
 
 
 def _psycopg_is_open(connection: Any) -> bool:
@@ -233,8 +255,8 @@ def _psycopg_is_open(connection: Any) -> bool:
     # status reflects the last result, and that of BEGIN may still be pending.
     return (
         not connection.autocommit
-        or connection.info.transaction_status != IDLE
-        or connection.info.pipeline_status != IDLE
+        or connection.pgconn.transaction_status != IDLE
+        or connection.pgconn.pipeline_status != IDLE
     )
 
 
@@ -251,27 +273,24 @@ class _TextLoader:
         return bytes(data).decode("utf-8", "surrogateescape")
 
 
-def _psycopg_cursor(kind: Any, connection: Any) -> Any:
+def _psycopg_cursor(kind: Any, connection: Any, query: Query) -> Any:
     # Bypass the connection's cursor factory, which may expect other placeholders.
-    from psycopg.rows import tuple_row
-
-    cursor = kind(connection, row_factory=tuple_row)
-    _decode_text(cursor)
+    cursor = kind(connection, row_factory=_module("psycopg.rows").tuple_row)
+    if query.has_rows:
+        _decode_text(cursor)
     return cursor
 
 
 def _decode_text(cursor: Any) -> None:
-    if cursor.connection.info.encoding == "ascii":
+    if cursor.connection.pgconn.parameter_status(b"client_encoding") == b"SQL_ASCII":
         cursor.adapters.register_loader("text", _TextLoader)
 
 
 def _psycopg(connection: Any, steps: Steps[T], *, autocommit: bool | None) -> T:
-    from psycopg import Cursor
-
     _check(autocommit=autocommit, is_open=_psycopg_is_open(connection))
 
     def execute(query: Query) -> Rows:
-        with _psycopg_cursor(Cursor, connection) as cursor:
+        with _psycopg_cursor(_module("psycopg").Cursor, connection, query) as cursor:
             cursor.execute(_with_percent(query.sql), _named(query.values))
             rows: Rows = cursor.fetchall() if query.has_rows else []
             return rows
@@ -280,11 +299,13 @@ def _psycopg(connection: Any, steps: Steps[T], *, autocommit: bool | None) -> T:
 
 
 def _psycopg2(connection: Any, steps: Steps[T], *, autocommit: bool | None) -> T:
-    plain = import_module("psycopg2.extensions").cursor
+    plain = _module("psycopg2.extensions").cursor
 
     def execute(query: Query) -> Rows:
         with connection.cursor(cursor_factory=plain) as cursor:
-            cursor.execute(_with_percent(query.sql), _named(query.values))
+            cursor.execute(
+                _with_percent(query.literal_sql or query.sql), _named(query.values)
+            )
             return cursor.fetchall() if query.has_rows else []
 
     info = connection.info
@@ -298,12 +319,12 @@ def _psycopg2(connection: Any, steps: Steps[T], *, autocommit: bool | None) -> T
 async def _async_psycopg(
     connection: Any, steps: Steps[T], *, autocommit: bool | None
 ) -> T:
-    from psycopg import AsyncCursor
-
     _check(autocommit=autocommit, is_open=_psycopg_is_open(connection))
 
     async def execute(query: Query) -> Rows:
-        async with _psycopg_cursor(AsyncCursor, connection) as cursor:
+        async with _psycopg_cursor(
+            _module("psycopg").AsyncCursor, connection, query
+        ) as cursor:
             await cursor.execute(_with_percent(query.sql), _named(query.values))
             rows: Rows = await cursor.fetchall() if query.has_rows else []
             return rows
@@ -323,14 +344,14 @@ async def _asyncpg(connection: Any, steps: Steps[T], *, autocommit: bool | None)
 
 
 def _sqlalchemy(session: Any, steps: Steps[T], *, autocommit: bool | None) -> T:
-    from sqlalchemy import text
-
     connection = session.connection() if hasattr(session, "bind") else session
     require_dialect(connection.dialect.name)
     require_transaction(connection, autocommit=autocommit)
 
     def execute(query: Query) -> Rows:
-        found = connection.execute(text(_with_colon(query.sql)), _named(query.values))
+        sends_literals = connection.dialect.driver == "psycopg2"
+        sql = (sends_literals and query.literal_sql) or query.sql
+        found = connection.execute(_as_clause(sql), _named(query.values))
         return [tuple(row) for row in found] if query.has_rows else []
 
     return _loop(_cached(steps, connection.engine, connection.dialect.name), execute)
@@ -358,10 +379,20 @@ async def _async_sqlalchemy(
     return result
 
 
-def _django(connection: Any, steps: Steps[T], *, autocommit: bool | None) -> T:
-    from django.db import connections
-    from django.db.transaction import mark_for_rollback_on_error
+def unproxied(connection: Any) -> Any:
+    """Return the object behind ``django.db.connection``, and anything else unchanged.
 
+    Each attribute of that proxy costs a lookup in a slow thread-local.
+    """
+    if "django.ConnectionProxy" in _class_names(type(connection)):
+        return connection.ops.connection
+    return connection
+
+
+def _django(connection: Any, steps: Steps[T], *, autocommit: bool | None) -> T:
+    connection = unproxied(connection)
+    transaction = _module("django.db.transaction")
+    sends_literals = not connection.settings_dict["OPTIONS"].get("server_side_binding")
     require_dialect(connection.vendor)
     _check(
         autocommit=autocommit,
@@ -373,7 +404,7 @@ def _django(connection: Any, steps: Steps[T], *, autocommit: bool | None) -> T:
     def execute(query: Query) -> Rows:
         # As in Model.save(): atomic() must roll back even if the caller catches this.
         with (
-            mark_for_rollback_on_error(connection.alias),
+            transaction.mark_for_rollback_on_error(connection.alias),
             connection.cursor() as logged,
             connection.wrap_database_errors,
         ):
@@ -381,13 +412,13 @@ def _django(connection: Any, steps: Steps[T], *, autocommit: bool | None) -> T:
             is_logged = query.is_logged and not query.is_cached
             cursor = logged if is_logged else logged.cursor
             # Django 4.2.0 does not set the client encoding; psycopg2 needs no help.
-            if hasattr(cursor, "adapters"):
+            if query.has_rows and hasattr(cursor, "adapters"):
                 _decode_text(cursor)
-            cursor.execute(_with_percent(query.sql), _named(query.values))
+            sql = (sends_literals and query.literal_sql) or query.sql
+            cursor.execute(_with_percent(sql), _named(query.values))
             return cursor.fetchall() if query.has_rows else []
 
-    owner = connections[connection.alias]
-    return _loop(_cached(steps, owner, connection.vendor), execute)
+    return _loop(_cached(steps, connection, connection.vendor), execute)
 
 
 _RUNNERS: Final[dict[str, Callable[..., Any]]] = {

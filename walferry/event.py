@@ -134,13 +134,7 @@ def json_text(value: object, what: str) -> str | None:
     try:
         if isinstance(value, BINARY):
             return bytes(value).decode()
-        return json.dumps(
-            value,
-            default=_plain,
-            ensure_ascii=False,
-            allow_nan=False,
-            separators=(",", ":"),
-        )
+        return _ENCODER.encode(value)
     except RecursionError:
         reject_depth(what)
     except (TypeError, ValueError) as exc:
@@ -163,6 +157,11 @@ def _plain(value: Any) -> object:
     if isinstance(value, (UUID, Decimal)) or is_url or _is_lazy_string(value):
         return str(value)
     raise TypeError(f"{type(value).__name__} is not JSON serializable")
+
+
+_ENCODER: Final = json.JSONEncoder(
+    default=_plain, ensure_ascii=False, allow_nan=False, separators=(",", ":")
+)
 
 
 def _iso_duration(duration: timedelta) -> str:

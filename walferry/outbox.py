@@ -11,7 +11,7 @@ from uuid import UUID
 from walferry import delayed, sqlite
 from walferry.callers import warn
 from walferry.close_guard import run_after_pending_rows, watch_row
-from walferry.connections import Query, is_sqlite, run
+from walferry.connections import Query, is_sqlite, run, unproxied
 from walferry.errors import UsageError
 from walferry.event import BINARY, is_serialized, outbox_row, raw_payload
 from walferry.schedule import schedule_of
@@ -49,8 +49,10 @@ SELECT (jsonb_populate_record(CAST(NULL AS {table}), jsonb_build_object('payload
     END))).payload
 FROM (VALUES (CAST($5 AS text))) AS parameter (given))"""
 # jsonb_populate_record() sets the other columns to NULL, which a domain may forbid.
-_HAS_DOMAINS: Final = """
-SELECT bool_or(t.typtype = 'd')
+_LAYOUT: Final = """
+SELECT bool_or(t.typtype = 'd'), bool_or(attname = 'headers'),
+    bool_or(attname = 'payload' AND t.typname = 'jsonb')
+        AND current_setting('server_encoding') = 'UTF8'
 FROM pg_catalog.pg_attribute JOIN pg_catalog.pg_type AS t ON t.oid = atttypid
 WHERE attrelid = CAST(CAST($1 AS text) AS regclass)
 """
@@ -157,6 +159,7 @@ def emit(  # noqa: PLR0913 - one argument per part of an event
     schedule = schedule_of(row.id, at=at, delay=delay, name=name)
     table = table_for(table, schedule)
     steps = insert_event(row, raw, table, schedule, needs_headers=bool(headers))
+    connection = unproxied(connection)
     result = run(connection, steps, autocommit=autocommit)
     watch_row(connection, quoted(table))
     return result
@@ -271,6 +274,11 @@ def insert_event(
         return (yield from insert(row, table, schedule))
     if schedule:
         yield from delayed.require(name)
+    elif raw is None:
+        ((has_domains, has_headers, is_jsonb),) = yield _layout(name)
+        if is_jsonb and not has_domains and (has_headers or not row.headers):
+            yield _ordinary_insert(row, name)
+            return UUID(row.id)
     if raw is not None:
         is_bytea = yield from has_bytea_payload(table, is_cached=True)
         row = row._replace(payload=raw_payload(raw, is_bytea=is_bytea))
@@ -284,13 +292,46 @@ def insert_event(
     )
 
 
+@lru_cache(maxsize=64)
+def _layout(table: str) -> Query:
+    return Query(_LAYOUT, (table,), is_cached=True)
+
+
+def _ordinary_insert(row: OutboxRow, table: str) -> Query:
+    """Return the INSERT for a table whose payload column was jsonb when last seen.
+
+    Both forms still work after a migration to another type. Planning the conversion is
+    costly, but a prepared statement does that only once. An untyped literal needs none,
+    unless it has a backslash, which bytea would read as an escape.
+    """
+    values = row if row.headers else row[:-1]
+    converting, plain = _ordinary_statements(table, has_headers=bool(row.headers))
+    literal_sql = "" if "\\" in str(row.payload) else plain
+    return Query(converting, values, has_rows=False, literal_sql=literal_sql)
+
+
+@lru_cache(maxsize=128)
+def _ordinary_statements(table: str, *, has_headers: bool) -> list[str]:
+    headers = {"headers": _JSONB.format(6)} if has_headers else {}
+    return [
+        _statement(table, _COLUMNS | {"payload": payload} | headers)
+        for payload in (_COLUMN_TYPE.format(table=table), "$5")
+    ]
+
+
+def _statement(table: str, columns: Mapping[str, str]) -> str:
+    rest = f"({', '.join(columns)}) VALUES ({', '.join(columns.values())})"
+    return f"INSERT INTO {table} {rest}"
+
+
 def json_payload_sql(table: str) -> Steps[str]:
     """Return the SQL expression that converts JSON text to the payload column's type.
 
     The expression reads the text from query parameter ``$5``.
     """
     name = quoted(table)
-    if (yield Query(_HAS_DOMAINS, (name,), is_cached=True)) == [(False,)]:
+    ((has_domains, *_),) = yield _layout(name)
+    if not has_domains:
         return _COLUMN_TYPE.format(table=name)
     if (yield from has_bytea_payload(table)):
         return "convert_to(CAST($5 AS text), 'UTF8')"
@@ -368,8 +409,7 @@ def insert(
     if schedule:
         yield from delayed.upsert(name, columns, values, schedule)
     else:
-        rest = f"({', '.join(columns)}) VALUES ({', '.join(columns.values())})"
-        yield Query(f"INSERT INTO {name} {rest}", values, has_rows=False)
+        yield Query(_statement(name, columns), values, has_rows=False)
     return UUID(row.id)
 
 

@@ -24,8 +24,10 @@ def check_text(text: str, what: str) -> None:
     """Raise UsageError unless Postgres can store the text."""
     if "\0" in text:
         _reject_nul(what)
+    if text.isascii() and len(text) <= MAX_BYTES:
+        return
     try:
-        size = len(text) if text.isascii() else len(text.encode())
+        size = len(text.encode())
     except UnicodeEncodeError as exc:
         raise UsageError(
             f"{what} contains the lone surrogate {text[exc.start]!a}, which is invalid"
@@ -46,9 +48,10 @@ def check_size(size: int, what: str) -> None:
 def check_json(text: str, what: str) -> None:
     """Raise UsageError unless jsonb can store this output of ``json.dumps``."""
     check_text(text, what)
-    text = text.replace("\\\\", "")
-    if "\\u0000" in text:
-        _reject_nul(what)
+    if "\\" in text:
+        text = text.replace("\\\\", "")
+        if "\\u0000" in text:
+            _reject_nul(what)
     if text.count("[") + text.count("{") > MAX_DEPTH:
         outside_strings = "".join(text.replace('\\"', "").split('"')[::2])
         steps = (

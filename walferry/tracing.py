@@ -71,8 +71,11 @@ def consumer_span(
 
 def _is_tracing() -> bool:
     # The SDK imports opentelemetry.trace, but not opentelemetry.propagate.
-    names = "opentelemetry.trace", "opentelemetry.propagate"
-    return any(name in sys.modules for name in names) and _has_propagators()
+    modules = sys.modules
+    is_imported = (
+        "opentelemetry.trace" in modules or "opentelemetry.propagate" in modules
+    )
+    return is_imported and _has_propagators()
 
 
 @cache

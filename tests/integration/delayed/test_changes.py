@@ -8,7 +8,9 @@ from celery import group
 from cdc.delayed.setup import check_delayed
 from cdc.delayed.table_mover import TableMover
 from cdc.delayed.waiting import read_waiting
+from cdc.outbox import Event
 from cdc.settings import Settings
+from cdc.sinks.sqs.task import task_of
 from cdc.wiring import relay_of
 from slots.postgres import connect
 from slots.postgres.connecting import connect_pooled
@@ -41,10 +43,12 @@ async def move(config):
         await TableMover(*config.source.tables, config.source).move(connection)
 
 
-async def hold_task(source, broker, label):
+async def hold_task(source, broker, label, **options):
     with make_app(broker, amqp=DELAYED) as app:
         async with opened("psycopg", source.dsn) as connection:
-            app.send_task("shop.ship", (label, 0), countdown=-1, outbox=connection)
+            app.send_task(
+                "shop.ship", (label, 0), countdown=-1, outbox=connection, **options
+            )
 
 
 @pytest.mark.redis
@@ -77,6 +81,20 @@ async def change_broker(source, folder, sink, url):
         await eventually(lambda: source.value("SELECT count(*) = 2 FROM done"))
 
     assert await source.value("SELECT array_agg(sent_by) FROM done") == ["new", "old"]
+
+
+async def test_task_is_readdressed_to_sqs(shop):
+    config = config_of(shop.source.dsn, "sqs")  # never connects
+    await hold_task(shop.source, OLD_REDIS, "old", queue="shop.mail.fifo")
+    await move(config)
+
+    (result,) = await check_delayed(config)
+    await shop.source.execute(result.remedy.partition(": ")[2])
+    await move(config)
+
+    header = await shop.source.value("SELECT headers->>'amqp.message' FROM outbox")
+    event = Event("1", "", None, b'""', [("amqp.message", header.encode())], 0, None, 0)
+    assert task_of(event).transport.queue == "shop-mail.fifo"
 
 
 async def test_task_waits_if_the_sink_delivers_none(shop):

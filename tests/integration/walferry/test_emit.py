@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import sys
 from types import SimpleNamespace
 from typing import TYPE_CHECKING
@@ -124,3 +125,22 @@ async def test_payload_follows_the_column_type_on_one_connection(
             column = "convert_from(payload, 'UTF8')" if kind == "bytea" else "payload"
             query = f"SELECT array_agg({column}::text ORDER BY id) FROM events"
             assert await database.value(query) == [text, None]
+
+
+@pytest.mark.parametrize("first", ["jsonb", "text"])
+async def test_warm_connection_survives_each_migration(database, library, first):
+    payloads = [{"a": "it's ü %s :b $1"}, 'a "b"\n', "", 1.5, [True], {}]
+    async with opened(library, database.dsn, begin=False) as connection:
+        for kind in (first, "bytea", "varchar(99)", "json", "text", "jsonb"):
+            await database.execute(
+                f"TRUNCATE outbox; ALTER TABLE outbox ALTER payload TYPE {kind}"
+                " USING NULL"
+            )
+            for payload in payloads:  # enough for psycopg to prepare the statement
+                await result(
+                    emit(connection, "order", 1, "A", payload, autocommit=True)
+                )
+
+            column = "convert_from(payload, 'UTF8')" if kind == "bytea" else "payload"
+            query = f"SELECT array_agg({column}::text ORDER BY seq) FROM outbox"
+            assert list(map(json.loads, await database.value(query))) == payloads
