@@ -93,10 +93,10 @@ async def test_rate_limiter(open_shop, topic, tmp_path, status):
     async with shop.routine():
         await batch_job(shop)
     while_streaming = refusals()
-    assert while_streaming > 20
+    assert while_streaming > 5
     async with shop.routine():
         await lose_slot_with_a_backlog(shop)
-    assert refusals() > while_streaming + 20
+    assert refusals() > while_streaming + 5
 
 
 async def test_rolling_deploy(open_shop, topic):

@@ -6,6 +6,7 @@ import asyncio
 import grp
 import os
 import pwd
+import shutil
 import sys
 from contextlib import asynccontextmanager, suppress
 from typing import TYPE_CHECKING
@@ -45,6 +46,19 @@ _LIMIT = """
     limit_req zone=clients;
     limit_req_status {status};
     error_log limited.log;
+"""
+_HAPROXY = """
+listen receiver
+    mode http
+    timeout connect 30s
+    timeout client 30s
+    timeout server 30s
+    maxconn 100
+    bind {address}
+    stick-table type ip size 1k expire 5m store http_req_rate({period_s}s)
+    http-request track-sc0 src
+    http-request deny deny_status {status} if {{ sc_http_req_rate(0) gt {limit} }}
+    server upstream {upstream}
 """
 
 
@@ -120,5 +134,29 @@ async def nginx(
         options = "-p", folder, "-c", config, "-e", "stderr"
         async with _serving(
             lease, folder, program.parent / "sbin/nginx", *options
+        ) as url:
+            yield url
+
+
+@asynccontextmanager
+async def haproxy(
+    folder: Path, upstream: str, *, limit: int, period_s: int, status: int
+) -> AsyncIterator[str]:
+    """Proxy to a URL, with the usual rate limit, which counts refused requests too."""
+    program = shutil.which("haproxy") or shutil.which("/usr/sbin/haproxy")
+    assert program, "HAProxy is missing: run tests/servers/install.sh"
+    with PortLease() as lease:
+        config = folder / "haproxy.cfg"
+        config.write_text(
+            _HAPROXY.format(
+                address=f"{LOOPBACK}:{lease.port}",
+                upstream=upstream.removeprefix("http://"),
+                limit=limit,
+                period_s=period_s,
+                status=status,
+            )
+        )
+        async with _serving(
+            lease, folder, program, "-db", "-n", "100", "-f", config
         ) as url:
             yield url

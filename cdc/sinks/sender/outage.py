@@ -16,6 +16,15 @@ _FIRST_PAUSE_S: Final = 0.05
 _PAUSE_SHARE: Final = 0.7
 """The pause between two probes, as a share of how long they have been failing."""
 
+_FIRST_SWEEP_S: Final = 150.0
+"""A limit per minute has lapsed by now, so the probes may just have hit stuck events.
+
+A sweep then looks for others among them. It is repeated whenever the time has doubled.
+"""
+
+_SWEEP_S: Final = 30.0
+_SWEEP_PAUSE_S: Final = 0.1
+
 
 class Streak:
     """Counts consecutive failures, and spaces out requests once there are too many.
@@ -26,7 +35,7 @@ class Streak:
 
     """
 
-    __slots__ = ("_down_at", "_longest_s", "failures", "opens_at")
+    __slots__ = ("_down_at", "_longest_s", "_swept_s", "failures", "opens_at")
 
     def __init__(self, longest_pause_s: float) -> None:
         self._longest_s = longest_pause_s
@@ -47,9 +56,15 @@ class Streak:
     def requested(self, now: float) -> None:
         """Note the start of a request."""
         if self.is_down:
-            pause_s = _FIRST_PAUSE_S + _PAUSE_SHARE * (now - self._down_at)
+            down_s = now - self._down_at
+            if down_s > max(2 * self._swept_s, _FIRST_SWEEP_S):
+                self._swept_s = down_s
+            pause_s = _FIRST_PAUSE_S + _PAUSE_SHARE * down_s
+            if down_s < self._swept_s + _SWEEP_S:
+                pause_s = _SWEEP_PAUSE_S
             self.opens_at = now + min(pause_s, self._longest_s)
 
     def end(self) -> None:
         """Stop backing off."""
         self.failures, self.opens_at, self._down_at = 0, 0.0, math.inf
+        self._swept_s = -math.inf

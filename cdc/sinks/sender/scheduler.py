@@ -7,6 +7,7 @@ rate limiter usually covers them all, so those with recent failures share one pa
 from __future__ import annotations
 
 import math
+import sys
 from heapq import heappop, heappush
 from typing import TYPE_CHECKING, Final, Generic
 
@@ -52,7 +53,7 @@ class Scheduler(Generic[BatchT]):
         self._interval_s = 1 / rate_limit if rate_limit else 0.0
         self._limit = ConcurrencyLimit(concurrency)
         self._per_topic = concurrency
-        self._pace = Pace(max_delay_s)
+        self._pace = Pace(max_delay_s / 2)
         self._topics: dict[str, Topic[BatchT]] = {}
         self._line: list[tuple[int, str]] = []
         self._in_line: set[str] = set()
@@ -64,7 +65,7 @@ class Scheduler(Generic[BatchT]):
 
     def is_paced(self, topic: Topic[BatchT]) -> bool:
         """Return whether a topic is being sent more slowly."""
-        return bool(topic.history and self._pace.interval_s)
+        return bool(topic.paced_for and self._pace.interval_s)
 
     def add(self, name: str, queued: Queued[BatchT]) -> None:
         """Schedule the first attempt of an event in the named topic."""
@@ -95,7 +96,7 @@ class Scheduler(Generic[BatchT]):
             return None
         if self._interval_s:
             self._opens_at = next_turn(self._opens_at, now, self._interval_s)
-        if topic.history:
+        if topic.paced_for:
             self._pace.requested(now)
         self._requests += 1
         self.in_flight += 1
@@ -110,9 +111,9 @@ class Scheduler(Generic[BatchT]):
         topic = attempts.topic
         self._limit.succeeded(attempts.request, is_slow=is_slow)
         topic.limit.succeeded(attempts.request, is_slow=is_slow)
-        failures = topic.succeeded(attempts, self._pace.cut_at)
-        if topic.history:
-            self._pace.succeeded(now, failures, self.in_flight)
+        topic.succeeded(attempts)
+        if topic.paced_for:
+            self._pace.succeeded(attempts.started_at, now, self.in_flight)
         if self._backoffs and self._backoffs[0][2].retry_at <= now:
             self._end_backoff()
         self._release(topic)
@@ -123,15 +124,10 @@ class Scheduler(Generic[BatchT]):
     ) -> None:
         """Record a failure; ``is_own`` means that it is no sign of an outage."""
         topic = attempts.topic
-        is_current = attempts.started_at >= self._pace.cut_at
-        is_load = is_current and not isinstance(error, RecordRefused | Throttled)
-        topic.failed(
-            attempts,
-            now,
-            is_load=is_load,
-            is_outage=not is_own,
-            is_paced=self.is_paced(topic),
-        )
+        is_explained = isinstance(error, RecordRefused | Throttled)
+        if not is_explained and topic.suggests_load(attempts):
+            self._pace.failed(attempts.started_at)
+        topic.failed(attempts, now, is_own=is_own, is_paced=self.is_paced(topic))
         match error:
             case TimedOut() if attempts.failures == 1:
                 self._limit.timed_out(attempts.request)
@@ -159,7 +155,7 @@ class Scheduler(Generic[BatchT]):
         backoff_s = first_s * 2 ** min(attempts.failures - 1, _MOST_DOUBLINGS)
         wait_s = max(min(backoff_s, self._max_delay_s) * (1 - jitter / 2), asked_s)
         due = attempts.retry_at = now + wait_s
-        if attempts.topic.in_flight and attempts.failures > 1:
+        if self.in_flight and attempts.failures > 1:
             # A full receiver has room only just after a success, when that key's next
             # event would always take it. So the retry waits a little for that moment.
             due += min(wait_s, self._max_delay_s) / 4
@@ -186,7 +182,9 @@ class Scheduler(Generic[BatchT]):
     def _release(self, topic: Topic[BatchT]) -> None:
         self.in_flight -= 1
         topic.in_flight -= 1
-        if self._sleeping and topic.history:  # they may wait for the pace's concurrency
+        if (
+            self._sleeping and topic.paced_for
+        ):  # they may wait for the pace's concurrency
             self.wakes_at = 0.0
         if topic.name not in self._in_line:
             self._offer(topic)
@@ -199,6 +197,8 @@ class Scheduler(Generic[BatchT]):
     def _offer(self, topic: Topic[BatchT]) -> None:
         if topic.name not in self._in_line and (number := topic.priority()) is not None:
             self._in_line.add(topic.name)
+            if topic.paced_for and self._pace.interval_s:  # these take turns
+                number = topic.newest_request - sys.maxsize
             heappush(self._line, (number, topic.name))
 
     def _end_backoff(self) -> None:
@@ -224,7 +224,7 @@ class Scheduler(Generic[BatchT]):
             if (topic := self._topics.get(name)) is None:
                 continue
             opens_at, most = topic.opens_at(), self._per_topic
-            if topic.history:
+            if topic.paced_for:
                 opens_at = max(opens_at, self._pace.opens_at(self.in_flight))
             if topic.in_flight < most and topic.in_flight < topic.limit.value:
                 if opens_at <= now:

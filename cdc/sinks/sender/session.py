@@ -240,11 +240,11 @@ class Session:
             self._reject(attempts, error)
             return
         scheduler.retry(attempts, error, now, random.random())  # noqa: S311
-        if not self.delays.reported:
+        was_flowing = not self.delays.reported
+        is_paced = scheduler.is_paced(attempts.topic)
+        self.delays.failed(attempts, error, now, is_paced=is_paced)
+        if was_flowing and self.delays.reported:
             self._batches.report_progress()
-        self.delays.failed(
-            attempts, error, now, is_paced=scheduler.is_paced(attempts.topic)
-        )
 
     def reject_waiting(self) -> None:
         """Reject the events whose failures have lasted, unless they are in flight."""
@@ -272,7 +272,7 @@ class Session:
         return handler
 
     def _reject(self, attempts: Attempts[Batch], error: CdcError) -> None:
-        """Have the relay park or skip an event, and those that must not overtake it."""
+        """Hand the relay an event to park or skip, and those that wait behind it."""
         _, event, batch, key = attempts.queued
         if not isinstance(error, RecordRefused):
             tries = counted(attempts.failures, "attempt")

@@ -26,16 +26,22 @@ _FRESH_PER_RETRY: Final = 4
 """After a failed retry, this many first attempts go ahead of the next retry."""
 
 _PROBE_AFTER: Final = 5
+_RETRY_PROBES: Final = 0.4
+"""The share of a down topic's probes that are retries."""
+
 _GOLDEN_RATIO: Final = 0.618034
 """Its multiples are spread evenly, so they stand in for random numbers."""
 
 _PACED_STREAK: Final = 3
+"""Behind a limiter, the backoff begins after this many failures in a row."""
+
 _LONGEST_STREAK: Final = 200
 _LONGEST_PAUSE_S: Final = 60.0
-_HISTORY: Final = (1 << 128) - 1
 _RECENT: Final = 16
-_CREDIT_PER_RETRY: Final = 2
-_MOST_CREDIT: Final = 8
+_HISTORY: Final = (1 << _RECENT) - 1
+_PACED_FOR: Final = 512
+_CREDIT_PER_RETRY: Final = 4
+_MOST_CREDIT: Final = 12
 
 
 @dataclass(slots=True, eq=False)
@@ -71,7 +77,8 @@ class Topic(Generic[BatchT]):
 
     Attributes:
         keys: how many keys have their first event in this topic.
-        history: a bit for each recent first attempt, set if it failed; newest lowest.
+        paced_for: for how many more events the topic follows the shared pace. An
+            isolated failure must not tie it to another route's limit for long.
         newest_delivered: the highest number of a delivered event.
 
     """
@@ -79,16 +86,18 @@ class Topic(Generic[BatchT]):
     def __init__(self, name: str, concurrency: int, longest_pause_s: float) -> None:
         self.name = name
         self.limit = ConcurrencyLimit(concurrency)
-        self.keys = self.in_flight = self.history = self.newest_delivered = 0
+        self.keys = self.in_flight = self.paced_for = 0
+        self.newest_delivered = self.newest_request = 0
+        self._history = 0  # a bit per recent first attempt, set if it failed
         self._fresh: deque[Queued[BatchT]] = deque()
         self._retries: list[tuple[int, int, Attempts[BatchT]]] = []
         self._fresh_streak = Streak(longest_pause_s)
         self._retry_streak = Streak(longest_pause_s)
-        self._fresh_turns = self._load_failures = self._stuck = 0
+        self._fresh_turns = 0
+        self._stuck = 0  # retries in a row that failed although other requests succeed
         self._paused_until = 0.0
         self._has_waited = self._has_retry_failed = False
-        self._credit = 0
-        self._loaded_at = -math.inf
+        self._credit = 0  # how many more failures may count as load
 
     @property
     def is_down(self) -> bool:
@@ -99,7 +108,7 @@ class Topic(Generic[BatchT]):
     @property
     def mostly_succeeds(self) -> bool:
         """Whether the latest first attempt has succeeded, and most recent ones."""
-        failed = (self.history % (1 << _RECENT)).bit_count()
+        failed = self._history.bit_count()
         return not self._fresh_streak.failures and 2 * failed < _RECENT
 
     @property
@@ -135,14 +144,19 @@ class Topic(Generic[BatchT]):
     def opens_at(self) -> float:
         """Return the earliest time for the next request; infinity if there is none."""
         when = self._fresh_streak.opens_at if self._fresh else math.inf
-        if self._retries:
+        if self._retries and not (self._fresh and self._fresh_streak.is_down):
             when = min(when, self._retry_streak.opens_at)
         return max(when, self._paused_until)
 
     def start(self, request: int, now: float) -> Attempts[BatchT]:
         """Return the event to send, and count it as in flight."""
         self.in_flight += 1
-        if self._retries and self._is_turn_of_retry(now):
+        self.newest_request = request
+        chance = request * _GOLDEN_RATIO % 1
+        streak = self._fresh_streak
+        if streak.failures and self._fresh:
+            streak.requested(now)
+        if self._retries and self._is_turn_of_retry(now, chance):
             self._retry_streak.requested(now)
             if self._has_retry_failed and self._fresh and self._fresh_turns <= 0:
                 self._fresh_turns = _FRESH_PER_RETRY
@@ -151,77 +165,79 @@ class Topic(Generic[BatchT]):
             attempts.follows_success = self.limit.newest_success > attempts.since
             return attempts
         self._fresh_turns -= 1
-        streak = self._fresh_streak
         is_failing = streak.failures and (
             streak.failures >= _PROBE_AFTER or streak.is_down
         )
-        queued = self._probe(request, now) if is_failing else self._fresh.popleft()
+        queued = self._probe(chance) if is_failing else self._fresh.popleft()
         return Attempts(queued, self, request, request, now)
 
-    def _is_turn_of_retry(self, now: float) -> bool:
-        if not self._fresh or now < self._fresh_streak.opens_at:
+    def _is_turn_of_retry(self, now: float, chance: float) -> bool:
+        if not self._fresh:
             return True
+        if self._fresh_streak.is_down:
+            return 10 * chance % 1 < _RETRY_PROBES  # the later digits
         return self._fresh_turns <= 0 and now >= self._retry_streak.opens_at
 
-    def _probe(self, request: int, now: float) -> Queued[BatchT]:
+    def _probe(self, chance: float) -> Queued[BatchT]:
         """Take the newest event or any other: the oldest may all be one tenant's."""
-        self._fresh_streak.requested(now)
-        index = int(request * _GOLDEN_RATIO % 1 * len(self._fresh))
-        index = index if self._fresh_turns % 2 else -1
+        index = int(chance * len(self._fresh)) if self._fresh_turns % 2 else -1
         queued = self._fresh[index]
         del self._fresh[index]
         return queued
 
-    def succeeded(self, attempts: Attempts[BatchT], cut_at: float) -> int:
-        """Record a success; return how many failures before it were a sign of load.
-
-        None were, unless retries succeed: slowing down does not help a failing tenant.
-        """
+    def succeeded(self, attempts: Attempts[BatchT]) -> None:
+        """Record a success."""
         if attempts.queued.number > self.newest_delivered:  # noqa: PLR1730 - faster
             self.newest_delivered = attempts.queued.number
         if attempts.failures:
             self._credit = min(self._credit + _CREDIT_PER_RETRY, _MOST_CREDIT)
             self._stuck = self._fresh_turns = 0
             self._has_waited = self._has_retry_failed = False
-        else:
-            self.history = self.history << 1 & _HISTORY
+        elif self.paced_for:
+            self.paced_for -= 1
+            self._history = self._history << 1 & _HISTORY
         if self._fresh_streak.failures or self._retry_streak.failures:
             self._fresh_streak.end()
             self._retry_streak.end()
-        failures, self._load_failures = self._load_failures, 0
-        if not (failures and self._credit and self._loaded_at >= cut_at):
-            return 0
+
+    def suggests_load(self, attempts: Attempts[BatchT]) -> bool:
+        """Return whether a failure may be due to load, before :meth:`failed` has it.
+
+        Slowing down does not help a failing tenant. So failures count only as long as
+        retries succeed, each of which vouches for a few of them.
+        """
+        is_repeat = (
+            self._has_retry_failed
+            if attempts.failures > 1
+            else self._fresh_streak.failures > 1
+        )
+        if is_repeat or not self._credit:
+            return False
         self._credit -= 1
-        return failures
+        self._follow_pace()
+        return True
 
     def failed(
-        self,
-        attempts: Attempts[BatchT],
-        now: float,
-        *,
-        is_load: bool,
-        is_outage: bool,
-        is_paced: bool,
+        self, attempts: Attempts[BatchT], now: float, *, is_own: bool, is_paced: bool
     ) -> None:
-        """Record a failure, and whether it may be a sign of load or of an outage."""
+        """Record a failure; ``is_own`` means that it is no sign of an outage."""
+        limit = _PACED_STREAK if is_paced else OUTAGE_KEYS
         if attempts.failures == 1:
             streak = self._fresh_streak
-            self.history = self.history << 1 & _HISTORY | 1
-        else:
-            streak, is_load = self._retry_streak, is_load and not self._has_retry_failed
-            self._has_retry_failed = True
-            self._stuck += attempts.follows_success and not streak.failures
-        if is_load:
-            self._loaded_at = self._loaded_at if self._load_failures else now
-            self._load_failures += 1
-        limit = _PACED_STREAK if is_paced else OUTAGE_KEYS
-        if not is_outage:
-            streak.opens_at = 0.0
-        elif streak is self._retry_streak:
-            streak.failed(now, limit)
-        else:
+            self._history = self._history << 1 & _HISTORY | 1
+            self._follow_pace()
             # While some events are known to be stuck, a streak is likely more of them.
-            streak.failed(now, min(limit + self._stuck, _LONGEST_STREAK))
+            limit = min(limit + self._stuck, _LONGEST_STREAK)
+        else:
+            streak, self._has_retry_failed = self._retry_streak, True
+            self._stuck += attempts.follows_success and not streak.failures
+        if is_own:
+            streak.opens_at = 0.0
+        else:
+            streak.failed(now, limit)
+
+    def _follow_pace(self) -> None:
+        self.paced_for = min(4 * self.paced_for + _RECENT, _PACED_FOR)
 
     def discount(self) -> None:
         """Take back the failed first attempt of an event that has been rejected."""
@@ -229,7 +245,7 @@ class Topic(Generic[BatchT]):
 
     def asked_to_wait(self, now: float, seconds: float) -> None:
         """Pause if the topic is down; but only once, since one tenant may be meant."""
-        if self._fresh_streak.is_down and not self._has_waited:
+        if self.is_down and not self._has_waited:
             self._has_waited = True
             self.pause(now + min(seconds, _LONGEST_PAUSE_S))
 

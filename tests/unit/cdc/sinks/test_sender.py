@@ -5,18 +5,20 @@ from collections import Counter
 from contextlib import asynccontextmanager
 
 import pytest
+from structlog.testing import capture_logs
 
 from cdc.errors import (
     RecordRefused,
     SinkDenied,
     SinkUnavailable,
     SinkUncertain,
+    StreamLost,
     Undelivered,
 )
 from cdc.metrics import RelayMetrics
 from cdc.outbox import Event, batch_of
 from cdc.sinks import Busy, Sender, Throttled, Withdrawn
-from cdc.sinks.failures import Declined
+from cdc.sinks.failures import Declined, TooLarge
 from cdc.sinks.sender import MAX_TOPICS, OUTAGE_KEYS
 from cdc.testing import MemoryParking
 from tests.unit.cdc.parking.shop import Shop, at
@@ -499,3 +501,57 @@ async def test_events_abandoned_without_a_stop_request_raise_an_error():
             await task
 
     assert stream.confirmed == 0
+
+
+@pytest.mark.parametrize(
+    "routes", [{}, {"order": failing(Busy("503"))}], ids=["next", "retry"]
+)
+async def test_replaced_leader_starts_no_request(routes):
+    def check_lock():
+        if sink.attempts:
+            raise StreamLost
+
+    async with Gateway(**routes) as sink:
+        sink.before_send = check_lock
+        delivery = await sink.emit("order", 2, key=b"k")
+        with pytest.raises(StreamLost):
+            await asyncio.wait_for(delivery, 60)
+
+    assert sink.attempts.total() == 1
+
+
+async def test_oversized_events_in_a_row_are_parked_without_other_traffic():
+    shop = shop_with()
+    shop.sink.errors["*"] = TooLarge("413")
+    async with shop.session() as stream:
+        await confirmed(stream, play(stream, range(3 * OUTAGE_KEYS)))
+
+    assert len(shop.parked()) == 3 * OUTAGE_KEYS
+
+
+@pytest.mark.parametrize("keys", [3, 200])
+async def test_outage_is_reported_with_all_waiting_keys(keys):
+    async with Gateway(order=failing(SinkUnavailable("no connection"))) as sink:
+        sink.is_recovering = True
+        with capture_logs() as log:
+            await sink.emit("order", keys)
+            (trouble,) = await eventually(lambda: sink.troubles)
+
+    assert f"{keys} keys" in trouble
+    assert f"{keys} keys" in log[0]["trouble"]
+
+
+async def test_stop_names_each_event_that_it_leaves():
+    async with Gateway(mail=hanging, sms=failing(Busy("503"))) as sink:
+        deliveries = [
+            await sink.emit(name, 2, b"k") for name in ("mail", "sms", "mail")
+        ]
+        sink.wind_down(4)
+        deliveries.append(await sink.emit("order"))
+        await asyncio.sleep(3.1)
+        requests = sink.attempts.total()
+        left = [[one.event_id for one in d.exception().events] for d in deliveries]
+        await asyncio.sleep(100)
+
+        assert left == [["0", "1"], ["2", "3"], ["4", "5"], ["6"]]
+        assert (sink.busy, sink.attempts.total()) == (0, requests)

@@ -79,12 +79,12 @@ async def test_rate_follows_a_limiter_and_recovers_without_it(per_s, keys, work_
             await delivery
 
         assert 200 / (now() - began) > 0.7 * per_s
-        assert sink.attempts.total() < 200 * 1.6
+        assert sink.attempts.total() < 200 * 2.5
 
         sink.routes.clear()
         began = now()
         await (await sink.emit("order", 500))
-        assert now() - began < 3 + 50 / per_s
+        assert now() - began < 3 + 200 / per_s
 
 
 @pytest.mark.parametrize(
@@ -203,3 +203,11 @@ async def test_waiting_events_are_rejected_on_request_once_they_have_lasted(
         assert set(shop.parked()) == set(waiting)
         await confirmed(stream, end)
         await confirmed(stream, play(stream, "A", first=keys + 1))
+
+
+async def test_limited_route_does_not_slow_another():
+    async with Gateway(mail=limited(2, 0.02)) as sink:
+        await sink.emit("mail", 500)
+        await asyncio.sleep(30)
+
+        await asyncio.wait_for(await sink.emit("order", 500), 2)

@@ -292,3 +292,16 @@ def test_receiver_rejects_tampered_or_expired_requests(age_s, change):
 def test_receiver_never_treats_an_invalid_secret_as_absent(body, secrets):
     with pytest.raises(UsageError):
         read_request(signed(), body, secrets=secrets)
+
+
+@pytest.mark.parametrize(
+    "rate", [2, 2.0, "2", "2r/s", "20/10s", "120 per Minute", "7200/h"]
+)
+def test_rate_limit_is_read_as_limiters_write_it(rate):
+    assert HttpSinkSettings(rate_limit=rate).rate_limit == 2
+
+
+@pytest.mark.parametrize("rate", [-1, "nan", "inf", "1/0s", "5/ms", "5/month", True])
+def test_invalid_rate_limit_is_refused(rate):
+    with pytest.raises(ValidationError, match="100/min"):
+        HttpSinkSettings(rate_limit=rate)

@@ -1,0 +1,160 @@
+"""Runs a ``Sender`` with default settings against a scenario's receiver."""
+
+import asyncio
+import math
+import random
+from contextlib import suppress
+from copy import deepcopy
+from itertools import count
+
+from cdc.errors import SinkUnavailable
+from cdc.outbox import Event, batch_of
+from cdc.sinks import Sender
+from cdc.sinks.http.response import error_of
+from tests.simulation.scenario import HANGS, UNREACHABLE
+
+NETWORK_S = 0.002
+_LIMIT_S = 20_000
+
+
+class _VirtualLoop(asyncio.BaseEventLoop):
+    """Skips to the next timer. Unlike ``virtual_time``, it repeats a run exactly."""
+
+    def __init__(self):
+        super().__init__()
+        self._selector, self._now = self, 0.0
+
+    def time(self):
+        return self._now
+
+    def select(self, timeout):
+        self._now += timeout + 1e-7
+
+    def _process_events(self, _events):
+        pass
+
+
+class Run(Sender):
+    """Plays the receiver and the relay's policy ``skip``, and records what happens."""
+
+    def __init__(self, scenario):
+        self.scenario, self.rejection_handler = scenario, self
+        self.requests = []  # (time, whether it was refused for load)
+        self.arrived, self.rejected = {}, {}  # event number: time
+        self.fault_ends_at = None
+        self.asked_s = 0  # the first second of each Retry-After from the limiter
+        self._chance = random.Random(scenario.seed)  # noqa: S311
+        self.failing = self._choose_failing()
+        self._others = set(range(scenario.events)) - self.failing
+        self._now = asyncio.get_running_loop().time
+
+    def _choose_failing(self):
+        scenario, numbers = self.scenario, range(self.scenario.events)
+
+        def some(size, among):
+            return {
+                *(
+                    among[:size]
+                    if scenario.in_a_row
+                    else self._chance.sample(among, size)
+                )
+            }
+
+        match scenario.fault:
+            case "poison":
+                return some(12, numbers)
+            case "route":
+                return {n for n in numbers if self._event(n).topic == "0"}
+            case "tenant":
+                keys = numbers[: scenario.keys]
+                own = some(int(len(keys) * scenario.share), keys)
+                return {n for n in numbers if n % scenario.keys in own}
+        return set()
+
+    def _event(self, number):
+        scenario = self.scenario
+        key = number % scenario.keys if number < scenario.events else number
+        topic, name = str(key % scenario.topics), b"%d" % key
+        return Event(str(number), topic, name, b"", [], 0, name, 1)
+
+    def _is_faulty(self, number, now):
+        scenario = self.scenario
+        if scenario.fault == "flaky":
+            return self._chance.random() < scenario.share
+        if scenario.fault not in {"outage", "deploy"}:
+            return number in self.failing and (
+                scenario.fault == "poison" or self._others
+            )
+        if len(self.arrived) < scenario.events / 3:
+            return False
+        self.fault_ends_at = self.fault_ends_at or now + scenario.fault_s
+        left = (self.fault_ends_at - now) / scenario.fault_s
+        return left > (self._chance.random() if scenario.fault == "deploy" else 0)
+
+    async def send(self, event):
+        scenario, number, now = self.scenario, int(event.event_id), self._now()
+        work_s = scenario.work_s * self._chance.uniform(0.5, 1.5)
+        took_s = scenario.limiter.admit(now, work_s)
+        self.requests.append((now, took_s is None or took_s > self.timeout_s))
+        status = scenario.fault_status if self._is_faulty(number, now) else 200
+        if status == HANGS:
+            await asyncio.Event().wait()
+        await asyncio.sleep((took_s or 0) + NETWORK_S * self._chance.uniform(0.5, 1.5))
+        if status == UNREACHABLE:
+            raise SinkUnavailable
+        if took_s is None:
+            error = self._error(scenario.status, scenario.limiter.reset_s(now))
+            self.asked_s += min(getattr(error, "seconds", 0), 1)
+            raise error
+        if status != 200:
+            raise self._error(status, 15)
+        assert number not in self.arrived
+        self.arrived[number] = self._now()
+        self._others.discard(number)
+
+    def _error(self, status, wait_s):
+        kind = self.scenario.retry_after
+        wait_s = 3600 if kind == "always" and status not in {429, 503} else wait_s
+        return error_of("receiver", status, kind and str(math.ceil(wait_s)), 0)
+
+    def accepts(self, _event):
+        return True
+
+    def reject(self, event, _reason):
+        self.rejected[int(event.event_id)] = self._now()
+
+    def withhold(self, _event):
+        return False
+
+    async def flush(self):
+        pass
+
+    async def drain(self):
+        """Send the backlog, and if necessary a new event every five seconds."""
+        events = map(self._event, count())
+        backlog = [next(events) for _ in range(self.scenario.events)]
+        delivery = await self.publish(batch_of(backlog))
+        while self.scenario.needs_traffic and not delivery.done():
+            await asyncio.sleep(5)
+            await self.publish(batch_of([next(events)]))
+        await delivery
+
+
+def simulate(scenario, **settings):
+    """Return the finished ``Run``."""
+
+    async def main():
+        run = Run(deepcopy(scenario))  # its limiter has state
+        vars(run).update(settings)
+        with suppress(TimeoutError):
+            async with run, asyncio.timeout(_LIMIT_S):
+                await run.drain()
+        return run
+
+    state, loop = random.getstate(), _VirtualLoop()
+    random.seed(scenario.seed)  # for the sender's jitter
+    try:
+        return loop.run_until_complete(main())
+    finally:
+        loop.close()
+        random.setstate(state)
