@@ -13,6 +13,7 @@ missing() {
     [ -x $postgres/bin/pg_repack ] || echo postgresql-15-repack
     [ -d /usr/lib/rabbitmq/lib ] || echo rabbitmq-server
     [ -x /usr/sbin/pgbouncer ] || command -v pgbouncer >/dev/null || echo pgbouncer
+    [ -x /usr/sbin/haproxy ] || command -v haproxy >/dev/null || echo haproxy
     command -v redis-server >/dev/null || echo redis-server
     command -v cc >/dev/null || echo gcc libc6-dev
     "${PYTHON:-python3}" -c 'import pathlib, sysconfig
@@ -73,3 +74,6 @@ if [ -n "$(missing)" ]; then
     echo "still missing after apt-get: $(missing)" >&2
     exit 1
 fi
+case $packages in
+*haproxy*) systemctl disable --quiet haproxy 2>/dev/null || true ;;
+esac
