@@ -97,6 +97,9 @@ _PREFIX: Final = re.compile(
 _ATTEMPT: Final = re.compile(
     r" - host: '([^']*)', port: '([^']*)', hostaddr: '[^']*': "
 )
+_LOGIN_REFUSED: Final = re.compile(
+    r"authentication failed|pg_hba\.conf|no password supplied"
+)
 _QUOTED: Final = re.compile(r'"[^"]*"')
 _ADVICE: Final = re.compile(r" Is the server running .*$")
 
@@ -154,6 +157,8 @@ def refusal(
     else:
         message = "; ".join(f"{place}: {message}" for place, message in attempts)
     hint = found.hint
+    if len(attempts) > 1 and _LOGIN_REFUSED.search(text):
+        hint = AuthenticationRefused.hint  # more telling than a host that is down
     if hint == _REPLICATION:
         role = sql.Identifier(where.rpartition(" as ")[2]).as_string(None)
         hint = hint.format(role=role)

@@ -125,3 +125,15 @@ def test_first_error_wins_if_all_hosts_refuse() -> None:
     )
 
     assert type(error) is errors.DatabaseMissing
+
+
+def test_refused_login_gives_the_remedy_although_another_host_is_down() -> None:
+    text = (
+        "failed - host: 'a', port: '1', hostaddr: '': password authentication failed"
+        " - host: 'b', port: '1', hostaddr: '': Connection refused"
+    )
+
+    error = refusal("a,b as relay", text, replication=False, codes=list)
+
+    assert error.retryable
+    assert error.hint == errors.AuthenticationRefused.hint
