@@ -122,7 +122,7 @@ async def check_replication(
 
     # On a standby, slot creation waits for a WAL record from the primary.
     if may_decode and is_free and not server.is_standby:
-        yield await _plugin_loads(connection, config)
+        yield await _plugin_loads(connection, config, server)
         if slot is not None and config.uses_publication and not slot.is_lost:
             yield await publication_age(connection, config, slot)
 
@@ -193,7 +193,9 @@ def replication_grant(server: ServerInfo) -> str:
     )
 
 
-async def _plugin_loads(connection: Connection, config: SourceConfig) -> CheckResult:
+async def _plugin_loads(
+    connection: Connection, config: SourceConfig, server: ServerInfo
+) -> CheckResult:
     """Test that the plugin loads by creating and dropping a temporary slot."""
     detail = f"the server loads {config.plugin}"
     trial = f"cdc_check_{secrets.token_hex(6)}"
@@ -209,15 +211,15 @@ async def _plugin_loads(connection: Connection, config: SourceConfig) -> CheckRe
     except SlotNotReady:
         detail += " (write transactions are open)"
     except SlotError as exc:
-        return plugin_refused(exc, config.plugin, connection.info.server_version)
+        return plugin_refused(exc, config.plugin, server)
     return ok("plugin.loads", detail)
 
 
-def plugin_refused(exc: SlotError, plugin: str, server_version: int) -> CheckResult:
+def plugin_refused(exc: SlotError, plugin: str, server: ServerInfo) -> CheckResult:
     """Explain why a slot with this plugin could not be created."""
     name = "plugin.loads"
     if exc.sqlstate == pg_errors.UndefinedFile.sqlstate:
-        major = server_version // 10_000
+        major = server.version // 10_000
         return failure(
             name,
             f"{plugin} is not installed on the server: {exc}",
@@ -225,7 +227,7 @@ def plugin_refused(exc: SlotError, plugin: str, server_version: int) -> CheckRes
             " or CDC_SLOT__PLUGIN=pgoutput, which is built in",
         )
     if isinstance(exc, PermissionDenied) and plugin in str(exc):
-        return plugin_not_allowed(plugin)
+        return plugin_not_allowed(plugin, can_alter_system=server.can_alter_system)
     return warning(
         name,
         f"could not check whether the server loads {plugin}: {exc}",

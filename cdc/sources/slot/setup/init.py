@@ -258,7 +258,7 @@ async def _create_slot(
                 f"no replication slot is free: {exc}",
                 hint=limit_remedy(server, "max_replication_slots", server.max_slots),
             ) from exc
-        refuse_failures([plugin_refused(exc, config.plugin, server.version)])
+        refuse_failures([plugin_refused(exc, config.plugin, server)])
         if isinstance(exc, PermissionDenied):
             raise RequirementMissing(
                 f"role {server.role} may not create a slot: {exc}",

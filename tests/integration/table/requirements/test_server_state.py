@@ -191,9 +191,11 @@ async def test_disallowed_plugin_is_fixed_by_its_remedy(
         await init(stage.target, stage.wanted(slot="another"))
     assert denied.value.hint == (
         "ALTER SYSTEM SET output_plugin_libraries = pgoutput, test_decoding, wal2json;"
-        " then, separately: SELECT pg_reload_conf();"
+        " then, separately: SELECT pg_reload_conf(); (managed Postgres: set"
+        " output_plugin_libraries to pgoutput, test_decoding, wal2json in the"
+        " provider's parameter settings)"
     )
-    assert denied.value.hint == refused.value.hint
+    assert denied.value.hint.partition(" (managed")[0] == refused.value.hint
 
     await stage.run(denied.value.hint)
     assert await stage.unmet() == []
