@@ -10,8 +10,10 @@ from pydantic import SecretStr
 from slots.errors import ServerUnavailable
 from slots.postgres import Target, connect
 from slots.postgres.connecting import find_split_brains
+from slots.watch import Watch
 from tests.integration.sources.test_two_primaries import listing, port_reached
-from tests.servers.postgres_copies import standby_of
+from tests.relays.to_file import FileRelay
+from tests.servers.postgres_copies import dump, restore, standby_of
 
 pytestmark = pytest.mark.postgres
 
@@ -89,3 +91,39 @@ async def test_only_server_stays_usable_when_it_is_read_only(private_postgres):
 
     async with await connect(Target(dsn=SecretStr(dsn))) as connection:
         assert await connection.row("SHOW transaction_read_only") == ("off",)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["slot", "polling"])
+async def test_running_relay_and_watch_move_to_green(
+    private_postgres, source_of, tmp_path, kind
+):
+    blue, green = private_postgres("15"), private_postgres("15")
+    source = await source_of("15", server=blue)
+    dsn = listing(source.dsn, blue.port, green.port)
+    overrides = {
+        "CDC_SOURCE": kind,
+        "CDC_POSTGRES__DSN": dsn,
+        "CDC_ALARMS__INTERVAL_S": "1",
+    }
+    shop = FileRelay(source=source, path=tmp_path / "events", overrides=overrides)
+    on_green, watch = shop.on(green).source, Watch(Target(dsn=SecretStr(dsn)))
+    await shop.succeeds("init", "--yes")
+    async with shop.process() as relay:
+        await relay.streaming()
+        await shop.has(await source.insert_event())
+        before = await watch.poll()
+        await run(green, f"CREATE DATABASE {source.database}")
+        restore(green, on_green.dsn, dump(blue, source.dsn))
+        await source.execute(
+            f"ALTER DATABASE {source.database} SET default_transaction_read_only = on"
+        )
+        event = await on_green.insert_event()
+        await on_green.disconnect()
+
+        await relay.shows("walferry_healthy", 0)
+        await shop.succeeds("recover", "--yes")
+        await shop.has(event, deadline_s=60)
+
+    after = await watch.poll()
+    assert after.reading.server.started_at != before.reading.server.started_at

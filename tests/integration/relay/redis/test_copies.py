@@ -58,9 +58,11 @@ async def is_undisturbed(shop, relay):
 async def test_copy_stops_until_it_has_its_own_redis(original_and_copy):
     shop, relay, copy = original_and_copy
 
-    _, remedy = await copy.stops()
+    async with copy.process(with_http=False) as stopped:
+        assert await stopped.exited(30) == 4
 
-    assert remedy == StateInUse.hint
+    assert (await stopped.logged(event="giving_up"))["remedy"] == StateInUse.hint
+    assert StateInUse.hint in map(str.strip, stopped.stderr.splitlines())
     assert await copy.source.slot_row() is None
     with redis_server("redis") as own:
         async with copy.process(CDC_REDIS__URL=own.url) as second:

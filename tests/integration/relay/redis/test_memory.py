@@ -1,5 +1,6 @@
 """The relay leaves room in Redis, but pauses only if nothing else can go."""
 
+import asyncio
 import json
 import re
 from pathlib import Path
@@ -243,3 +244,17 @@ async def test_pause_is_logged_once_although_a_little_memory_is_freed(shop_on):
         await relay.shows(PUBLISHED, 1000)
 
     assert [line["event"] for line in relay.log].count("delivery_delayed") == 1
+
+
+async def test_check_reports_changing_memory_once(shop_on):
+    shop = await shop_on("redis", SMALL)
+    await shop.output("init", "--yes")
+    await shop.commit(1)
+
+    checking, step = asyncio.create_task(shop.output("check", "--json")), 0
+    while not checking.done():
+        step += 1
+        await shop.client.config_set("maxmemory", f"{4000 + step * 997 % 9000}kb")
+
+    names = [result["name"] for result in json.loads(await checking)]
+    assert names.count("redis.memory") == 1
