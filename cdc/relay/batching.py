@@ -21,8 +21,6 @@ from cdc.errors import (
 from cdc.relay.source import TICK_S
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-
     from cdc.outbox import EventBatch
     from cdc.relay.assembler import Assembler
     from cdc.relay.source import FrameStream
@@ -92,7 +90,7 @@ class ReplicationSource:
         self.assembler = assembler
         self._relations = relations
         self._runtime = runtime
-        self._frames: Iterator[Frame] = iter(())
+        self._unread: list[Frame] = []  # in reverse order
         self._is_interrupted = False
         self._failure: CdcError | None = None
         self._warned: set[str] = set()
@@ -158,7 +156,8 @@ class ReplicationSource:
         loop = asyncio.get_running_loop()
         due_at: float | None = None
         while not self._is_interrupted:
-            await self._take()
+            if self._unread or self.assembler.is_full:
+                await self._take()
             if self.assembler.has_output:
                 now, is_first = loop.time(), due_at is None
                 # Measured from the first event. Otherwise mapping a steady flow of rows
@@ -169,14 +168,16 @@ class ReplicationSource:
                 if is_first:
                     loop.call_at(due_at + TICK_S, self.stream.interrupt)
             if not self.assembler.is_full:
-                self._frames = _consumed(await self.stream.read())
+                self._unread = (await self.stream.read())[::-1]
                 self._relations.expire_lookups()
 
     async def _take(self) -> None:
         """Consume the frames received so far, until the batch is full."""
         assembler, now_us = self.assembler, time.time_ns() // 1000
+        # Drop the reference to each frame as it is taken, since it may be large.
+        frames = map(list.pop, repeat(self._unread, len(self._unread)))
         try:
-            while (relation := assembler.take(self._frames, now_us=now_us)) is not None:
+            while (relation := assembler.take(frames, now_us=now_us)) is not None:
                 begun = assembler.transaction
                 await self._relations.find(relation, begun.xid if begun else 0)
         finally:
@@ -212,8 +213,3 @@ class ReplicationSource:
     async def finish(self, *, limit_s: float) -> None:
         """Report the last position to the server and end the stream."""
         await self.stream.finish(limit_s=limit_s)
-
-
-def _consumed(frames: list[Frame]) -> Iterator[Frame]:
-    """Iterate over frames, dropping the reference to each, since it may be large."""
-    return map(list.pop, repeat(frames[::-1], len(frames)))

@@ -11,7 +11,7 @@ import struct
 from typing import Final, NamedTuple, TypeAlias
 
 from cdc.errors import DecodeError
-from slots.lsn import Lsn
+from slots.lsn import Lsn, lsn_of_wire
 
 POSTGRES_EPOCH_US = 946_684_800_000_000
 """2000-01-01 in microseconds since 1970-01-01."""
@@ -74,7 +74,7 @@ def parse(data: bytes) -> Frame:
                 f"replication frame 'k': {len(data)} bytes, expected {_KEEPALIVE_SIZE}"
             )
         wal_end, sent_at, reply = _KEEPALIVE.unpack_from(data, 1)
-        return Keepalive(Lsn(wal_end), sent_at + POSTGRES_EPOCH_US, reply != 0)
+        return Keepalive(lsn_of_wire(wal_end), sent_at + POSTGRES_EPOCH_US, reply != 0)
     raise DecodeError(f"replication frame: unknown kind 0x{tag:02x} at offset 0")
 
 

@@ -131,6 +131,10 @@ class FrameBuffer:
         than 8 KiB is waiting in the socket.
         """
         silent_reads, uses_tls = 0, self._pgconn.ssl_in_use
+        for data in self._skimmed:
+            self.frames.append(self._note_keepalive(frames.parse(data)))
+            self.size_bytes += len(data)
+        self._skimmed.clear()
         self.has_leftover = self._take_frames()
         while not self.has_leftover and silent_reads < _READS_PER_WAKEUP:
             self._pgconn.consume_input()
@@ -146,9 +150,7 @@ class FrameBuffer:
 
     def _take_frames(self) -> bool:
         """Drain libpq's buffer; return True if the frame buffer filled up first."""
-        skimmed, self._skimmed = self._skimmed, []
-        self.frames += map(self._note_keepalive, map(frames.parse, skimmed))
-        room, routine = BUFFER_BYTES - self.size_bytes - sum(map(len, skimmed)), None
+        room, routine = BUFFER_BYTES - self.size_bytes, None
         while True:
             try:
                 room, other = drain(self._pgconn, self.frames, room)

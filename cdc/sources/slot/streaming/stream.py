@@ -3,7 +3,8 @@
 These pitfalls shape the module:
 
 - Cancelling psycopg's own wait sends a query cancel, which ends the walsender. The
-  socket is therefore watched with ``add_reader``.
+  socket is therefore watched with ``add_reader``. That callback and one timer do all
+  the work, in ``_serve``.
 - The server drops a client that sends no status for ``wal_sender_timeout``, even one
   that is busy reading. Status updates run on their own timer, and continue while
   backpressure pauses reading.
@@ -151,20 +152,18 @@ class ReplicationStream:
         self._received_at = time.monotonic()
         self._buffer = FrameBuffer(connection.pgconn, self._note_keepalive)
         self._arrived = asyncio.Event()
-        self._wake = asyncio.Event()
         self._pacing = ReadPacing(partial(tcp_buffer_bytes, self._descriptor))
         self._read_at = math.inf  # when to read without waiting for the socket
         self._is_paused = False  # whether reading is paused until _read_at
-        self._wakes_at = math.inf  # when the task's timer fires
+        self._timer: asyncio.TimerHandle | None = None
+        self._wakes_at = math.inf  # when the timer fires
         self._idle_reads = 0  # consecutive reads without a WAL message
-        self._read_error: Exception | None = None  # for the task to raise
         self._is_watched = False
         self._is_registered = False
         self._is_readable = False
-        self._is_finishing = False
+        self._is_serving = False
         self.failure: CdcError | None = None
         self.ended = asyncio.Event()
-        self._task: asyncio.Task[None] | None = None
         self._received = ZERO
         self._confirmed = ZERO
         self.server_notice = ""
@@ -185,7 +184,7 @@ class ReplicationStream:
     def check_held(self) -> None:
         """Raise StreamLost if another relay may have acquired the slot by now.
 
-        Never blocks, and detects a disconnect before the reading task does.
+        Never blocks, and detects a disconnect before the next read does.
         """
         if self._connection.closed or self._held_slot is None:
             raise StreamLost("the replication connection is closed")
@@ -201,10 +200,7 @@ class ReplicationStream:
         exc: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        task, self._task = self._task, None
-        if task is not None:
-            task.cancel()
-            await asyncio.gather(task, return_exceptions=True)
+        self._stop()
         await self._connection.close()
 
     async def start(self, slot: str, options: Mapping[str, str], *, at: Lsn) -> None:
@@ -228,8 +224,9 @@ class ReplicationStream:
         self._confirmed = self._received = at
         # The server may have filled libpq's buffer together with its answer.
         self._buffer.has_leftover = True
-        self._wake.set()
-        self._task = asyncio.create_task(self._run(), name="replication-stream")
+        self._is_serving = True
+        self._watch(is_reading=True)
+        self._wake_in(0)
 
     async def read(self) -> list[Frame]:
         """Wait for frames, and return all that have arrived, in order.
@@ -250,7 +247,7 @@ class ReplicationStream:
         if self.failure is None:
             self._arrived.clear()
         if self._buffer.has_leftover:
-            self._wake.set()
+            self._wake_in(0)
         return taken
 
     def interrupt(self) -> None:
@@ -270,7 +267,7 @@ class ReplicationStream:
         if position > self._confirmed:
             self._confirmed = position
             self._schedule.moved()
-            self._wake.set()
+            self._serve()
 
     def note_unresponsive(self, seconds: float, *, is_stopping: bool) -> None:
         """End the stream if the server has been unresponsive for too long.
@@ -302,9 +299,8 @@ class ReplicationStream:
         )
 
     def _end_stream(self, reason: str) -> None:
-        if not self._is_finishing:
-            self.failure = self._buffer.failure = self.failure or StreamLost(reason)
-            self._wake.set()
+        if self._is_serving:
+            self._stop(self.failure or StreamLost(reason))
 
     def received(self, position: Lsn) -> None:
         """Note a received commit LSN, so that :meth:`confirm` accepts LSNs up to it."""
@@ -315,55 +311,71 @@ class ReplicationStream:
 
         A connection that breaks meanwhile is not an error.
         """
-        if self._task is None or self._task.done():
+        if not self._is_serving:
             return
-        self._is_finishing = True
-        self._wake.set()
+        self._stop_serving()
         try:
             async with asyncio.timeout(limit_s):
-                await asyncio.shield(self._task)
+                await self._end()
         except TimeoutError:
             return
-
-    async def _run(self) -> None:
-        """Read frames and send status updates until the stream ends or fails."""
-        loop = asyncio.get_running_loop()
-        try:
-            while self.failure is None and not self._is_finishing:
-                self._watch(is_reading=not self._buffer.is_full)
-                sleep_s = self._sleep_s()
-                self._wakes_at = time.monotonic() + sleep_s
-                timer = loop.call_later(sleep_s, self._wake.set)
-                await self._wake.wait()
-                timer.cancel()
-                self._wake.clear()
-                if self._read_error is not None:
-                    raise self._read_error  # noqa: TRY301 - as if read here
-                is_due = self._read_at < time.monotonic() + TICK_S
-                if self._is_readable or self._buffer.has_leftover or is_due:
-                    self._read_all()
-                self._send_status_if_due()
-            if self._is_finishing:
-                await self._end()
         except OperationalError as exc:
-            self.failure = StreamLost(f"replication connection lost: {one_line(exc)}")
-        except CdcError as exc:
-            self.failure = exc
-        except Exception as exc:  # noqa: BLE001 - a bug, or no memory: it must not hang
-            self.failure = StreamLost(
-                f"the replication stream was interrupted: {exc!r}"
-            )
+            self.failure = _failure_of(exc)
         finally:
-            self._watch(is_reading=False)
-            self._arrived.set()
-            self.ended.set()
+            self._stop()
 
-    def _sleep_s(self) -> float:
-        """Return the seconds until a status update or a read of the socket is due."""
-        now = time.monotonic()
-        due_s = min(self._schedule.wait_s(now=now), self._read_at - now)
+    def _on_readable(self) -> None:
+        self._is_readable = True
+        self._serve(may_skim=self._idle_reads >= _IDLE_READS)
+
+    def _on_timer(self) -> None:
+        self._timer, self._wakes_at = None, math.inf
+        self._serve()
+
+    def _serve(self, *, may_skim: bool = False) -> None:
+        """Read and send what is due, and arrange to be called again."""
+        if not self._is_serving:
+            return
+        buffer = self._buffer
+        try:
+            if may_skim and buffer.skim_keepalives():
+                return
+            now = time.monotonic()
+            if self._is_readable or buffer.has_leftover or self._read_at < now + TICK_S:
+                self._read_all(now)
+            if self._schedule.wait_s(now=now) <= 0:
+                self._send_status()
+                self._check_server(now)
+            self._watch(is_reading=not buffer.is_full)
+            now = time.monotonic()
+            self._wake_in(min(self._schedule.wait_s(now=now), self._read_at - now))
+        except Exception as exc:  # noqa: BLE001 - even after a bug, read() must not hang
+            # libpq may have closed the socket. Unregister it at once, before another
+            # connection can get its descriptor.
+            self._stop(_failure_of(exc))
+
+    def _wake_in(self, delay_s: float) -> None:
+        """Set the timer, unless it will fire by then anyway."""
         # uvloop would round less than a tick down to no wait at all.
-        return max(due_s, TICK_S) if due_s > 0 else 0.0
+        delay_s = max(delay_s, TICK_S) if delay_s > 0 else 0.0
+        due_at = time.monotonic() + delay_s
+        if due_at < self._wakes_at - (TICK_S if delay_s else 0):
+            if self._timer is not None:
+                self._timer.cancel()
+            self._wakes_at = due_at
+            self._timer = asyncio.get_running_loop().call_later(delay_s, self._on_timer)
+
+    def _stop_serving(self) -> None:
+        self._is_serving = False
+        self._watch(is_reading=False)
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def _stop(self, failure: CdcError | None = None) -> None:
+        self.failure = failure or self.failure
+        self._stop_serving()
+        self._arrived.set()
+        self.ended.set()
 
     def _watch(self, *, is_reading: bool) -> None:
         """Start or stop watching the socket for incoming data.
@@ -384,35 +396,9 @@ class ReplicationStream:
             else:
                 loop.remove_reader(self._descriptor)
 
-    def _on_readable(self) -> None:
-        """Read from the socket as soon as the event loop reports data.
-
-        The stream's background task is woken only if it has to act before its timer
-        fires, as after an error.
-        """
-        self._is_readable = True
-        if not (self._is_finishing or self.failure or self._read_error):
-            try:
-                if self._idle_reads >= _IDLE_READS and self._buffer.skim_keepalives():
-                    return
-                self._read_all()
-            except Exception as exc:  # noqa: BLE001 - raised by the task
-                self._read_error = exc
-                # libpq may have closed the socket. By the time the task runs, another
-                # connection can have its descriptor, which uvloop would refuse to
-                # unregister.
-                self._watch(is_reading=False)
-            else:
-                is_on_time = (
-                    time.monotonic() + self._sleep_s() > self._wakes_at - TICK_S
-                )
-                if is_on_time and not (self._buffer.has_leftover or self._is_paused):
-                    return
-        self._wake.set()
-
-    def _read_all(self) -> None:
+    def _read_all(self, now: float) -> None:
         """Drain the socket, TLS and libpq buffers, unless the frame buffer fills up."""
-        now, buffer = time.monotonic(), self._buffer
+        buffer = self._buffer
         first, buffered = len(buffer.frames), buffer.size_bytes
         is_due = self._read_at < now + TICK_S
         is_drained = buffer.fill()
@@ -445,13 +431,16 @@ class ReplicationStream:
             self._count_idle_read(is_idle=False)
             self._pacing.count(len(new), size_bytes)
             return True
-        messages = [frame for frame in new if isinstance(frame, bytes)]
+        messages, has_rows, has_commit = 0, False, False
+        for frame in new:
+            if isinstance(frame, bytes):
+                messages += 1
+                has_rows = has_rows or not frame.startswith(_BOUNDARIES)
+                has_commit = has_commit or frame.startswith(_COMMITS)
         self._count_idle_read(is_idle=bool(new) and not messages)
-        if not messages:
-            return False
-        has_rows = not all(message.startswith(_BOUNDARIES) for message in messages)
-        self._pacing.count(len(messages), size_bytes, has_rows=has_rows)
-        return any(message.startswith(_COMMITS) for message in messages)
+        if messages:
+            self._pacing.count(messages, size_bytes, has_rows=has_rows)
+        return has_commit
 
     def _count_idle_read(self, *, is_idle: bool) -> None:
         was_raised = self._idle_reads >= _IDLE_READS
@@ -473,10 +462,8 @@ class ReplicationStream:
                 self._schedule.asked(now=time.monotonic())
         return frame
 
-    def _send_status_if_due(self) -> None:
-        now = time.monotonic()
-        if self._schedule.wait_s(now=now) <= 0:
-            self._send_status()
+    def _check_server(self, now: float) -> None:
+        """Raise StreamLost if the server is shutting down, or has long been silent."""
         if self._schedule.reply_requested_for_s(now=now) > self._shutdown_grace_s:
             raise StreamLost(
                 "the server is shutting down and waits for this relay to disconnect"
@@ -511,17 +498,17 @@ class ReplicationStream:
         self._send_status()
         self._pgconn.put_copy_end()
         self._pgconn.flush()
-        self._is_paused = False
         self._count_idle_read(is_idle=False)
-        self._watch(is_reading=True)
-        while True:
-            size, _data = self._pgconn.get_copy_data(1)
-            if size < 0:
-                return
-            if size == 0:
-                await self._wake.wait()
-                self._wake.clear()
-                self._pgconn.consume_input()
+        loop, readable = asyncio.get_running_loop(), asyncio.Event()
+        loop.add_reader(self._descriptor, readable.set)
+        try:
+            while (size := self._pgconn.get_copy_data(1)[0]) >= 0:
+                if size == 0:
+                    await readable.wait()
+                    readable.clear()
+                    self._pgconn.consume_input()
+        finally:
+            loop.remove_reader(self._descriptor)
 
     def _on_notice(self, notice: Diagnostic) -> None:
         text = one_line(notice.message_primary or "")
@@ -534,6 +521,14 @@ class ReplicationStream:
         if failure := skipped_publication(notice.sqlstate, text, self._publication):
             self._buffer.mark_gap()
             self.failure = self._buffer.failure = failure
+
+
+def _failure_of(exc: Exception) -> CdcError:
+    if isinstance(exc, CdcError):
+        return exc
+    if isinstance(exc, OperationalError):
+        return StreamLost(f"replication connection lost: {one_line(exc)}")
+    return StreamLost(f"the replication stream was interrupted: {exc!r}")
 
 
 def _literal(text: str) -> sql.SQL:

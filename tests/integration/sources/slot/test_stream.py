@@ -164,7 +164,7 @@ async def test_broken_socket_is_unwatched_before_its_descriptor_can_be_reused(
     class Observed(ReplicationStream):
         def _on_readable(self):
             super()._on_readable()
-            if self._read_error is not None:
+            if self.failure is not None:
                 was_watched.append(loop.remove_reader(self._descriptor))
 
     connection = await connect(Target(dsn=SecretStr(source.dsn)), replication=True)
@@ -177,6 +177,6 @@ async def test_broken_socket_is_unwatched_before_its_descriptor_can_be_reused(
         )
         await eventually(stream.ended.is_set, what="the stream ends")
 
-    # Empty if a timed read, which runs in the task, met the error first.
+    # Empty if a timed read met the error first.
     assert True not in was_watched
     assert isinstance(stream.failure, StreamLost)
