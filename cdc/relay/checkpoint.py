@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Final
 from cdc.position import acknowledged, sampled, with_attachments
 from cdc.position.horizon import passed_below
 from cdc.relay.leadership import store_position
+from cdc.relay.source import TICK_S
 from cdc.relay.supervisor import uncancelled
 from cdc.wal import xids
 
@@ -184,17 +185,22 @@ class Checkpointer:
 
         Errors from the position store propagate to the caller.
         """
+        loop = asyncio.get_running_loop()
         while not self._is_closed:
             wait_s = self._wait_s()
             if wait_s is not None and wait_s <= 0:
                 await self._write()
                 continue
             self._changed.clear()
-            try:
-                async with asyncio.timeout(wait_s):
-                    await self._changed.wait()
-            except TimeoutError:
+            if wait_s is None:
+                await self._changed.wait()
                 continue
+            # Round up: a timer that fires early would need a second one.
+            timer = loop.call_later(wait_s + TICK_S, self._changed.set)
+            try:
+                await self._changed.wait()
+            finally:
+                timer.cancel()
 
     async def finish(self) -> None:
         """Store the acknowledged LSN now, if it is ahead of the stored position."""

@@ -18,6 +18,7 @@ from slots.lsn import Lsn
 _OLD_NAMES: Final = {"last_transaction": "anchor"}
 """Renamed fields, which are still stored under their original name."""
 
+_SCALARS: Final = frozenset({int, str, bool, type(None)})
 _GROUPS: Final = (
     Identity,
     Coverage,
@@ -35,23 +36,31 @@ def members_of(record: Any) -> dict[str, Any]:
     ``position.identity.slot`` is stored under the top-level key ``slot``.
     """
     members = {}
-    for member in fields(record):
-        value = getattr(record, member.name)
-        if isinstance(value, _GROUPS):
+    for name, member in _names(record.__class__):
+        value = getattr(record, name)
+        if type(value) in _GROUPS:
             members.update(members_of(value))
         else:
-            members[_OLD_NAMES.get(member.name, member.name)] = _plain(value)
+            members[member] = _plain(value)
     return members
+
+
+@cache
+def _names(kind: Any) -> list[tuple[str, str]]:
+    """Return each field's name, with the name under which it is stored."""
+    return [(one.name, _OLD_NAMES.get(one.name, one.name)) for one in fields(kind)]
 
 
 def _plain(value: Any) -> Any:
     """Convert a field's value to its JSON form."""
+    if type(value) in _SCALARS:
+        return value
     if isinstance(value, Lsn):
         return str(value)
     if isinstance(value, TransactionSample):
         value = value[:4]  # older releases read exactly four members
     if isinstance(value, tuple):
-        return [_plain(item) for item in value]
+        return list(map(_plain, value))
     if isinstance(value, Unfinished):
         return members_of(value)
     return dict(value) if isinstance(value, Mapping) else value

@@ -137,27 +137,35 @@ class Position:
 
     def with_identity(self, **changes: Any) -> Self:
         """Return a copy with these fields of ``identity`` replaced."""
-        return replace(self, identity=replace(self.identity, **changes))
+        return self._with("identity", changes)
 
     def with_coverage(self, **changes: Any) -> Self:
         """Return a copy with these fields of ``coverage`` replaced."""
-        return replace(self, coverage=replace(self.coverage, **changes))
+        return self._with("coverage", changes)
 
     def with_parking(self, **changes: Any) -> Self:
         """Return a copy with these fields of ``parking`` replaced."""
-        return replace(self, parking=replace(self.parking, **changes))
+        return self._with("parking", changes)
 
     def with_recovery(self, **changes: Any) -> Self:
         """Return a copy with these fields of ``recovery`` replaced."""
-        return replace(self, recovery=replace(self.recovery, **changes))
+        return self._with("recovery", changes)
 
     def with_losses(self, **changes: Any) -> Self:
         """Return a copy with these fields of ``losses`` replaced."""
-        return replace(self, losses=replace(self.losses, **changes))
+        return self._with("losses", changes)
 
     def with_polling(self, **changes: Any) -> Self:
         """Return a copy with these fields of ``polling`` replaced."""
-        return replace(self, polling=replace(self.polling, **changes))
+        return self._with("polling", changes)
+
+    def _with(self, group: str, changes: dict[str, Any]) -> Self:
+        """Copy only if a value differs; most are the same at every checkpoint."""
+        before = getattr(self, group)
+        for name, value in changes.items():
+            if getattr(before, name) != value:
+                return replace(self, **{group: replace(before, **changes)})
+        return self
 
     @property
     def own_epochs(self) -> tuple[int, ...]:

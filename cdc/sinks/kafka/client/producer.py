@@ -32,7 +32,7 @@ from cdc.sinks.kafka.client.produce_request import throttle_of
 from cdc.sinks.kafka.client.quota import Quota
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
+    from collections.abc import Awaitable, Callable, Iterable, Sequence
 
     from aiokafka.structs import TopicPartition
 
@@ -60,6 +60,7 @@ _ACKNOWLEDGED: Final = (NoError.errno, kafka_errors.DuplicateSequenceNumber.errn
 _OUT_OF_SEQUENCE: Final = kafka_errors.OutOfOrderSequenceNumber.errno
 _NOT_SENT: Final = "not sent: the producer is closed"
 _APPEND_BYTES: Final = 1_000_000
+_SLOW_APPEND_S: Final = 2.0
 _CHECK_LIMIT_S: Final = 5.0
 
 
@@ -258,11 +259,14 @@ class Producer(KafkaClient):
         topic: str,
         records: Sequence[tuple[bytes, bytes | None]],
         limit_bytes: int = _APPEND_BYTES,
+        *,
+        when_slow: Callable[[], Awaitable[None]] | None = None,
     ) -> int:
         """Append records to a topic's first partition atomically, in one batch.
 
         This is for the relay's own state, with nothing else in flight. Any failure
-        stops the producer, which must then be replaced.
+        stops the producer, which must then be replaced. ``when_slow`` is awaited once
+        if the broker has not acknowledged the records after two seconds.
 
         Returns how many records were appended: as many as fit, and at least one. Raises
         SinkUncertain if they were rejected or the outcome is unknown.
@@ -277,7 +281,7 @@ class Producer(KafkaClient):
         answer: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         try:
             await self.submit(batch, partial(_resolve, answer))
-            await self._await_answer(batch, answer)
+            await self._await_answer(batch, answer, when_slow)
         except BaseException as exc:
             answer.cancel()
             self.halt()
@@ -294,13 +298,19 @@ class Producer(KafkaClient):
         return batch.count
 
     async def _await_answer(
-        self, batch: RecordBatch, answer: asyncio.Future[int]
+        self,
+        batch: RecordBatch,
+        answer: asyncio.Future[int],
+        when_slow: Callable[[], Awaitable[None]] | None,
     ) -> None:
         while not answer.done():
             left_s = self.deadline(batch) - self._clock()
             if left_s <= 0:
                 raise TimeoutError
-            await asyncio.wait([answer], timeout=left_s)
+            await asyncio.wait([answer], timeout=min(left_s, _SLOW_APPEND_S))
+            if when_slow and left_s > _SLOW_APPEND_S and not answer.done():
+                await when_slow()
+                when_slow = None
         answer.result()
 
     def stop_sending(self) -> None:

@@ -17,6 +17,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import structlog
@@ -45,9 +46,6 @@ _OFFSETS: Final = b"\0"
 """Appended to the relay's name in the key of its offsets record. No relay's name can
 end in a NUL, so the key never collides with that of a position.
 """
-
-_SLOW_S: Final = 2.0
-"""If a write takes longer than this, check whether the topic was deleted."""
 
 _OFFSETS_BYTES_S: Final = 20_000
 """The most bytes per second to spend on the offsets record, which is large if there are
@@ -227,15 +225,8 @@ class KafkaPositions(CompactedTopic):
 
         The producer keeps retrying the records until the topic exists again.
         """
-        appending = asyncio.ensure_future(producer.append(self._topic, records))
-        try:
-            await asyncio.wait([appending], timeout=_SLOW_S)
-            if not appending.done():
-                await self._recreate_if_deleted(producer)
-            return await appending
-        finally:
-            appending.cancel()
-            await asyncio.wait([appending])
+        recreate = partial(self._recreate_if_deleted, producer)
+        return await producer.append(self._topic, records, when_slow=recreate)
 
     async def _recreate_if_deleted(self, producer: Producer) -> None:
         # Ignore errors: if the broker does not respond, the pending append reports
