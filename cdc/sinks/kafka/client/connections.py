@@ -32,7 +32,7 @@ from cdc.sinks.kafka.client.errors import (
     is_login_throttled,
     named,
 )
-from cdc.sinks.kafka.client.produce_request import send_batches, throttle_of
+from cdc.sinks.kafka.client.produce_request import ProduceRequests, throttle_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
@@ -82,6 +82,7 @@ class Connections(AIOKafkaClient):  # type: ignore[misc] # aiokafka has no types
         self._arguments = arguments
         self._connecting: dict[tuple[int, int], asyncio.Task[Any]] = {}
         self._throttled_until: dict[tuple[int, int], float] = {}
+        self._producing: dict[tuple[int, int], ProduceRequests] = {}
 
     async def bootstrap(self) -> None:
         """Learn the brokers from the first bootstrap server that answers."""
@@ -321,14 +322,20 @@ class Connections(AIOKafkaClient):  # type: ignore[misc] # aiokafka has no types
         The caller must check :meth:`is_ready` just before this call. When the response
         arrives, the caller must pass its throttle time to :meth:`pause`.
         """
-        connection = self._conns[node_id, ConnectionGroup.DEFAULT]
-        return send_batches(connection, topics, self._request_timeout_ms / 1000)
+        key = node_id, ConnectionGroup.DEFAULT
+        connection, requests = self._conns[key], self._producing.get(key)
+        if requests is None or requests.connection is not connection:
+            limit_s = self._request_timeout_ms / 1000
+            requests = self._producing[key] = ProduceRequests(connection, limit_s)
+        return requests.send(topics)
 
     def pause(
         self, node_id: int, wait_s: float, group: int = ConnectionGroup.DEFAULT
     ) -> None:
         """Send no request on a connection for this long."""
         self._throttled_until[node_id, group] = self._loop.time() + wait_s
+        if requests := self._producing.get((node_id, group)):
+            requests.throttled(wait_s)
 
     def disconnect(self, node_id: int) -> None:
         """Close the main connection to a broker. The next request opens another."""

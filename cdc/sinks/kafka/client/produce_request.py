@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import struct
+import time
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from aiokafka.conn import CloseReason
@@ -72,14 +73,15 @@ class _Pending(NamedTuple):
     """
 
     RESPONSE_TYPE: Any
+    sent_at: float
 
     @staticmethod
     def parse_response_header(data: BytesIO) -> _Header:
         return _Header(*_INT32.unpack(data.read(4)))
 
 
-_PENDING: Final = {_NEWEST: _Pending(Response)} | {
-    version: _Pending(getattr(produce, f"ProduceResponse_v{version}"))
+_RESPONSES: Final[dict[int, Any]] = {_NEWEST: Response} | {
+    version: getattr(produce, f"ProduceResponse_v{version}")
     for version in range(_OLDEST, _NEWEST)
 }
 
@@ -119,48 +121,61 @@ def throttle_of(response: object) -> float:
     return min(getattr(response, "throttle_time_ms", 0) / 1000, _LONGEST_THROTTLE_S)
 
 
-def send_batches(
-    connection: Any, topics: Topics, limit_s: float
-) -> asyncio.Future[Any]:
-    """Write a request, and return the future of its response.
+class ProduceRequests:
+    """Writes the Produce requests of one connection, and closes it if one times out.
 
     A broker handles a connection's requests one at a time, so ``limit_s`` counts from
-    the response to the previous one, and excludes that response's throttle time.
+    the response to the previous one, and excludes that response's throttle time. Only
+    the oldest request can be overdue, so one timer serves them all.
     """
-    lowest, highest = connection._versions.get(_API_KEY, (0, 0))  # noqa: SLF001
-    version = min(highest, _NEWEST)
-    if version < max(lowest, _OLDEST):
-        raise IncompatibleBrokerVersion(
-            f"the broker supports Produce versions {lowest} to {highest},"
-            f" walferry {_OLDEST} to {_NEWEST}"
-        )
-    number, client_id = connection._next_correlation_id(), connection._client_id  # noqa: SLF001
-    request = encode(topics, version, number, client_id, int(limit_s * 1000))
-    try:
-        connection._writer.writelines(request)  # noqa: SLF001
-    except (OSError, RuntimeError) as exc:  # the latter from a closed uvloop transport
-        connection.close(reason=CloseReason.CONNECTION_BROKEN)
-        where = f"{connection.host}:{connection.port}"
-        raise KafkaConnectionError(f"Connection at {where} broken: {exc}") from exc
-    response = asyncio.get_running_loop().create_future()
 
-    def start_timer(previous: asyncio.Future[Any] | None = None) -> None:
-        wait_s = limit_s
-        if previous and not previous.cancelled() and not previous.exception():
-            wait_s += throttle_of(previous.result())
-        timer = response.get_loop().call_later(wait_s, _time_out, connection, response)
-        response.add_done_callback(lambda _: timer.cancel())
+    def __init__(self, connection: Any, limit_s: float) -> None:
+        lowest, highest = connection._versions.get(_API_KEY, (0, 0))  # noqa: SLF001
+        self._version = min(highest, _NEWEST)
+        if self._version < max(lowest, _OLDEST):
+            raise IncompatibleBrokerVersion(
+                f"the broker supports Produce versions {lowest} to {highest},"
+                f" walferry {_OLDEST} to {_NEWEST}"
+            )
+        self.connection = connection
+        self._limit_s = limit_s
+        self._loop = asyncio.get_running_loop()
+        self._timer: asyncio.TimerHandle | None = None
+        self._throttled_until = 0.0
 
-    pending = connection._requests  # noqa: SLF001
-    if earlier := [future for *_, future in pending if not future.done()]:
-        earlier[-1].add_done_callback(start_timer)
-    else:
-        start_timer()
-    pending.append((number, _PENDING[version], response))
-    return response
+    def send(self, topics: Topics) -> asyncio.Future[Any]:
+        """Write a request, and return the future of its response."""
+        connection, version, limit_s = self.connection, self._version, self._limit_s
+        number, client_id = connection._next_correlation_id(), connection._client_id  # noqa: SLF001
+        request = encode(topics, version, number, client_id, int(limit_s * 1000))
+        try:
+            connection._writer.writelines(request)  # noqa: SLF001
+        except (OSError, RuntimeError) as exc:  # the latter from uvloop, once closed
+            connection.close(reason=CloseReason.CONNECTION_BROKEN)
+            where = f"{connection.host}:{connection.port}"
+            raise KafkaConnectionError(f"Connection at {where} broken: {exc}") from exc
+        response = self._loop.create_future()
+        pending = _Pending(_RESPONSES[version], time.monotonic())
+        connection._requests.append((number, pending, response))  # noqa: SLF001
+        if self._timer is None:
+            self._timer = self._loop.call_later(limit_s, self._check_oldest)
+        return response
 
+    def throttled(self, wait_s: float) -> None:
+        """Note that the broker will ignore the connection for this long."""
+        self._throttled_until = time.monotonic() + wait_s
 
-def _time_out(connection: Any, response: asyncio.Future[Any]) -> None:
-    if not response.done():
-        response.set_exception(RequestTimedOutError())
-        connection.close(reason=CloseReason.CONNECTION_TIMEOUT)
+    def _check_oldest(self) -> None:
+        self._timer, connection = None, self.connection
+        for _, request, response in connection._requests:  # noqa: SLF001
+            if isinstance(request, _Pending) and not response.done():
+                break
+        else:
+            return
+        since = max(request.sent_at, connection._last_action, self._throttled_until)  # noqa: SLF001
+        left_s = since + self._limit_s - time.monotonic()
+        if left_s > 0:
+            self._timer = self._loop.call_later(left_s, self._check_oldest)
+        else:
+            response.set_exception(RequestTimedOutError())
+            connection.close(reason=CloseReason.CONNECTION_TIMEOUT)
