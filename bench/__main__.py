@@ -23,6 +23,7 @@ from bench.consumer import consumer
 from bench.cost import cost
 from bench.delayed import delayed
 from bench.distant import distant
+from bench.everyday import everyday, everyday_debezium
 from bench.fleet import fleet
 from bench.growth import growth
 from bench.headline import headline
@@ -51,6 +52,8 @@ if TYPE_CHECKING:
 
 SCENARIOS: Final[Mapping[str, Callable[[Session], Awaitable[None]]]] = {
     "headline": headline,
+    "everyday": everyday,
+    "everyday-debezium": everyday_debezium,
     "distant": distant,
     "links": links,
     "large-outbox": large_outbox,

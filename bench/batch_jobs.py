@@ -30,7 +30,7 @@ from bench.writer import INSERT
 
 if TYPE_CHECKING:
     from bench.broker import Broker, Ends
-    from bench.race import Contestant, Lane
+    from bench.contestant import Contestant, Lane
     from bench.report import Report
     from bench.session import Session
 

@@ -18,7 +18,7 @@ from bench.table import NOTHING, Table, around, mebibytes, number
 from bench.walferry import Walferry
 
 if TYPE_CHECKING:
-    from bench.race import Contestant
+    from bench.contestant import Contestant
     from bench.session import Session
 
 TRANSACTIONS: Final = (1, 5, 1_000)

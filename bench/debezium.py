@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
     from pathlib import Path
 
-    from bench.race import Lane
+    from bench.contestant import Lane
     from cdc.local.kafka_jars import KafkaJars
 
 DEBEZIUM: Final = "3.6.1.Final"

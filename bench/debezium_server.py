@@ -24,7 +24,7 @@ from cdc.local.processes import run
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from bench.race import Lane
+    from bench.contestant import Lane
 
 DEBEZIUM_SERVER: Final = "3.6.1.Final"
 _ARTIFACT: Final = f"io.debezium:debezium-server-dist:{DEBEZIUM_SERVER}:tar.gz"

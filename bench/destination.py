@@ -23,9 +23,10 @@ from bench.walferry import cdc
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
+    from bench.contestant import Contestant, Lane
     from bench.laps import Broker
     from bench.process import Command
-    from bench.race import Contestant, Lane, Run
+    from bench.race import Run
     from bench.session import Session
 
 HEAD: Final = ("who", "backlog", "events/s", "us CPU an event", "RSS peak MiB")

@@ -18,7 +18,7 @@ from bench.table import Table
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from bench.race import Contestant
+    from bench.contestant import Contestant
     from bench.session import Session
 
 LINKS: Final = ((2, 6), (2, 200), (20, 6), (20, 1), (70, 6))

@@ -24,8 +24,8 @@ from cdc.errors import RequirementMissing
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
+    from bench.contestant import Contestant
     from bench.laps import Results
-    from bench.race import Contestant
     from bench.report import Report
     from bench.session import Session
 
@@ -177,7 +177,5 @@ async def _latency_under(
     for percentile, most in (("p50", 1.25), ("p99", 1.5)):
         value = latency.consumed_ratio(times[OURS], times[DualWrite.name], percentile)
         report.target(f"{title}: {percentile} / {DualWrite.name}", value, most=most)
-    pairs = zip(times[OURS], times.get(THEIRS, []), strict=False)
-    shares = [a.cpu_us / b.cpu_us for a, b in pairs if a and b and b.cpu_us]
-    share = median(shares) if shares else None
+    share = latency.cpu_ratio(times[OURS], times.get(THEIRS, []))
     report.target(f"{title}: CPU / {THEIRS}", share, most=1)

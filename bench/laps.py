@@ -11,17 +11,19 @@ from typing import TYPE_CHECKING, Final, Protocol
 import psycopg
 from aiokafka.errors import KafkaError
 
+from bench.contestant import Lane
 from bench.figures import paired_ratio, rates, thinned
 from bench.picture import Line, Panel
 from bench.process import fresh_folder
-from bench.race import Lane, RaceFailed, race, warmed
+from bench.race import RaceFailed, race, warmed
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
     from contextlib import AbstractAsyncContextManager
 
+    from bench.contestant import Contestant
     from bench.events import Events
-    from bench.race import Contestant, Ends, Run
+    from bench.race import Ends, Run
     from bench.report import Report
     from bench.source import Source
 

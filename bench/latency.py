@@ -24,8 +24,8 @@ from bench.walferry import Walferry
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from bench.contestant import Contestant
     from bench.dual_write import DualWrite
-    from bench.race import Contestant
     from bench.report import Report
     from bench.session import Session
 
@@ -58,10 +58,11 @@ async def steady_laps(
     source: Source,
     contestants: Sequence[Contestant | DualWrite],
     load: Load,
+    rounds: int = 0,
 ) -> dict[str, list[Times | None]]:
-    """Run the contestants under the load in turn, half as many times as in a race."""
+    """Run the contestants under the load in turn; by default, half the usual runs."""
     laps: dict[str, list[Times | None]] = {one.name: [] for one in contestants}
-    for lap in range(-(-session.options.runs // 2)):
+    for lap in range(rounds or -(-session.options.runs // 2)):
         shift = lap % len(contestants)
         for contestant in [*contestants[shift:], *contestants[:shift]]:
             times = await _one(session, source, contestant, load)
@@ -95,6 +96,15 @@ def consumed_ratio(
         for a, b in zip(ours, theirs, strict=False)
         if a and b
     ]
+    return median(ratios) if ratios else None
+
+
+def cpu_ratio(
+    ours: Sequence[Times | None], theirs: Sequence[Times | None]
+) -> float | None:
+    """Return the median of our CPU time over theirs, lap by lap."""
+    pairs = zip(ours, theirs, strict=False)
+    ratios = [a.cpu_us / b.cpu_us for a, b in pairs if a and b and b.cpu_us]
     return median(ratios) if ratios else None
 
 

@@ -18,6 +18,7 @@ from redis.asyncio import Redis
 
 from bench import to_redis
 from bench.broker import PARTITIONS
+from bench.contestant import POLLING
 from bench.events import Events
 from bench.figures import spread
 from bench.laps import TEMPLATE, fresh_lane, ratio
@@ -29,14 +30,15 @@ from bench.race import RaceFailed, warmed, whole_command
 from bench.recovery import outage
 from bench.source import Source
 from bench.table import Table, around, mebibytes
-from bench.walferry import POLLING, Walferry
+from bench.walferry import Walferry
 from cdc.local import LocalRabbitmq, LocalRedis, PortLease
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 
+    from bench.contestant import Lane
     from bench.laps import Broker
-    from bench.race import Lane, Run
+    from bench.race import Run
     from bench.session import Session
 
 _ROUND_TRIPS_MS: Final = (0, 2, 20)

@@ -21,7 +21,7 @@ from cdc.errors import RequirementMissing
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from bench.race import Contestant
+    from bench.contestant import Contestant
     from bench.session import Session
 
 _SLOW = 10

@@ -7,6 +7,7 @@ from statistics import median
 from typing import TYPE_CHECKING, Final
 
 from bench import latency
+from bench.contestant import POLLING
 from bench.cost import IDLE_HEAD, idle_after
 from bench.events import Events
 from bench.figures import spread
@@ -16,14 +17,14 @@ from bench.source import Source
 from bench.steady import Load
 from bench.table import Table, around, mebibytes
 from bench.textbook_poller import INTERVAL_S
-from bench.walferry import POLLING, Walferry
+from bench.walferry import Walferry
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from bench.contestant import Contestant, Lane
     from bench.laps import Results
     from bench.process import Command
-    from bench.race import Contestant, Lane
     from bench.session import Session
 
 _BACKLOG: Final = 100_000

@@ -23,8 +23,8 @@ from cdc.sinks.rabbitmq.connection import connect
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Sequence
 
+    from bench.contestant import Lane
     from bench.process import Command
-    from bench.race import Lane
     from bench.session import Session
     from cdc.local import LocalRabbitmq
     from cdc.sinks.rabbitmq.connection import Connection

@@ -13,13 +13,14 @@ from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from typing import TYPE_CHECKING, Final, Protocol
 
-from bench.process import Child, Command
+from bench.contestant import POLLING
+from bench.process import Child
 from bench.usage import Usage, grown, usage_of
-from bench.walferry import POLLING
 
 if TYPE_CHECKING:
     from pathlib import Path
 
+    from bench.contestant import Contestant, Lane
     from bench.source import Source
 
 _POLL_S: Final = 0.02
@@ -30,60 +31,6 @@ _SLOWEST_PER_S: Final = 250
 _STALL_S: Final = 120.0
 """Generous, since a large transaction is fully decoded before its first row is sent."""
 _REST_S: Final = 2.0
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Lane:
-    """A contestant's inputs.
-
-    Attributes:
-        dsn: the database's connection string.
-        slot: the slot, for its exclusive use.
-        plugin: the slot's plugin, or ``polling``, where ``slot`` only names the relay.
-        recvlogical: the path of the server's own pg_recvlogical.
-        bootstrap_servers: Kafka's address, or RabbitMQ's URL.
-        prefix: topics are named ``prefix.aggregatetype``.
-        end_lsn: the end of the measured WAL.
-        folder: for the contestant's own files.
-
-    """
-
-    dsn: str
-    slot: str
-    plugin: str
-    recvlogical: str
-    bootstrap_servers: str
-    prefix: str
-    end_lsn: str
-    folder: Path
-
-    @property
-    def output(self) -> Path:
-        """The output file of a contestant that does not use Kafka."""
-        return self.folder / "output"
-
-
-class Contestant(Protocol):
-    """A program that reads a slot."""
-
-    @property
-    def name(self) -> str:
-        """Its name in the results."""
-        ...
-
-    @property
-    def writes_to_kafka(self) -> bool:
-        """Whether it fills topics until stopped; otherwise it exits when done."""
-        ...
-
-    @property
-    def markers(self) -> int:
-        """How many transaction markers it leaves in each partition."""
-        ...
-
-    def command(self, lane: Lane) -> Command:
-        """Return the command of the process to measure."""
-        ...
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -31,7 +31,8 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
     from bench.broker import Broker, Ends
-    from bench.race import Contestant, Lane, Run
+    from bench.contestant import Contestant, Lane
+    from bench.race import Run
     from bench.report import Report
     from bench.session import Session
 

@@ -8,7 +8,7 @@ from bench.process import Command
 from cdc.wal import pgoutput, wal2json
 
 if TYPE_CHECKING:
-    from bench.race import Lane
+    from bench.contestant import Lane
 
 PUBLICATION: Final = "walferry"
 

@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING, Any, Final, Self
 
 import psycopg
 
+from bench.contestant import POLLING
 from bench.events import NOISE_TABLE
-from bench.walferry import POLLING, init
+from bench.walferry import init
 from cdc.local import LocalPostgres
 from cdc.local.os_user import unprivileged
 from cdc.local.postgres_binaries import postgres_programs

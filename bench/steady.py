@@ -14,7 +14,7 @@ from bench.events import Events
 from bench.figures import Percentiles, percentiles
 from bench.laps import fresh_lane
 from bench.process import Child, Command, python
-from bench.race import Lane, RaceFailed, first_reader
+from bench.race import RaceFailed, first_reader
 from bench.usage import grown, usage_of
 
 if TYPE_CHECKING:
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from bench.broker import Broker
-    from bench.race import Contestant
+    from bench.contestant import Contestant, Lane
     from bench.source import Source
 
 _PATIENCE_S: Final = 60.0

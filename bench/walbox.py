@@ -15,7 +15,7 @@ from cdc.local.downloads import cached
 from cdc.local.processes import run
 
 if TYPE_CHECKING:
-    from bench.race import Lane
+    from bench.contestant import Lane
 
 WALBOX: Final = "1.0.0"
 _PYTHON: Final = (3, 13)

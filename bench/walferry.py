@@ -5,15 +5,13 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final
 
+from bench.contestant import POLLING
 from bench.process import Child, Command, fresh_folder, python
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from bench.race import Lane
-
-POLLING: Final = "polling"
-"""Stands in for the output plugin when there is no slot."""
+    from bench.contestant import Lane
 
 _INIT_DEADLINE_S: Final = 60.0
 

@@ -99,6 +99,17 @@ async def test_small_run_compares_every_target_and_draws_the_chart(tmp_path):
     assert "Debezium" in (tmp_path / "catch-up.svg").read_text()
 
 
+async def test_small_run_compares_cpu_time_with_a_minimal_relay(tmp_path):
+    async with running(tmp_path, "--only", "everyday", "--seconds", "12") as process:
+        async with asyncio.timeout(DEADLINE_S):
+            printed, _ = await process.communicate()
+
+    assert process.returncode == 0, printed.decode()
+    verdicts = [row[-1] for row in stored(tmp_path)["tables"][0]["rows"]]
+    assert len(verdicts) == 3
+    assert set(verdicts) <= {"met", "MISSED"}
+
+
 @pytest.mark.redis
 async def test_small_run_compares_http_and_redis_with_bare_clients(tmp_path):
     async with running(tmp_path, "--only", "http,redis") as process:
