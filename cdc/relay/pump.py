@@ -13,18 +13,18 @@ import time
 from collections import deque
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
+from cdc.errors import Interrupted
 from cdc.outbox import batch_of
 from cdc.parking.delivery import Retry
 from cdc.position.window import SentBatch, Window
 from cdc.relay.leftovers import Leftovers
 from cdc.relay.supervisor import uncancelled
 from cdc.sinks import PartialDelivery, Withdrawn
-from slots.text import counted
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import Callable
     from types import TracebackType
     from typing import Self
 
@@ -34,8 +34,6 @@ if TYPE_CHECKING:
     from cdc.relay.source import Source
     from cdc.sinks import Delivery
     from slots.lsn import Lsn
-
-T = TypeVar("T")
 
 LINGER_THRESHOLD: Final = 2
 """With this many batches unacknowledged, the next one lingers to gather events."""
@@ -95,11 +93,14 @@ class Pump:
         self._sink = sink
         self._window = window
         self._acknowledged = acknowledged
-        self._deliveries = asyncio.TaskGroup()
-        # Each batch has its own queue and task. While a topic is unavailable, there is
-        # one per topic instead: a task per waiting batch would use more memory than its
-        # events.
+        self._group = asyncio.TaskGroup()
+        # Each batch has its own queue, whose first delivery is watched. While a topic
+        # is unavailable, there is one per topic instead: a delivery that is not a
+        # future needs a task, which would use more memory than its events.
         self._queues: dict[object, deque[tuple[Delivery, SentBatch, str]]] = {}
+        self._watched: dict[object, asyncio.Future[None]] = {}
+        self._ended: asyncio.Future[None]  # all is settled, or a delivery has failed
+        self._is_leaving = False
         self._has_room = asyncio.Event()
         self._failure: Exception | None = None
         self._is_lingering = False
@@ -108,7 +109,9 @@ class Pump:
         self.leftovers = Leftovers(window)
 
     async def __aenter__(self) -> Self:
-        await self._deliveries.__aenter__()
+        self._ended = asyncio.get_running_loop().create_future()
+        await self._group.__aenter__()
+        self._group.create_task(asyncio.wait_for(self._ended, None), name="deliveries")
         return self
 
     async def __aexit__(
@@ -117,12 +120,19 @@ class Pump:
         exc: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
+        self._is_leaving = True
+        self._end_if_settled()
         try:
-            await self._deliveries.__aexit__(exc_type, exc, traceback)
+            await self._group.__aexit__(exc_type, exc, traceback)
         except ExceptionGroup as failed:
             failure = self._failure or failed.exceptions[0]
         else:
             return
+        finally:
+            self._queues.clear()
+            for delivery in self._watched.values():
+                delivery.cancel()
+            await asyncio.gather(*self._watched.values(), return_exceptions=True)
         raise failure
 
     @property
@@ -179,19 +189,22 @@ class Pump:
             self._window.add(sent)
             self._check_lock()
             first = part.events[0]
-            accepted = self._sink.publish(part)
-            delivery = await self._await_sink(accepted, sent, first.event_id)
+            try:
+                what = f"the delivery of events from {first.event_id} on"
+                delivery = await uncancelled(self._sink.publish(part), what)
+            except Exception as exc:
+                self._failure = self._failure or exc
+                raise
             own = delivery.delivery if isinstance(delivery, Retry) else delivery
             if isinstance(own, PartialDelivery):
                 self.leftovers.is_supported = True
                 own.on_progress = partial(self._shrink, sent)
                 own.on_rejected = partial(_count_rejected, sent)
             queue_of = first.topic if is_split else sent
-            queue = self._queues.get(queue_of)
-            if queue is None:
-                queue = self._queues[queue_of] = deque()
-                self._deliveries.create_task(self._settle(queue_of), name="delivery")
-            queue.append((delivery, sent, first.event_id))
+            if queue_of not in self._queues:
+                self._watch(queue_of, delivery)
+                self._queues[queue_of] = deque()
+            self._queues[queue_of].append((delivery, sent, what))
         self.leftovers.note_published(batch)
 
     def _shrink(self, sent: SentBatch, events: int, size_bytes: int) -> None:
@@ -203,54 +216,56 @@ class Pump:
         self._has_room.set()
         self._acknowledged(self._window.position, self._window.last, done)
 
-    async def _settle(self, queue_of: object) -> None:
-        """Wait for each queued batch to be delivered, and mark it as acknowledged.
+    def _watch(self, queue_of: object, delivery: Delivery) -> None:
+        watched = self._watched[queue_of] = asyncio.ensure_future(delivery)
+        watched.add_done_callback(partial(self._on_done, queue_of))
 
-        ``queue_of`` is the queue's key in ``_queues``: a topic or a single batch. The
-        queue may grow during the wait, and is removed once it is empty.
+    def _on_done(self, queue_of: object, delivery: asyncio.Future[None]) -> None:
+        """Settle the first batch of a queue, and watch its next one.
+
+        ``queue_of`` is the queue's key in ``_queues``: a topic or a single batch.
         """
-        queue = self._queues[queue_of]
-        while queue:
-            delivery, sent, first_id = queue.popleft()
-            if not await self._await_sink(
-                self._completes(delivery, sent), sent, first_id
-            ):
-                self._has_withdrawn = True
-                self._has_room.set()
-                continue
-            self._window.acknowledge(sent)
-            self._has_room.set()
-            self._acknowledged(self._window.position, self._window.last, sent)
-            if self._is_lingering and not self.linger_s:
-                self._source.interrupt()
-        del self._queues[queue_of]
-
-    async def _completes(self, delivery: Delivery, sent: SentBatch) -> bool:
-        """Await a delivery; return False if the sink abandoned it at shutdown."""
+        queue = self._queues.get(queue_of)
+        if queue is None:
+            return  # the pump has exited
         try:
-            await delivery
+            _, sent, what = queue.popleft()
+            self._settle(delivery, sent, what)
+            if queue:
+                self._watch(queue_of, queue[0][0])
+            else:
+                del self._queues[queue_of], self._watched[queue_of]
+                self._end_if_settled()
+        except Exception as exc:  # noqa: BLE001 - raised when the pump exits
+            self._failure = self._failure or exc
+            if not self._ended.done():
+                self._ended.set_exception(exc)
+                self._ended.exception()  # its task may be cancelled before it starts
+
+    def _settle(
+        self, delivery: asyncio.Future[None], sent: SentBatch, what: str
+    ) -> None:
+        """Acknowledge a batch, unless the sink has abandoned it at shutdown."""
+        try:
+            delivery.result()
+        except asyncio.CancelledError as exc:
+            raise Interrupted(f"{what} was cancelled, and not by the relay") from exc
         except Withdrawn as exc:
             if not self._is_stopping:
                 raise
             if exc.events is not None:
                 self.leftovers.add(sent, exc.events)
-            return False
-        return True
+            self._has_withdrawn = True
+        else:
+            self._window.acknowledge(sent)
+            self._acknowledged(self._window.position, self._window.last, sent)
+            if self._is_lingering and not self.linger_s:
+                self._source.interrupt()
+        self._has_room.set()
 
-    async def _await_sink(
-        self, asked: Awaitable[T], sent: SentBatch, first_id: str
-    ) -> T:
-        """Await the sink operation ``asked``, and return its result.
-
-        The sink's first error is saved, to be raised when the pump exits. ``sent`` and
-        ``first_id`` identify the batch and its first event in error messages.
-        """
-        try:
-            what = f"the delivery of {counted(sent.events, 'event')} from {first_id} on"
-            return await uncancelled(asked, what)
-        except Exception as exc:
-            self._failure = self._failure or exc
-            raise
+    def _end_if_settled(self) -> None:
+        if self._is_leaving and not self._queues and not self._ended.done():
+            self._ended.set_result(None)
 
 
 def _count_rejected(sent: SentBatch) -> None:

@@ -127,16 +127,15 @@ class Session:
         delay = in_flight.silence() or in_flight.throttling()
         return [*lines, delay] if delay else lines
 
-    async def publish(self, batch: EventBatch) -> KafkaDelivery:
+    async def publish(self, batch: EventBatch) -> asyncio.Future[None]:
         """Queue a batch, waiting while the producer's queues are full."""
         try:
-            return await self._queue(batch)
+            return (await self._queue(batch)).outcome()
         except Withdrawn as exc:
             # The relay expects this from a delivery, and not from publish() itself.
-            delivery = KafkaDelivery()
-            delivery.sent.append(asyncio.get_running_loop().create_future())
-            fail(delivery.sent[0], exc)
-            return delivery
+            withdrawn = asyncio.get_running_loop().create_future()
+            fail(withdrawn, exc)
+            return withdrawn
 
     async def _queue(self, batch: EventBatch) -> KafkaDelivery:
         sender = self.sender

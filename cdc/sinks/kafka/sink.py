@@ -39,8 +39,7 @@ if TYPE_CHECKING:
 
     from cdc.check_result import CheckResult
     from cdc.outbox import Event, EventBatch
-    from cdc.sinks import ParkingPlace, PublishedIdReader
-    from cdc.sinks.kafka.client.batches import KafkaDelivery
+    from cdc.sinks import Delivery, ParkingPlace, PublishedIdReader
     from cdc.sinks.kafka.settings import KafkaSettings
     from slots.postgres import Target
 
@@ -128,7 +127,7 @@ class KafkaSink(Sink):
         self.before_send = None
         self.is_leader = False
 
-    async def publish(self, batch: EventBatch) -> KafkaDelivery:
+    async def publish(self, batch: EventBatch) -> Delivery:
         """Queue a batch, waiting while the producer's queues are full."""
         if self._session is None:
             raise SinkUncertain("the connection to Kafka is closed")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import itertools
 import time
 from collections import defaultdict
 from typing import TYPE_CHECKING, Any, Final
@@ -162,28 +161,47 @@ class KafkaDelivery:
 
     """
 
+    __slots__ = ("_outcome", "sent", "waiting", "withdrawn")
+    _outcome: asyncio.Future[None]
+
     def __init__(self) -> None:
         self.withdrawn: list[Event] = []
         self.waiting: list[asyncio.Future[None]] = []
         self.sent: list[asyncio.Future[None]] = []
 
     def __await__(self) -> Generator[Any, None, None]:
-        return self._settled().__await__()
+        return self.outcome().__await__()
 
     async def answers(self) -> None:
         """Wait until every sent batch has succeeded or failed."""
         if self.sent:
             await asyncio.wait(self.sent)
 
-    async def _settled(self) -> None:
-        for future in itertools.chain(self.waiting, self.sent):
-            if not future.done():
-                # Shielded, so that cancelling this waiter does not cancel the future
-                # for others.
-                await asyncio.shield(future)
-            future.result()
-        if self.withdrawn:
-            raise Withdrawn(events=self.withdrawn)
+    def outcome(self) -> asyncio.Future[None]:
+        """Return the future of the whole delivery; call this once all is queued.
+
+        It fails with the first record batch that does, once the earlier ones have
+        succeeded. Cancelling it cancels none of them, since deliveries share them.
+        """
+        self._outcome = asyncio.get_running_loop().create_future()
+        self._advance()
+        return self._outcome
+
+    def _advance(self, _done: object = None) -> None:
+        error: BaseException | None = None
+        for futures in (self.waiting, self.sent):
+            while futures and error is None:
+                if not futures[0].done():
+                    futures[0].add_done_callback(self._advance)
+                    return
+                error = futures.pop(0).exception()
+        if self._outcome.cancelled():
+            return
+        if error is None and not self.withdrawn:
+            self._outcome.set_result(None)
+        else:
+            self._outcome.set_exception(error or Withdrawn(events=self.withdrawn))
+            self._outcome.exception()  # or asyncio would warn if nobody awaits it
 
 
 def pack(  # noqa: PLR0913 - the limits are keywords
