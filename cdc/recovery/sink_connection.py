@@ -5,6 +5,8 @@ from __future__ import annotations
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import TYPE_CHECKING
 
+from cdc.errors import StreamLost
+
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
     from types import TracebackType
@@ -41,6 +43,8 @@ class SinkConnection:
         traceback: TracebackType | None,
     ) -> None:
         await self._writing.__aexit__(kind, exc, traceback)
+        if isinstance(exc, StreamLost) and self._lease is not None:
+            await self._lease.confirm()  # raises with the server's own reason
 
     @asynccontextmanager
     async def reading(self) -> AsyncIterator[PublishedIdReader | None]:

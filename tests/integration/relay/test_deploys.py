@@ -2,6 +2,7 @@
 
 from typing import Any, NamedTuple
 
+import aio_pika
 import pytest
 from aiohttp import web
 
@@ -50,16 +51,28 @@ async def to_http():
 
 
 @pytest.fixture
-def to_rabbitmq(rabbitmq, queues):
+async def to_rabbitmq(rabbitmq, queues):
+    bodies = {}
+
+    async def create(name):
+        async def consume(message):
+            bodies[name].append(message.body)
+
+        bodies[name] = []
+        await queues.create(name, f"{name}.#")
+        await (await channel.get_queue(name)).consume(consume, no_ack=True)
+
     async def values(name):
-        return [message.value for message in await queues.read_to_end(name, 30)]
+        return bodies[name]
 
     settings = {
         "CDC_SINK": "rabbitmq",
         "CDC_RABBITMQ__URL": rabbitmq.url,
         "CDC_RABBITMQ__EXCHANGE": queues.exchange,
     }
-    return Destination(settings, lambda name: queues.create(name, f"{name}.#"), values)
+    async with await aio_pika.connect(rabbitmq.url) as connection:
+        channel = await connection.channel()
+        yield Destination(settings, create, values)
 
 
 @pytest.fixture
@@ -119,3 +132,23 @@ async def deploy_twice(source_of, destination, reads, topic):
             assert await process.stop() == 0, process.stderr
 
     assert await relay.succeeds("parked", "list", "--json") == "[]\n"
+
+
+@pytest.mark.slow
+async def test_carried_event_is_redirected_by_updating_its_row(source_of, to_http):
+    source = await source_of("18", "pgoutput")
+    relay = Relay(source=source, overrides=to_http.settings)
+    await to_http.create("order")
+    await relay.succeeds("init", "--yes")
+    await source.execute(INSERT, "odrer", "order", 0, 1)
+    async with relay.process() as process:
+        await eventually(lambda: to_http.values("order"), 60)
+        assert await process.stop() == 0
+
+    async with relay.process() as process:
+        await process.logged(60, event="delivery_delayed")
+        await source.execute(INSERT, "odrer", "order", 3, 3)
+        await source.execute("UPDATE outbox SET aggregatetype = 'order'")
+        await relay.succeeds("parked", "retry", "--all")
+
+    assert await to_http.values("order") == [b"1", b"3", b"0"]

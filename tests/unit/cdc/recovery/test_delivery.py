@@ -359,7 +359,7 @@ async def test_recovery_that_has_lost_its_lock_gives_the_sink_no_further_batch()
                 raise StreamLost
 
     subject = Subject(sink, lease=LostAfterOneBatch())
-    with pytest.raises(StreamLost):
+    with pytest.raises(ServerUnavailable):
         await subject.publish(Pieces(rows(1), rows(2)).read())
 
     assert len(sink.events) == 1

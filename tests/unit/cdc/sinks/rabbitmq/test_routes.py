@@ -353,3 +353,13 @@ def test_messages_waiting_for_their_route_do_not_make_the_publisher_busy() -> No
     routes.take(0.0)
 
     assert not routes.is_busy
+
+
+def test_unsent_messages_include_the_refused_the_waiting_and_the_queued() -> None:
+    routes = added("a1", "a2", "b1")
+    refused, confirmed = routes.take(0.0)
+    routes.refused(refused.tag, 0.0, multiple=False)
+    routes.confirmed(confirmed.tag, 0.0, multiple=False)
+    added("b2", routes=routes)
+
+    assert marks(routes.unsent()) == ["a1", "a2", "b2"]
