@@ -67,6 +67,7 @@ def _during_fault(run):
     rate = capacity(run) * (1 - (0.25 if scenario.fault == "route" else scenario.share))
     if scenario.fault == "flaky" and scenario.keys < scenario.events:
         return  # each key's own backoff sets the speed
-    most = int(0.95 * len(others))
-    if others[most] > (due_s := 60 + most / (rate / 4)):
-        yield f"served the others in {others[most]:.0f} s instead of {due_s:.0f} s"
+    took_s = others[int(0.95 * len(others))]
+    served = sum(at <= took_s for at in run.arrived.values())  # with the new events
+    if took_s > (due_s := 60 + served / (rate / 4)):
+        yield f"served the others in {took_s:.0f} s instead of {due_s:.0f} s"

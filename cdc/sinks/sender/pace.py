@@ -20,6 +20,7 @@ _TIMER_S: Final = 0.001
 
 _SHORTEST_S: Final = 0.0001
 _FIRST_CUT_S: Final = 0.03
+_SEARCH_S: Final = 0.5
 _LEAST_CUT: Final = 1.1
 _MOST_CUT: Final = 2.0
 """The throughput during an outage says nothing about capacity, so a cut is bounded."""
@@ -119,12 +120,15 @@ class Pace:
         measured_s, longest_s = _gaps([at for at, _ in self._recent])
         least_s = max(self.interval_s * _LEAST_CUT, _TIMER_S)
         most_s = max(self._cut_to_s * _MOST_CUT, _FIRST_CUT_S)
+        is_binding = measured_s < 2 * most_s
+        if self._caution == 1:  # no limit has been found yet, and it may be far below
+            most_s = max(most_s, min(8 * self._cut_to_s, measured_s / 2, _SEARCH_S))
         interval_s = max(measured_s, least_s)
         if self.interval_s and longest_s < _BLOCKED_GAPS * measured_s:
             interval_s = math.sqrt(interval_s * least_s)  # the limit is in between
         self.interval_s = min(interval_s, most_s)
         if self._cut_to_s:
-            self._compare_cuts(is_binding=measured_s < 2 * most_s)
+            self._compare_cuts(is_binding=is_binding)
         self.interval_s = self._cut_to_s = min(self.interval_s, self._longest_s)
         counts = sorted(count for _, count in [*self._recent][-_STABLE_SAMPLES:])
         # The upper quartile, as refused requests are in flight too; plus some headroom.

@@ -55,8 +55,8 @@ class Scheduler(Generic[BatchT]):
         self._per_topic = concurrency
         self._pace = Pace(max_delay_s / 2)
         self._topics: dict[str, Topic[BatchT]] = {}
-        self._line: list[tuple[int, str]] = []
-        self._in_line: set[str] = set()
+        self._line: list[tuple[int, Topic[BatchT]]] = []
+        self._in_line: set[Topic[BatchT]] = set()
         self._sleeping: set[Topic[BatchT]] = set()
         self._backoffs: list[tuple[float, int, Attempts[BatchT]]] = []
         self._opens_at = 0.0
@@ -75,7 +75,7 @@ class Scheduler(Generic[BatchT]):
                 self._per_topic = maximum - maximum // _RESERVED_SHARE
             topic = self._topics[name] = Topic(name, maximum, self._max_delay_s)
         topic.add(queued)
-        if name not in self._in_line:
+        if topic not in self._in_line:
             self._offer(topic)
 
     def take(self, now: float) -> Attempts[BatchT] | None:
@@ -186,7 +186,7 @@ class Scheduler(Generic[BatchT]):
             self._sleeping and topic.paced_for
         ):  # they may wait for the pace's concurrency
             self.wakes_at = 0.0
-        if topic.name not in self._in_line:
+        if topic not in self._in_line:
             self._offer(topic)
 
     def _leave(self, topic: Topic[BatchT]) -> None:
@@ -195,11 +195,11 @@ class Scheduler(Generic[BatchT]):
             del self._topics[topic.name]
 
     def _offer(self, topic: Topic[BatchT]) -> None:
-        if topic.name not in self._in_line and (number := topic.priority()) is not None:
-            self._in_line.add(topic.name)
+        if topic not in self._in_line and (number := topic.priority()) is not None:
+            self._in_line.add(topic)
             if topic.paced_for and self._pace.interval_s:  # these take turns
                 number = topic.newest_request - sys.maxsize
-            heappush(self._line, (number, topic.name))
+            heappush(self._line, (number, topic))
 
     def _end_backoff(self) -> None:
         attempts = heappop(self._backoffs)[2]
@@ -219,10 +219,8 @@ class Scheduler(Generic[BatchT]):
         The others rejoin the line when their time comes, or a request of theirs ends.
         """
         while self._line:
-            name = heappop(self._line)[1]
-            self._in_line.remove(name)
-            if (topic := self._topics.get(name)) is None:
-                continue
+            topic = heappop(self._line)[1]
+            self._in_line.remove(topic)
             opens_at, most = topic.opens_at(), self._per_topic
             if topic.paced_for:
                 opens_at = max(opens_at, self._pace.opens_at(self.in_flight))

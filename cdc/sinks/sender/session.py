@@ -180,7 +180,9 @@ class Session:
             while attempts is not None:
                 await self._attempt(attempts)
                 attempts = self._next()
-                self._dispatch()
+                is_busy = self._scheduler.in_flight == self._sink.concurrency
+                if not (is_busy and self._has_room.is_set()):
+                    self._dispatch()
         except Exception as exc:  # noqa: BLE001 - raised by every delivery
             self._fail(exc)  # at once, before another worker starts a request
 

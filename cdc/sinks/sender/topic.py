@@ -146,15 +146,18 @@ class Topic(Generic[BatchT]):
         when = self._fresh_streak.opens_at if self._fresh else math.inf
         if self._retries and not (self._fresh and self._fresh_streak.is_down):
             when = min(when, self._retry_streak.opens_at)
-        return max(when, self._paused_until)
+        return when if when > self._paused_until else self._paused_until  # noqa: FURB136 - faster
 
     def start(self, request: int, now: float) -> Attempts[BatchT]:
         """Return the event to send, and count it as in flight."""
         self.in_flight += 1
         self.newest_request = request
-        chance = request * _GOLDEN_RATIO % 1
         streak = self._fresh_streak
-        if streak.failures and self._fresh:
+        if not (self._retries or streak.failures):
+            self._fresh_turns -= 1
+            return Attempts(self._fresh.popleft(), self, request, request, now)
+        chance = request * _GOLDEN_RATIO % 1
+        if self._fresh:
             streak.requested(now)
         if self._retries and self._is_turn_of_retry(now, chance):
             self._retry_streak.requested(now)
@@ -165,9 +168,7 @@ class Topic(Generic[BatchT]):
             attempts.follows_success = self.limit.newest_success > attempts.since
             return attempts
         self._fresh_turns -= 1
-        is_failing = streak.failures and (
-            streak.failures >= _PROBE_AFTER or streak.is_down
-        )
+        is_failing = streak.failures >= _PROBE_AFTER or streak.is_down
         queued = self._probe(chance) if is_failing else self._fresh.popleft()
         return Attempts(queued, self, request, request, now)
 
