@@ -92,7 +92,7 @@ async def check_all(
 
 
 def _check_alarm_urls(settings: Settings) -> list[CheckResult]:
-    """Return a failure if `cdc run` would refuse one of them. Sends nothing."""
+    """Return a failure if one of them cannot be used as given. Sends nothing."""
     try:
         destinations_of(settings.alarms.notify)
         if settings.alarms.heartbeat is not None:

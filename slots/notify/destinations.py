@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING, Protocol
 
+import structlog
 from pydantic import SecretStr
 
 from slots.errors import BadWebhook
@@ -15,6 +16,8 @@ from slots.notify.transport import host_of, request
 if TYPE_CHECKING:
     from slots.notify.notice import Message
     from slots.notify.transport import Answer
+
+_log = structlog.get_logger("slots.alarms")
 
 
 class Destination(Protocol):
@@ -48,8 +51,14 @@ class JsonWebhook:
         return request(self.url, json.dumps(message.document()).encode())
 
 
-def destinations_of(setting: SecretStr | None) -> list[Destination]:
-    """Return a destination for each URL, or raise BadWebhook. Sends nothing."""
+def destinations_of(
+    setting: SecretStr | None, *, falls_back: bool = False
+) -> list[Destination]:
+    """Return a destination for each URL, or raise BadWebhook. Sends nothing.
+
+    With ``falls_back``, an https URL whose service's format is unavailable gets our
+    JSON and a warning, since that is no reason to stop delivering or watching.
+    """
     if setting is None:
         return []
     listed = urls.split(setting.get_secret_value())
@@ -58,8 +67,14 @@ def destinations_of(setting: SecretStr | None) -> list[Destination]:
     found: list[Destination] = []
     for number, url in enumerate(listed, 1):
         what = f"webhook address {number}" if listed[1:] else "the webhook address"
-        if service_url := urls.for_apprise(url):
-            found.append(AppriseService(service_url, what))
-        else:
-            found.append(JsonWebhook(url.removeprefix(urls.AS_JSON), what))
+        try:
+            if service_url := urls.for_apprise(url):
+                found.append(AppriseService(service_url, what))
+                continue
+        except BadWebhook as exc:
+            if not (falls_back and url.lower().startswith("https:")):
+                raise
+            reason = f"{exc}; it gets plain JSON, which the service probably rejects"
+            _log.warning("settings_warning", reason=reason, remedy=exc.hint)
+        found.append(JsonWebhook(url.removeprefix(urls.AS_JSON), what))
     return found

@@ -75,7 +75,7 @@ class Notifier:
         )
         self._channels = [
             _Channel(destination, origin, new_ledger(is_pager=destination.is_pager))
-            for destination in destinations_of(urls)
+            for destination in destinations_of(urls, falls_back=True)
         ]
         self._tasks: list[asyncio.Task[NoReturn]] = []
 

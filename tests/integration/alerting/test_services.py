@@ -5,8 +5,10 @@ import sys
 
 import pytest
 from pydantic import SecretStr
+from structlog.testing import capture_logs
 
 from slots.errors import BadWebhook
+from slots.notify.destinations import destinations_of
 from slots.notify.notifier import Notifier
 from slots.notify.trial import send_test_alarm
 from slots.state import Level
@@ -103,7 +105,7 @@ def test_unusable_url_is_named_by_its_number(url, chat, caplog):
     caplog.set_level(1)
 
     with pytest.raises(BadWebhook, match="address 2") as caught:
-        Notifier(SecretStr(f"{chat.url} {url}"), "relay")
+        destinations_of(SecretStr(f"{chat.url} {url}"))
 
     assert TOKEN not in f"{caught.value} {caught.value.hint} {caplog.text}"
 
@@ -113,10 +115,13 @@ async def test_only_a_service_needs_the_extra(chat, monkeypatch):
 
     await send_test_alarm(SecretStr(f"{chat.url} json+{chat.url}"), None)
     with pytest.raises(BadWebhook) as caught:
-        Notifier(SecretStr(DISCORD), "relay")
+        destinations_of(SecretStr(DISCORD))
+    with capture_logs() as logged:
+        Notifier(SecretStr(DISCORD), "relay")  # a relay still starts
 
     assert len(chat.bodies) == 2
     assert "walferry[notify]" in caught.value.hint
+    assert [line["remedy"] for line in logged] == [caught.value.hint]
 
 
 @pytest.mark.parametrize(
