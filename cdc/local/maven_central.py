@@ -32,7 +32,7 @@ _RETRIES: Final = Retry(
 _HINT: Final = "check the network, HTTPS_PROXY and SSL_CERT_FILE, and try again"
 
 
-class _Resolver(PythonResolver):  # type: ignore[misc] # jgo has no types
+class _Resolver(PythonResolver):
     """Downloads over persistent connections.
 
     jgo loads all CA certificates for each of several hundred requests, which takes
