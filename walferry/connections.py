@@ -85,7 +85,8 @@ def by_class(connection: Any, choices: Mapping[str, T]) -> T:
 
     The keys look like ``psycopg.Connection``. Raises UsageError if none matches.
     """
-    for name in _class_names(type(connection)):
+    kind: type = type(connection)
+    for name in _class_names(kind):
         found = choices.get(name)
         if found is not None:
             return found
@@ -384,7 +385,8 @@ def unproxied(connection: Any) -> Any:
 
     Each attribute of that proxy costs a lookup in a slow thread-local.
     """
-    if "django.ConnectionProxy" in _class_names(type(connection)):
+    kind: type = type(connection)
+    if "django.ConnectionProxy" in _class_names(kind):
         return connection.ops.connection
     return connection
 

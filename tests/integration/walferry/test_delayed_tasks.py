@@ -1,6 +1,5 @@
 """Tasks with a countdown wait in Postgres, if the service opts in."""
 
-import gc
 import json
 import sys
 from collections import Counter
@@ -349,6 +348,8 @@ async def test_worker_runs_what_was_not_cancelled_or_replaced(shop, tmp_path):
         redis_server("debian") as server,
         make_app(server.url, amqp=DELAYED, backend=server.url) as app,
     ):
+        # A result unsubscribes when it is collected, perhaps after Redis has stopped.
+        app.backend.result_consumer.cancel_for = lambda _task_id: None
         environment = {"SHOP_BROKER": server.url, "SHOP_DATABASE": shop.dsn}
         settings = {"CDC_SINK": "redis", "CDC_REDIS__URL": server.url}
         relay = Relay(source=shop, overrides=settings | {"CDC_OUTBOX__DELAYED": "true"})
@@ -363,7 +364,6 @@ async def test_worker_runs_what_was_not_cancelled_or_replaced(shop, tmp_path):
             for option in ("task_id", "outbox_name"):
                 app.send_task("remind", (option, 1), countdown=0.1, **{option: option})
             app.send_task("falter", [1])
-        gc.collect()  # results unsubscribe from Redis when they are collected
 
         worker = CeleryWorker(
             "tests.services.reminding_shop", tmp_path / "log", environment
