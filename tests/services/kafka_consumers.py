@@ -41,7 +41,7 @@ async def send(producer, topic, name, value=b"{}", *, kind="Placed", partition=N
     return await producer.send(topic, value, key, partition, headers=headers)
 
 
-def subscribed(client, servers, topic):
+def subscribed(client, servers, topic, **further):
     """Return a consumer, which is expelled from its group after six silent seconds."""
     settings = {
         "bootstrap_servers": servers,
@@ -51,6 +51,7 @@ def subscribed(client, servers, topic):
         "session_timeout_ms": SESSION_S * 1000,
         "max_poll_interval_ms": SESSION_S * 1000,
         "heartbeat_interval_ms": 300,
+        **further,
     }
     if client == "aiokafka":
         return AIOKafkaConsumer(topic, **settings)

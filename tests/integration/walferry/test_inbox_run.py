@@ -9,6 +9,7 @@ import pytest
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer, TopicPartition
 from psycopg_pool import AsyncConnectionPool, ConnectionPool
 
+from tests.servers.kafka import Topics
 from tests.services.kafka_consumers import (
     CLIENTS,
     EFFECTS,
@@ -33,8 +34,8 @@ class Shop:
         self.inbox = Inbox("billing", attempts=1)
         self.producer = AIOKafkaProducer(bootstrap_servers=servers)
 
-    def consumer(self):
-        consumer = subscribed(self.client, self.servers, self.topic)
+    def consumer(self, **settings):
+        consumer = subscribed(self.client, self.servers, self.topic, **settings)
         if self.client == "aiokafka":
             self._stack.push_async_callback(consumer.stop)
         else:
@@ -127,6 +128,56 @@ async def test_consumer_waits_for_its_topic(shop, topics):
         await eventually(lambda: shop.inbox.status().error is None)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("shop", ["aiokafka"], indirect=True)
+@pytest.mark.parametrize("how", ["by pattern", "after start", "with a missing topic"])
+async def test_aiokafka_may_subscribe_in_other_ways(shop, topics, how):
+    consumer = AIOKafkaConsumer(
+        bootstrap_servers=shop.servers,
+        group_id=shop.topic,
+        enable_auto_commit=False,
+        auto_offset_reset="earliest",
+        metadata_max_age_ms=500 if how == "by pattern" else 300_000,
+    )
+    if how == "after start":
+        await consumer.start()
+    if how == "by pattern":
+        consumer.subscribe(pattern=shop.topic)
+    else:
+        consumer.subscribe([shop.topic, f"{shop.topic}-missing"])
+
+    async with shop.running(apply, consumer):
+        await eventually(lambda: how == "by pattern" or shop.inbox.status().error)
+        await topics.create(shop.topic)
+        await shop.send("a1")
+        await shop.applies("a1")
+    await consumer.stop()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("client", CLIENTS)
+async def test_consumer_starts_and_stops_without_a_broker_and_creates_no_topic(
+    database, private_kafka, client
+):
+    await database.execute(TABLES)
+    broker = await asyncio.to_thread(
+        private_kafka, properties={"auto.create.topics.enable": "true"}
+    )
+    await asyncio.to_thread(broker.kill)
+    async with AsyncExitStack() as stack:
+        shop = Shop(client, database, broker.bootstrap_servers, "orders", stack)
+        consumer = shop.consumer()
+        async with shop.running(apply, consumer):
+            await asyncio.to_thread(broker.start)
+            await eventually(lambda: shop.inbox.status().error, 60)
+            await eventually(lambda: client != "aiokafka" or consumer._fetcher)
+            async with Topics(shop.servers, "unused") as topics, shop.producer:
+                await topics.create("orders", partitions=6)
+                await shop.send("a1", partition=5)
+            await shop.applies("a1")
+            await asyncio.to_thread(broker.kill)
+
+
 async def test_stop_during_a_wait_loses_no_fetched_record(shop, topics):
     await topics.create(shop.topic, partitions=1)
     await shop.send("a1", "a2", "a3")
@@ -181,7 +232,17 @@ async def test_consumer_stays_in_its_group_while_it_waits(shop, topics):
 
 
 @pytest.mark.slow
-async def test_partition_that_moves_during_a_wait_is_read_on_its_return(shop, topics):
+@pytest.mark.parametrize(
+    ("shop", "settings"),
+    [
+        *((client, {}) for client in CLIENTS),
+        ("confluent-kafka", {"partition.assignment.strategy": "cooperative-sticky"}),
+    ],
+    indirect=["shop"],
+)
+async def test_partition_that_moves_during_a_wait_is_read_on_its_return(
+    shop, topics, settings
+):
     await topics.create(shop.topic, partitions=2)
     await shop.send("a1", partition=0)
     await shop.send("b1", partition=1)
@@ -190,9 +251,9 @@ async def test_partition_that_moves_during_a_wait_is_read_on_its_return(shop, to
     def handler(connection, event):
         return handlers[-1](connection, event)
 
-    async with shop.running(handler, retry_delay_s=0):
+    async with shop.running(handler, shop.consumer(**settings), retry_delay_s=0):
         await eventually(lambda: shop.inbox.status().error)
-        async with shop.running():
+        async with shop.running(apply, shop.consumer(**settings)):
             await eventually(lambda: shop.database.value(EFFECTS))
             handlers.append(apply)
             await shop.applies("a1", "b1")
