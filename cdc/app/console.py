@@ -104,6 +104,7 @@ SENTENCES: Final[Mapping[str, str]] = {
     "row_not_replayed": "Event {event_id} was not replayed: {reason}",
     "order_approximate": "{reason}",
     "time_zone_unknown": "{reason}",
+    "settings_warning": "{reason}",
     "outage_left": "There was no slot between {window}. Rows that were inserted and"
     " deleted then were not published",
     "outage_covered": "There was no slot between {window}; {reason}",
