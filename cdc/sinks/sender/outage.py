@@ -39,7 +39,8 @@ class Streak:
 
     def __init__(self, longest_pause_s: float) -> None:
         self._longest_s = longest_pause_s
-        self.end()
+        self.failures, self.opens_at = 0, 0.0
+        self._down_at, self._swept_s = math.inf, -math.inf
 
     @property
     def is_down(self) -> bool:

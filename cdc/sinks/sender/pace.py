@@ -131,8 +131,8 @@ class Pace:
             self._compare_cuts(is_binding=is_binding)
         self.interval_s = self._cut_to_s = min(self.interval_s, self._longest_s)
         counts = sorted(count for _, count in [*self._recent][-_STABLE_SAMPLES:])
-        # The upper quartile, as refused requests are in flight too; plus some headroom.
-        self._window = counts[len(counts) * 3 // 4] * 5 // 4
+        # Not the maximum, as refused requests are in flight too; plus some headroom.
+        self._window = counts[len(counts) * 4 // 5] * 6 // 5
         self._recent = deque([(now, 1)], _SAMPLES)
         self._cut_at, self._steps, self._excess = now, 0.0, 0.0
 
@@ -143,7 +143,7 @@ class Pace:
         """
         change = self.interval_s / self._cut_to_s
         if len(self._recent) > _STABLE_SAMPLES and change > _STABLE_CHANGE:
-            self._caution = min(self._caution * 1.6, _MOST_CAUTION)
+            self._caution = min(self._caution * 2, _MOST_CAUTION)
         else:
             self._caution = max(self._caution * 0.8, 1.0)
         if change < 1 or is_binding:
