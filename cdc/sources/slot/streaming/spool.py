@@ -88,7 +88,10 @@ class Spool:
 
     def _write(self, transaction: _Transaction) -> None:
         if transaction.file is None:
-            transaction.file = tempfile.TemporaryFile(prefix="walferry-")  # noqa: SIM115
+            # From Python 3.14 on, the default buffer takes 128 KiB for each file.
+            transaction.file = tempfile.TemporaryFile(  # noqa: SIM115
+                buffering=4096, prefix="walferry-"
+            )
         file = transaction.file
         is_large = self._written_bytes + transaction.buffered_bytes > TMPFS_BYTES
         if is_large and _is_in_memory(file):
