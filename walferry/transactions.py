@@ -165,7 +165,8 @@ def _django_begin(connection: Any) -> Iterator[None]:
     from django.db.transaction import atomic
 
     # Django itself discards a lost connection only between requests.
-    if not connection.in_atomic_block and getattr(connection.connection, "closed", 0):
+    is_lost = getattr(connection.connection, "closed", False)
+    if is_lost and not connection.in_atomic_block:
         connection.close()
     # With AUTOCOMMIT off, even the outermost atomic() is only a savepoint.
     is_manual = not connection.in_atomic_block and not connection.get_autocommit()

@@ -56,9 +56,8 @@ class SnsSink(AwsSender):
                 self._displaced.add(name)
                 _log.warning(
                     "header_not_filterable",
-                    header=name,
                     event_id=event.event_id,
-                    reason="it is sent inside cdc.headers, which no filter policy can"
+                    reason=f"{name!r} is sent in cdc.headers, which no filter can"
                     f" match: only {MAX_CUSTOM} custom headers become attributes, and"
                     " only if they are text without quotes, backslashes or line breaks",
                     remedy="if a filter needs it, name it in CDC_SNS__ATTRIBUTES",

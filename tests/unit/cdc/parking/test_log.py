@@ -295,3 +295,11 @@ def test_unrelated_records_in_the_parking_store_are_ignored(
 
     assert (log.events, log.requests, log.answers) == ({}, {}, {})
     assert log.began_ms is None
+
+
+def test_request_that_asks_for_nothing_is_ignored() -> None:
+    log = ParkedLog("shop")
+
+    log.take(log.key_of("?1"), b'{"ask": ""}')
+
+    assert (log.requests, log.answers) == ({}, {})
