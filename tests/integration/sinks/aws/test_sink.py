@@ -273,4 +273,5 @@ async def test_named_header_passes_a_filter_and_a_displaced_one_is_logged_once(
             await deliver(sink, *events)
 
     assert contents(await queue.messages()) == contents(events)
-    assert [line["header"] for line in logs if "header" in line] == ["h4"]
+    (warning,) = [line for line in logs if line["event"] == "header_not_filterable"]
+    assert "'h4'" in warning["reason"]
