@@ -298,6 +298,14 @@ class Paused(CdcError):
     hint = "none needed: the relay resumes when the command ends"
 
 
+class StreamingRestored(Paused):  # so that the session drains as fully
+    """Reconnecting to turn in-progress streaming on again."""
+
+    kind = StreamLost.kind
+    section = StreamingAbandoned.section
+    hint = "none needed"
+
+
 class DecodingFailed(CdcError):
     """The server failed to decode a transaction."""
 

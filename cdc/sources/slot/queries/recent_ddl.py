@@ -9,6 +9,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from cdc.wal import xids
+
 if TYPE_CHECKING:
     from cdc.table.catalog.source_config import SourceConfig, SourceInfo
     from slots.postgres import Connection
@@ -54,6 +56,16 @@ UNION ALL
 SELECT 'the publication' FROM pg_catalog.pg_publication_namespace changed
  WHERE pnpubid = (SELECT oid FROM publication) AND {_IS_RECENT}
 """  # noqa: S608 - made of constants
+_CATALOG_XMIN: Final = """
+SELECT catalog_xmin::text FROM pg_catalog.pg_replication_slots
+ WHERE slot_name = %s AND catalog_xmin IS NOT NULL
+"""
+
+
+async def has_passed(connection: Connection, slot: str, xid: int) -> bool:
+    """Return whether a transaction has ended, and the slot will not send it again."""
+    row = await connection.row(_CATALOG_XMIN, [slot])
+    return row is not None and xids.precedes(xid, int(row[0]))
 
 
 async def recently_altered(

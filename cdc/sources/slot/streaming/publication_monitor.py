@@ -27,6 +27,8 @@ from slots.errors import SlotError
 from slots.postgres import connect
 
 if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
     from cdc.outbox import TableName
     from cdc.position import Publication, TransactionSample
     from cdc.relay.checkpoint import Checkpointer
@@ -53,7 +55,8 @@ class PublicationMonitor:
     """Watches for publication changes that could make the relay miss outbox rows.
 
     ``info`` describes the tables and columns as they were when streaming began. The
-    monitor checks them again about every ``interval_s`` seconds.
+    monitor checks them again about every ``interval_s`` seconds, and then lends its
+    connection to ``after_check``.
 
     Attributes:
         wanted: an ``asyncio.Event`` that is set when a CLI command asks the running
@@ -69,12 +72,14 @@ class PublicationMonitor:
         checkpointer: Checkpointer,
         *,
         interval_s: float,
+        after_check: Callable[[Connection], Awaitable[None]] | None = None,
     ) -> None:
         self._target = target
         self._source = source
         self._info = info
         self._checkpointer = checkpointer
         self._interval_s = interval_s
+        self._after_check = after_check
         self._connection: Connection | None = None
         self._polled_at = time.monotonic()
         self.wanted = asyncio.Event()
@@ -160,6 +165,8 @@ class PublicationMonitor:
         if time.monotonic() - self._polled_at >= self._interval_s:
             async with connection.within(_ANSWER_LIMIT_S):
                 await still_covered(connection, self._source, self._info)
+                if self._after_check is not None:
+                    await self._after_check(connection)
             self._polled_at = time.monotonic()
 
     async def _sample(self, connection: Connection) -> None:

@@ -17,6 +17,7 @@ from cdc.errors import (
     EventRefused,
     MappingError,
     RecordRefused,
+    StreamingRestored,
 )
 from cdc.outbox import TableName
 from cdc.outbox.event import commit_lsn_in
@@ -33,7 +34,7 @@ from cdc.sources.slot.queries.former_tables import (
     read_former_tables,
     require_same_tables,
 )
-from cdc.sources.slot.queries.recent_ddl import recently_altered
+from cdc.sources.slot.queries.recent_ddl import has_passed, recently_altered
 from cdc.sources.slot.streaming.backfill import Backfill
 from cdc.sources.slot.streaming.publication_monitor import PublicationMonitor
 from cdc.sources.slot.streaming.relations import RelationCache
@@ -59,6 +60,7 @@ if TYPE_CHECKING:
     from cdc.sources.slot.verification.lease import Lease
     from cdc.table.catalog.source_config import SourceInfo
     from cdc.wal.frames import Frame
+    from slots.postgres import Connection
 
 _MIN_UPDATES_PER_TIMEOUT: Final = 3
 """The minimum number of status updates per ``wal_sender_timeout``."""
@@ -289,12 +291,31 @@ class Session(Attempt):
                 info,
                 checkpointer,
                 interval_s=config.status_interval_s,
+                after_check=self._restore_streaming,
             )
             self._wanted = monitor.wanted
             relay = self._start(batches, checkpointer)
             if not self._is_stopping:
                 async with self._recording_stop(checkpointer):
                     await self._carry(lease, relay, monitor.poll(stream, walsender))
+
+    async def _restore_streaming(self, connection: Connection) -> None:
+        """End the session if in-progress streaming is off for a job that is over.
+
+        A reconnect inside a transaction, or while events wait, could repeat events.
+        """
+        streaming = self.streaming
+        if (
+            streaming is not None
+            and streaming.off_for is not None
+            and await has_passed(
+                connection, self._config.source.slot, streaming.off_for
+            )
+            and self._assembler.transaction is None
+            and not self._sink.troubles
+        ):
+            streaming.is_on, streaming.off_for = True, None
+            raise StreamingRestored
 
     async def _carry(
         self, lease: Lease, relay: Relay, polling: Coroutine[Any, Any, None]

@@ -64,9 +64,14 @@ class Streaming:
     """Whether to ask Postgres to stream large transactions before they commit.
 
     The object outlives each connection, so streaming stays off once it has failed.
+
+    Attributes:
+        off_for: the xid of a transaction, if only that must be read without streaming.
+
     """
 
     is_on: bool = True
+    off_for: int | None = None
 
 
 class WholeTransactions:
@@ -176,9 +181,11 @@ class WholeTransactions:
         if self._is_catalog_checked:
             return
         if altered := await self._ask(xid, self._recently_altered()):
+            self._streaming.off_for = xid
             raise self._abandon(
                 f"transaction {xid} has rolled back a savepoint, and {altered} was"
-                " altered at about that time: Postgres might omit rows or columns"
+                " altered at about that time: Postgres might omit rows or columns",
+                "none needed: the relay turns it on again after that transaction",
             )
         self._is_catalog_checked = True
 

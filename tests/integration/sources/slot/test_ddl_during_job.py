@@ -9,9 +9,15 @@ from __future__ import annotations
 import pytest
 
 from cdc.local import LocalPostgres
-from tests.integration.sources.slot.test_in_progress import LOAD
+from tests.integration.sources.slot.test_in_progress import (
+    LOAD,
+    confirmed_event,
+    fallbacks,
+)
 from tests.integration.sources.slot.test_streaming_modes import another_slot, events_of
+from tests.relays.to_file import FileRelay
 from tests.servers.postgres import connect
+from tests.waiting import eventually
 
 pytestmark = pytest.mark.postgres
 
@@ -137,3 +143,36 @@ async def test_harmless_history_is_still_streamed(source, change, step_end):
     events = await events_of(source, streaming=True)
 
     assert [event.key for event in events] == [b"key", b"key", b"last"]
+
+
+async def test_streaming_returns_once_the_job_has_been_read(source, tmp_path):
+    shop = FileRelay(source=source, path=tmp_path / "events")
+    ids = []
+
+    async def is_streaming():
+        await source.execute("CHECKPOINT")  # lets the slot's catalog_xmin advance
+        ids.append(await confirmed_event(shop))
+        return await source.value(
+            "SELECT bool_or(query ~ 'streaming') FROM pg_stat_activity"
+            " WHERE backend_type = 'walsender'"
+        )
+
+    async with shop.process() as relay, await connect(source.dsn) as job:
+        await job.execute(f"BEGIN; SAVEPOINT step; {LOAD}; {LOAD}")
+        assert await is_streaming()
+        await source.execute(ATTACH)
+        await job.execute(f"ROLLBACK TO step; {LOAD}; {LOAD}")
+        cursor = await job.execute(f"{EMIT.format(2)} RETURNING id::text")
+        for _ in range(3):
+            assert not await is_streaming()
+        ids.append((await cursor.fetchone())["id"])
+        await job.execute("COMMIT")
+
+        await eventually(is_streaming, 30)
+        await job.execute(f"BEGIN; SAVEPOINT step; {LOAD}; {LOAD}")
+        assert await is_streaming()
+        await job.execute(f"ROLLBACK TO step; {LOAD}; COMMIT")
+        assert await is_streaming()
+
+    assert shop.ids() == ids
+    assert len(fallbacks(relay)) == 1
