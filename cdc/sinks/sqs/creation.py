@@ -32,7 +32,10 @@ async def create_queue(client: Client, address: Address, *, is_for_tasks: bool) 
     if own and own != wanted:
         raise _other_account(address, own)
     attributes = _LONGEST_RETENTION | (_HIGH_THROUGHPUT_FIFO if address.is_fifo else {})
-    note = ""
+    note = (
+        " for events, with a visibility timeout of 30 s (Celery tasks would need"
+        f" {_CELERY_VISIBILITY_S} s)"
+    )
     if is_for_tasks:
         attributes["VisibilityTimeout"] = str(_CELERY_VISIBILITY_S)
         note = (

@@ -232,12 +232,13 @@ async def test_missing_celery_queue_is_left_to_a_worker(gateway, topic):
 async def test_queue_that_gets_no_events_has_celerys_visibility_timeout(
     gateway, elasticmq, topic, setting, seconds
 ):
-    await sqs_sink(gateway, setting).make_queue(topic)
+    (said,) = await sqs_sink(gateway, setting).make_queue(topic)
 
     with closing(elasticmq.client("sqs")) as sqs:
         url = sqs.get_queue_url(QueueName=topic)["QueueUrl"]
         found = sqs.get_queue_attributes(QueueUrl=url, AttributeNames=["All"])
     assert found["Attributes"]["VisibilityTimeout"] == str(seconds)
+    assert f" {seconds} s" in said
 
 
 @pytest.mark.parametrize(
