@@ -9,6 +9,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import structlog
+from pydantic import SecretStr
 
 from slots.errors import BadWebhook
 from slots.notify import urls
@@ -16,8 +17,6 @@ from slots.notify.transport import TIMEOUT_S, RequestThread, host_of, request
 
 if TYPE_CHECKING:
     from typing import Self
-
-    from pydantic import SecretStr
 
     from slots.notify.transport import Answer
 
@@ -35,10 +34,11 @@ class Heartbeat:
     """
 
     def __init__(self, url: SecretStr, interval_s: float = INTERVAL_S) -> None:
-        if urls.split(url.get_secret_value())[1:]:
+        address, *others = urls.split(url.get_secret_value()) or [""]
+        if others:
             raise BadWebhook("there are several heartbeat addresses", hint="give one")
-        self.name = host_of(url.get_secret_value(), "the heartbeat address")
-        self._url, self._interval_s = url, interval_s
+        self.name = host_of(address, "the heartbeat address")
+        self._url, self._interval_s = SecretStr(address), interval_s
         self._thread = RequestThread()
         self._task: asyncio.Task[None] | None = None
         self._due_at = -math.inf

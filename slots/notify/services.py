@@ -54,16 +54,17 @@ class AppriseService:
             plugin.action = "resolve" if message.clears else "trigger"
             plugin.dedup = f"walferry-{digest(origin, *message.notice.key)}"
         body = message.sentence(plugin.body_maxlen - len(_CODE_BLOCK))
+        is_markdown = plugin.notify_format == "markdown"
         if self._scheme == "discord":
             # It would read the __ in the names of two settings as underlining.
-            body = _CODE_BLOCK.format(body)
+            body, is_markdown = _CODE_BLOCK.format(body), True
         kind = "failure" if message.notice.level is Level.CRITICAL else "warning"
         with _muted():
             is_accepted = plugin.notify(
                 body=body,
                 notify_type="success" if message.clears else kind,
                 # The text is valid Markdown already, and not every dialect has escapes.
-                body_format=None if plugin.notify_format == "markdown" else "text",
+                body_format=None if is_markdown else "text",
             )
         if is_accepted:
             return Answer("accepted", is_accepted=True)

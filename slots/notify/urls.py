@@ -10,9 +10,14 @@ from slots.errors import BadWebhook
 AS_JSON: Final = "json+"
 """This prefix selects walferry's own JSON for any http(s) URL."""
 
+# Quotes, Markdown, a shell's line continuation, and invisible characters.
+_WRAPPERS: Final = "\"'\u2018\u2019\u201c\u201d`<>\\\u200b\ufeff"
+_COMMENT_OR_BULLET: Final = re.compile(r"^[ \t]*(?:#.*|- )|[ \t]# .*", re.MULTILINE)
 # A URL may itself contain commas and spaces.
 _SEPARATOR: Final = re.compile(
-    r"""[\s,;]["']?(?=[a-z][a-z0-9+]*://)""", flags=re.IGNORECASE
+    rf"[\s,;][{re.escape(_WRAPPERS)}]?(?=[a-z][a-z0-9+]*://)"
+    r"|\s(?=[\w-]+\.[\w.:-]+/)",  # a URL that lacks its scheme
+    flags=re.IGNORECASE,
 )
 _SCHEME: Final = re.compile(r"(?!https?:)[a-z][a-z0-9]*://", re.IGNORECASE)
 # With /slack after the token, Discord accepts Slack's format, and so our JSON.
@@ -36,10 +41,10 @@ _PAGERDUTY_KEY: Final = re.compile(r"pagerduty://(\w+)/?(\?.*|)", re.IGNORECASE)
 
 def split(text: str) -> list[str]:
     """Return the distinct URLs of a list with commas or white space, or in brackets."""
-    text = text.strip()
+    text = _COMMENT_OR_BULLET.sub("", text).strip()
     if text.startswith("["):
         text = text[1:].removesuffix("]")
-    urls = (part.strip(" \t\r\n,;\"'") for part in _SEPARATOR.split(text))
+    urls = (part.strip(" \t\r\n\xa0,;" + _WRAPPERS) for part in _SEPARATOR.split(text))
     return list(dict.fromkeys(filter(None, urls)))
 
 

@@ -31,6 +31,7 @@ REMEDY = "set CDC_SLOT__NAME=a_b and CDC_SLOT__WAIT_S=5, then `cdc recover --yes
     ("service", "url"),
     [
         ("discord", DISCORD),
+        ("discord", f"{DISCORD}?wait=true&thread_id=77"),
         ("discord", DISCORD.replace("discord.com/api", "ptb.discordapp.com/api/v10")),
         ("google_chat", GOOGLE_CHAT),
         ("teams", TEAMS),
@@ -59,6 +60,14 @@ async def test_region_and_thread_of_a_pasted_url_are_kept(services):
     targets = dict(services.requests)
     assert targets.keys() == {"events.eu.pagerduty.com", "discord.com"}
     assert targets["discord.com"].endswith("?thread_id=77")
+
+
+@pytest.mark.parametrize("form", ['"{}"', "<{}>\r\n"])
+async def test_heartbeat_url_is_read_like_a_destination(chat, form):
+    (trial,) = await send_test_alarm(None, SecretStr(form.format(chat.url)))
+
+    assert trial.answer.is_accepted
+    assert len(chat.heartbeats) == 1
 
 
 async def test_pagerduty_has_one_incident_for_each_critical_alarm(services):

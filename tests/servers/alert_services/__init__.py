@@ -70,10 +70,17 @@ class AlertServices(contextlib.ExitStack):
     def _check_refusals(self):
         assert not self.refused.read_text(), self.refused.read_text()
 
-    def discord(self, path, _query, body):
+    def discord(self, path, query, body):
+        """See "Execute Webhook" and "Embed Limits" in Discord's API reference."""
         assert re.fullmatch(rf"/api/webhooks/\d+/{TOKEN}", path)
-        assert 0 < len(body["content"]) <= 2000
-        self.texts["discord"].append(body["content"])
+        assert query.keys() <= {"wait", "thread_id", "with_components"}
+        content, embeds = body.get("content", ""), body.get("embeds", [])
+        descriptions = [embed["description"] for embed in embeds]
+        assert content or any(descriptions)
+        assert len(content) <= 2000
+        assert len(embeds) <= 10
+        assert all(len(text) <= 4096 for text in descriptions)
+        self.texts["discord"].append(content + "".join(descriptions))
         return 204
 
     def google_chat(self, path, query, body):
@@ -85,6 +92,7 @@ class AlertServices(contextlib.ExitStack):
         return 200
 
     def teams(self, path, query, body):
+        """See "Send Adaptive Cards using an Incoming Webhook" in the Teams manual."""
         assert path in (urlsplit(TEAMS).path, urlsplit(TEAMS_ON_AZURE).path)
         assert query == parse_qs(urlsplit(TEAMS).query)
         assert body["type"] == "message"
@@ -92,6 +100,8 @@ class AlertServices(contextlib.ExitStack):
         assert attachment["contentType"] == "application/vnd.microsoft.card.adaptive"
         card = attachment["content"]
         assert card["type"] == "AdaptiveCard"
+        assert re.fullmatch(r"1\.\d", card["version"])
+        assert {block["type"] for block in card["body"]} == {"TextBlock"}
         self.texts["teams"].append("\n".join(block["text"] for block in card["body"]))
         return 202
 

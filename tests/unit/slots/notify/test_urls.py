@@ -16,6 +16,29 @@ def test_list_is_split_only_between_urls(form):
 
 
 @pytest.mark.parametrize(
+    "form",
+    [
+        "<{}>, <{}>",
+        "{} \u201c{}\u201d",
+        "{} \\\n  {}\u200b",
+        "{} # chat\n{}  # pager",
+        "# on call\n{}\n  #https://old.invalid\n# https://older.invalid\n{}",
+        "- {}\n- {}\n",
+    ],
+)
+def test_what_surrounds_a_pasted_url_is_no_part_of_it(form):
+    assert split(form.format(A, B)) == [A, B]
+
+
+def test_url_without_a_scheme_is_not_appended_to_the_previous_one():
+    assert split(f"{A}, b.invalid/secret") == [A, "b.invalid/secret"]
+
+
+def test_channel_names_are_not_comments():
+    assert split("slack://a/b/c/#ops, #dba") == ["slack://a/b/c/#ops, #dba"]
+
+
+@pytest.mark.parametrize(
     "url",
     [
         "https://hooks.slack.com/services/T0/B0/x",
