@@ -47,8 +47,9 @@ def plan_facts(plan: RecoveryPlan) -> dict[str, object]:
 def plan_lines(plan: RecoveryPlan) -> list[str]:
     """Return a plan as text."""
     notes = [f"Note: {note}" for note in _notes(plan)]
+    unknown = [f"Cannot know: {question}." for question in _unknown(plan)]
     if not plan.steps:
-        return ["Nothing to recover.", *notes]
+        return ["Nothing to recover.", *unknown, *notes]
     counts = plan.counts
     verb = "skipped" if plan.skips else "published"
     events = f"Up to {counted(counts.published, 'event')} will be {verb}"
@@ -68,7 +69,7 @@ def plan_lines(plan: RecoveryPlan) -> list[str]:
         *([f"{events}."] if has_rows else []),
         *_delayed(plan),
         *(f"May repeat: {events}." for events in _may_repeat(plan)),
-        *(f"Cannot know: {question}." for question in _unknown(plan)),
+        *unknown,
         *notes,
     ]
 
@@ -129,6 +130,8 @@ def _may_repeat(plan: RecoveryPlan) -> Iterator[str]:
 def _unknown(plan: RecoveryPlan) -> Iterator[str]:
     found = plan.assessment
     if found.diagnosis.cause is None:
+        if found.stored is None and not plan.steps:
+            yield "whether events are missing, because no stored position was found"
         return
     if found.lacks_published:
         yield "whether consumers have seen events that this database has lost"
@@ -147,7 +150,8 @@ def _notes(plan: RecoveryPlan) -> Iterator[str]:
         yield f"{rows} may never have been published; for those, run this again later"
     stored = found.stored
     if stored is None:
-        yield from ["this relay has not run yet"] * (not plan.steps)
+        if not plan.steps:
+            yield "this relay has not run yet, or uses other settings, files or roles"
         return
     stop = stored.last_stop
     if not plan.steps and stop and stop.term == stored.term and stop.remedy:

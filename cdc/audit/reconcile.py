@@ -35,6 +35,7 @@ from cdc.position import read_back_from_ms
 from cdc.sinks.reader import Cleanup
 from cdc.table.snapshot.reader import open_snapshot
 from cdc.wal import xids
+from slots.catalog.change import is_standby
 from slots.postgres import connect
 
 if TYPE_CHECKING:
@@ -139,6 +140,8 @@ class Reconciliation:
             open_snapshot(connection, None) as snapshot,
         ):
             self._xmax, self._now_ms = snapshot.xmax, snapshot.at_ms
+            if await is_standby(connection):
+                self._report.scope += " on a standby, which may lack the newest rows"
             selection, total = await snapshot.locate(source, mapping, bounds)
             self._sql_column = sql.Identifier(selection.time_column).as_string()
             reader = RowReader(connection, selection, mapping, outcomes)

@@ -20,7 +20,7 @@ from cdc.audit.rows import RowReader
 from cdc.audit.search import Search, Start
 from cdc.audit.verdicts import WITHHELD, Dating, Verdict
 from cdc.delayed.events import find_events
-from cdc.delayed.requirements import ENABLE
+from cdc.delayed.requirements import ENABLE, grants_to_read
 from cdc.errors import SettingsError
 from cdc.outbox.times import time_text
 from cdc.parking.entry import Outcome
@@ -33,6 +33,7 @@ from cdc.table.catalog.row_transactions import ROW_XID
 from cdc.table.snapshot.bounds import Bounds
 from cdc.table.snapshot.reader import open_snapshot
 from cdc.wal import xids
+from slots.catalog.change import is_standby
 from slots.errors import ServerRefused
 from slots.postgres import connect
 
@@ -133,6 +134,7 @@ class Trace:
     Attributes:
         events: the findings for each event, oldest first.
         delayed_tables: the tables of delayed events that were searched.
+        is_on_standby: whether the tables were read on a standby, which may be behind.
         scans: the ranges of the sink that were searched; None if the sink could not be
             read.
         problems: the reasons why the findings may be incomplete, such as an unreachable
@@ -147,6 +149,8 @@ class Trace:
         self.request = request
         self.events: list[TracedEvent] = []
         self.delayed_tables: list[str] = []
+        self.is_on_standby = False
+        self._unreadable: list[Problem] = []
         self.scans: list[Scan] | None = None
         self.records_read = 0
         self.problems: list[Problem] = []
@@ -207,6 +211,8 @@ class Trace:
             async with reporting("an inbox database", problems, limit_s):
                 await self._add_consumers(target)
         self._add_delayed(waiting)
+        if not self.events:
+            problems += self._unreadable
         self.problems = list(dict.fromkeys(problems))
 
     def explain_stop(self, stop: LastStop) -> None:
@@ -230,9 +236,15 @@ class Trace:
         request = self.request
         waiting: list[DelayedEvent] = []
         async with reporting("Postgres", self.problems, request.limit_s):
-            self.delayed_tables, waiting = await find_events(
+            tables, waiting = await find_events(
                 self.config, sorted(self._ids), request.key, request.last
             )
+            for table in tables:
+                if table.is_readable:
+                    self.delayed_tables.append(str(table.name))
+                else:
+                    reason = f"role {table.role} may not search {table.name}"
+                    self._unreadable.append(Problem(reason, grants_to_read(table)))
         return waiting
 
     def _add_delayed(self, waiting: list[DelayedEvent]) -> None:
@@ -251,6 +263,7 @@ class Trace:
             await connect(config.target) as connection,
             open_snapshot(connection, None) as snapshot,
         ):
+            self.is_on_standby = await is_standby(connection)
             selection = await snapshot.select(config.source, config.mapping, Bounds())
             reader = RowReader(connection, selection, config.mapping, self._outcomes)
             for table in selection.tables:

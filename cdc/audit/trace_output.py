@@ -64,6 +64,8 @@ def trace_lines(trace: Trace) -> Iterator[str]:
         yield from ("There may be older events; raise --last to see them.", "")
     yield "Searched"
     yield field("tables", ", ".join(_tables(trace)))
+    if trace.is_on_standby:
+        yield field("server", "a standby, which may lack the newest rows")
     if trace.has_outcomes:
         yield field("relay", "its position, and parked, skipped and discarded events")
     yield from _scans(trace)

@@ -74,8 +74,8 @@ async def list_events(
 
 async def find_events(
     config: RelayConfig, ids: Sequence[str], key: str | None, limit: int
-) -> tuple[list[str], list[DelayedEvent]]:
-    """Return the tables that could be searched, and their events with an id or key.
+) -> tuple[list[DelayedTable], list[DelayedEvent]]:
+    """Return all tables, and the events with an id or key in those that are readable.
 
     A name counts as an id.
     """
@@ -90,9 +90,8 @@ async def find_events(
 
     async with await connect(config.target) as connection:
         tables = await read_delayed_tables(connection, config.source.tables)
-        tables = [table for table in tables if table.is_readable]
-        events = await _earliest(connection, config, tables, selection, limit)
-    return [str(table.name) for table in tables], events
+        readable = [table for table in tables if table.is_readable]
+        return tables, await _earliest(connection, config, readable, selection, limit)
 
 
 async def _earliest(

@@ -85,15 +85,20 @@ def _privileges_to_move(table: DelayedTable) -> Iterator[CheckResult]:
         yield failure("delayed.row_security", detail, _bypass(table))
 
 
-def _unreadable(table: DelayedTable) -> CheckResult:
+def grants_to_read(table: DelayedTable) -> str:
+    """Return the SQL that lets the current role see all of a table's events."""
     needed = [*_schema_grant(table), f"{grant(table.name, table.role)};"]
     if table.has_row_security:
         needed.append(_bypass(table))
+    return " ".join(needed)
+
+
+def _unreadable(table: DelayedTable) -> CheckResult:
     detail = (
         f"events may be overdue in {table.name}: CDC_OUTBOX__DELAYED is off, and role"
         f" {table.role} may not read that table"
     )
-    return warning("delayed.privileges", detail, " ".join(needed))
+    return warning("delayed.privileges", detail, grants_to_read(table))
 
 
 def _schema_grant(table: DelayedTable) -> list[str]:

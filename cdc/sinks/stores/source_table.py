@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, ClassVar, Final, NamedTuple, TypeVar
 
-from psycopg import sql
+from psycopg import Error, sql
 
 from cdc.check_result import failure, ok
 from cdc.errors import RequirementMissing
@@ -403,6 +403,9 @@ class SourceTable:
             return ServerUnavailable(text, hint=_STANDBY, sqlstate=_READ_ONLY)
         if isinstance(exc, PermissionDenied):
             exc.hint = self._grant()
+            if self._connection is not None and _is_row_security(exc.__cause__):
+                role = sql.Identifier(self._connection.info.user).as_string(None)
+                exc.hint = f"ALTER ROLE {role} BYPASSRLS;"
         return exc
 
     def _missing(self) -> RequirementMissing:
@@ -415,6 +418,11 @@ class SourceTable:
         connection, self._connection = self._connection, None
         if connection is not None:
             await connection.close()
+
+
+def _is_row_security(exc: BaseException | None) -> bool:
+    # It shares its SQLSTATE with a missing privilege, and its message is translated.
+    return isinstance(exc, Error) and exc.diag.source_function == "check_enable_rls"
 
 
 def _guarded(changes: str) -> str:
