@@ -1,5 +1,6 @@
 """Graceful restarts repeat nothing while one topic waits, on real destinations."""
 
+import json
 from typing import Any, NamedTuple
 
 import aio_pika
@@ -152,3 +153,20 @@ async def test_carried_event_is_redirected_by_updating_its_row(source_of, to_htt
         await relay.succeeds("parked", "retry", "--all")
 
     assert await to_http.values("order") == [b"1", b"3", b"0"]
+
+
+async def test_trace_shows_a_carried_event_as_pending_and_says_why(source_of, to_http):
+    source = await source_of("18", "pgoutput")
+    relay = Relay(source=source, overrides=to_http.settings)
+    await to_http.create("order")
+    await relay.succeeds("init", "--yes")
+    await source.execute(INSERT, "odrer", "order", 0, 1)
+    async with relay.process() as process:
+        await eventually(lambda: to_http.values("order"), 60)
+        assert await process.stop() == 0
+
+    trace = json.loads(await relay.succeeds("trace", "--key", "k", "--json"))
+
+    states = {event["topic"]: event["state"] for event in trace["events"]}
+    assert states["odrer"] == "pending"
+    assert trace["relay_problems"]
