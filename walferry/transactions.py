@@ -15,6 +15,7 @@ from walferry.connections import (
     driver_in_transaction,
     in_test_transaction,
     run,
+    unproxied,
 )
 from walferry.errors import UsageError
 
@@ -160,14 +161,20 @@ def _django_is_open(connection: Any) -> bool:
     return driver_in_transaction(connection.connection)
 
 
-@contextmanager
-def _django_begin(connection: Any) -> Iterator[None]:
-    from django.db.transaction import atomic
-
+def _django_close_if_lost(connection: Any) -> None:
     # Django itself discards a lost connection only between requests.
     is_lost = getattr(connection.connection, "closed", False)
     if is_lost and not connection.in_atomic_block:
         connection.close()
+
+
+@contextmanager
+def _django_begin(connection: Any) -> Iterator[None]:
+    from django.db import connections
+    from django.db.transaction import atomic
+
+    connection = unproxied(connection)
+    _django_close_if_lost(connection)
     # With AUTOCOMMIT off, even the outermost atomic() is only a savepoint.
     is_manual = not connection.in_atomic_block and not connection.get_autocommit()
     if is_manual:
@@ -175,6 +182,12 @@ def _django_begin(connection: Any) -> Iterator[None]:
     try:
         with atomic(using=connection.alias):
             yield
+    except Exception:
+        # A handler may also use other databases, such as a read replica.
+        for other in connections.all(initialized_only=True):
+            if other is not connection:
+                _django_close_if_lost(other)
+        raise
     finally:
         if is_manual:
             connection.set_autocommit(False)

@@ -227,6 +227,24 @@ async def test_lost_connection_is_replaced(database, any_db):
     assert await database.value(APPLIED) == ["a"]
 
 
+@pytest.mark.parametrize("any_db", ["Django"], indirect=True)
+async def test_lost_connection_to_another_django_database_is_replaced(
+    any_db, source_of
+):
+    queries = iter([TERMINATE])
+
+    def handler(_connection, _message):
+        with connections[replica].cursor() as cursor:
+            cursor.execute(next(queries, "SELECT 1"))
+
+    with known_to_django((await source_of()).dsn) as replica:
+        outcome = INBOX.process(
+            any_db, event("a"), handler, retry_delay_s=0, transient_timeout_s=10
+        )
+
+    assert outcome == "applied"
+
+
 @pytest.mark.parametrize("any_db", ["psycopg", "psycopg2", "asyncpg"], indirect=True)
 @pytest.mark.parametrize("script", [TERMINATE, f"?{TERMINATE}"])
 async def test_lost_connection_raises_if_it_cannot_be_replaced(
