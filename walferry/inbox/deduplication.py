@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import lru_cache
 from typing import TYPE_CHECKING, Final
 
 from walferry import sqlite
@@ -34,6 +35,21 @@ _TAKE_NORMALLY: Final = _TAKE.format(
     SELECT FROM {failed} WHERE consumer = $1 AND ordered_by = ANY (CAST($3 AS text[]))
 )""",
 )
+# The same for one id and at most one key, as array parameters are slow to convert. The
+# ordered range selects the primary key: with "event_id = $2", a plan that was made for
+# an empty table uses the other index, and reads all of the consumer's rows.
+_TAKE_SINGLE: Final = f"""
+INSERT INTO {{taken}} (consumer, event_id) SELECT CAST($1 AS text), CAST($2 AS text)
+WHERE (
+    SELECT event_id FROM {{failed}} WHERE consumer = $1
+        AND event_id BETWEEN CAST($2 AS text) AND CAST($2 AS text)
+    ORDER BY event_id
+) IS NULL AND NOT EXISTS (
+    SELECT FROM {{failed}} WHERE consumer = $1 AND ordered_by = CAST($3 AS text)
+)
+ON CONFLICT DO NOTHING
+RETURNING event_id, {FORCE_DURABLE_COMMIT}
+"""  # noqa: S608 - composed from constants
 # Also deletes the events' failure counts, which takes effect only on commit.
 _AFTER_FAILURES: Final = _TAKE.format(
     durably=FORCE_DURABLE_COMMIT,
@@ -49,6 +65,11 @@ _TAKEN_AMONG: Final = """
 SELECT event_id FROM {taken} WHERE consumer = $1 AND event_id = ANY (CAST($2 AS text[]))
 """
 _IS_TAKEN: Final = "SELECT true FROM {taken} WHERE consumer = $1 AND event_id = $2"
+
+
+@lru_cache(maxsize=64)
+def _sql(template: str, tables: Tables) -> str:
+    return template.format(**tables._asdict())
 
 
 def is_taken(tables: Tables, consumer: str, arrival: Arrival) -> Steps[bool]:
@@ -101,10 +122,14 @@ def take(
     if (yield from is_sqlite()):
         return (yield from sqlite.take(tables.taken, consumer, ids))
     keys = keys_of(arrivals, by_key=by_key)
-    rows = yield Query(_TAKE_NORMALLY.format(**tables._asdict()), (consumer, ids, keys))
+    if len(ids) == 1 and len(keys) <= 1:
+        values = consumer, ids[0], keys[0] if keys else None
+        rows = yield Query(_sql(_TAKE_SINGLE, tables), values)
+    else:
+        rows = yield Query(_sql(_TAKE_NORMALLY, tables), (consumer, ids, keys))
     if not rows:
         # Either all are duplicates, or an event or key has a recorded failure.
         free = yield from park_behind(tables, consumer, arrivals, by_key=by_key)
         ids = [arrival.event_id for arrival in free]
-        rows = yield Query(_AFTER_FAILURES.format(**tables._asdict()), (consumer, ids))
+        rows = yield Query(_sql(_AFTER_FAILURES, tables), (consumer, ids))
     return {event_id for event_id, _ in rows}

@@ -354,6 +354,27 @@ async def test_retry_drains_events_that_arrive_meanwhile(database, db):
     assert await database.value(APPLIED) == ["a1", "b1", "b2"]
 
 
+def test_new_event_reads_no_parked_rows_of_other_keys(db):
+    def count_reads():
+        query = (
+            "SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_xact_user_tables"
+            " WHERE relname = 'walferry_inbox_failed'"
+        )
+        reads.extend(db.execute(query).fetchone())
+
+    reads, db.autocommit = [], True
+    for number in range(20):  # caches a plan while nothing is parked
+        INBOX.process(db, event(f"a{number}"), apply)
+    INBOX.failed(db, event("b1"), "no")
+
+    with db.transaction():
+        count_reads()
+        assert INBOX.take(db, event("c1"))
+        count_reads()
+
+    assert reads[0] == reads[1]
+
+
 def test_parked_list_includes_other_keys_when_one_key_has_many_events(db):
     for name in ("a1", "a2", "a3", "b1"):
         INBOX.process(db, event(name), fail)
@@ -381,6 +402,12 @@ def test_rabbitmq_parks_by_aggregate_and_honors_rows_with_the_old_ordering_key(d
     assert not INBOX.take(db, INBOX.parked(db)[-1])
     db.commit()
     assert INBOX.retry_parked(db, apply) == 3
+
+
+def test_id_function_may_return_a_number(db):
+    inbox = Inbox("billing", id_of=lambda _message: 17)
+
+    assert [inbox.take(db, event(name)) for name in "ab"] == [True, False]
 
 
 def test_custom_key_function_decides_which_messages_stay_in_order(db):
