@@ -34,7 +34,12 @@ def main() -> None:
     )
     consumer.subscribe(["outbox.event.order"])
     # Unlike a connection, a pool survives a restart of the database.
-    pool = ConnectionPool(os.environ["DATABASE_URL"], min_size=1, open=False)
+    pool = ConnectionPool(
+        os.environ["DATABASE_URL"],
+        min_size=1,
+        reconnect_timeout=10,  # or its pauses between attempts grow to two minutes
+        open=False,
+    )
     with pool, closing(consumer):  # closing hands over the partitions at once
         inbox.run(consumer, pool, {"OrderPlaced": bill})
 
