@@ -117,7 +117,8 @@ class Stage:
 
         That takes a running-xacts record, which creating a slot writes.
         """
-        await catalog.create_slot(self.admin, "passing", timeout_s=10)
+        # A standby could keep its copy of a failover slot.
+        await catalog.create_slot(self.admin, "passing", failover=False, timeout_s=10)
         await catalog.drop_slot(self.admin, "passing")
         await self.confirm_all(slot)
 
