@@ -80,7 +80,8 @@ class Browser:
         with contextlib.suppress(ProcessLookupError):
             os.killpg(self._process.pid, signal.SIGKILL)
         async with asyncio.timeout(_LIMIT_S):
-            await self._process.wait()
+            # In newer Pythons, wait() returns before the pipes are closed.
+            await self._process.communicate(b"")
 
     async def ask(self, method: str, **parameters: Any) -> dict[str, Any]:
         """Send a DevTools command and return its result."""
