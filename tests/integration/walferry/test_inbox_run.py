@@ -39,7 +39,7 @@ class Shop:
         if self.client == "aiokafka":
             self._stack.push_async_callback(consumer.stop)
         else:
-            self._stack.callback(consumer.close)
+            self._stack.push_async_callback(asyncio.to_thread, consumer.close)
         return consumer
 
     def running(self, handler=apply, consumer=None, **options):
@@ -176,6 +176,29 @@ async def test_consumer_starts_and_stops_without_a_broker_and_creates_no_topic(
                 await shop.send("a1", partition=5)
             await shop.applies("a1")
             await asyncio.to_thread(broker.kill)
+
+
+@pytest.mark.slow
+async def test_stop_does_not_wait_for_a_silent_broker(shop, topics, kafka_proxy):
+    await topics.create(shop.topic, partitions=1)
+    await shop.send("a1")
+    shop.servers = kafka_proxy.address
+    loop = asyncio.get_running_loop()
+
+    def stall_before_the_commit(connection, event):
+        loop.call_soon_threadsafe(kafka_proxy.stall)
+        return apply(connection, event)
+
+    try:
+        async with (
+            asyncio.timeout(None) as limit,
+            shop.running(stall_before_the_commit),
+        ):
+            await shop.applies("a1")
+            limit.reschedule(loop.time() + 30)
+        assert not shop.inbox.status().is_alive
+    finally:
+        kafka_proxy.resume()
 
 
 async def test_stop_during_a_wait_loses_no_fetched_record(shop, topics):

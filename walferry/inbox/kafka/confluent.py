@@ -78,17 +78,22 @@ class Confluent(Client):
     async def commit(self, partitions: set[Partition]) -> bool:
         positions = self._consumer.position(_listed(partitions))
         offsets = {(one.topic, one.partition): one.offset for one in positions}
-        known = [
-            TopicPartition(*partition, offset)
+        wanted = {
+            partition: offset
             for partition, offset in (offsets | self.first_pending()).items()
             if offset >= 0  # negative until the first record after a rebalance
-        ]
+        }
+        if not wanted:
+            return True
+        known = [TopicPartition(*one, offset) for one, offset in wanted.items()]
         try:
-            results = known and self._consumer.commit(offsets=known, asynchronous=False)
+            # A synchronous commit has no time limit, so read the result back instead.
+            self._consumer.commit(offsets=known, asynchronous=True)
+            stored = self._consumer.committed(known, timeout=REQUEST_TIMEOUT_S)
         except KafkaException as error:
             _log.warning("offsets were not committed: %s", error)
             return False
-        return not any(one.error for one in results)
+        return wanted == {(one.topic, one.partition): one.offset for one in stored}
 
     async def release(self) -> None:
         self.resume()
