@@ -12,7 +12,7 @@ from uuid import uuid4
 import psycopg
 from aiokafka import AIOKafkaProducer
 
-from bench.consumer_loops import BATCHES, EACH_OFFSET, NO_INBOX, RUN
+from bench.consumer_loops import BATCHES, EACH_OFFSET, NO_INBOX, NO_INBOX_BATCHES, RUN
 from bench.figures import paired_ratio, spread
 from bench.process import Child, fresh_folder, python
 from bench.table import Table, around, mebibytes
@@ -25,7 +25,13 @@ if TYPE_CHECKING:
 
 _TOPIC: Final = "consumer"
 # Slower loops apply a smaller part of the backlog, so that each takes a few seconds.
-_SHARES: Final = {EACH_OFFSET: 0.05, RUN: 0.1, BATCHES: 1.0, NO_INBOX: 0.25}
+_SHARES: Final = {
+    EACH_OFFSET: 0.05,
+    RUN: 0.1,
+    BATCHES: 1.0,
+    NO_INBOX: 0.25,
+    NO_INBOX_BATCHES: 1.0,
+}
 _TARGETS: Final = (
     (RUN, EACH_OFFSET, 1.8),
     (BATCHES, EACH_OFFSET, 15),

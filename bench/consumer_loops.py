@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 
 EACH_OFFSET: Final = "process(), committing each offset"
 NO_INBOX: Final = "no deduplication, committing each row"
+NO_INBOX_BATCHES: Final = "no deduplication, committing every 500 rows"
 RUN: Final = "run()"
 BATCHES: Final = "run(batch_size=500)"
 
@@ -60,20 +61,22 @@ def _consume(loop: str, consumer: Consumer, pool: Any, bill: _Billing) -> None:
         inbox.run(consumer, pool, {"Placed": bill}, batch_size=size, stop=bill.done)
         return
     with pool.connection() as connection:
-        connection.autocommit = True
-        for record in bill.records(consumer):
-            if loop == NO_INBOX:
-                bill(connection, Message(value=record.value()))
-            else:
+        connection.autocommit = loop != NO_INBOX_BATCHES
+        for count, record in enumerate(bill.records(consumer), 1):
+            if loop == EACH_OFFSET:
                 inbox.process(connection, record, bill)
                 consumer.commit(message=record, asynchronous=False)
+            else:
+                bill(connection, Message(value=record.value()))
+                if count % 500 == 0:
+                    connection.commit()
 
 
 def main(loop: str, dsn: str, kafka: str, topic: str, events: str) -> None:
     settings = {
         "bootstrap.servers": kafka,
         "group.id": str(uuid4()),
-        "enable.auto.commit": loop == NO_INBOX,
+        "enable.auto.commit": loop in {NO_INBOX, NO_INBOX_BATCHES},
         "auto.offset.reset": "earliest",
         # The default prefetch, 64 MB, would hide any growth of ours.
         "queued.max.messages.kbytes": 2048,

@@ -164,8 +164,11 @@ def driver_in_transaction(connection: Any) -> bool:
     if hasattr(connection, "in_transaction"):
         return bool(connection.in_transaction)
     # Django's other drivers do not tell.
-    is_usable = hasattr(connection, "closed") and not connection.closed
-    return is_usable and connection.info.transaction_status != IDLE
+    if getattr(connection, "closed", True):
+        return False
+    # psycopg builds a new object for each access to info.
+    info = getattr(connection, "pgconn", None) or connection.info
+    return bool(info.transaction_status != IDLE)
 
 
 def _cached(steps: Steps[T], owner: Any, dialect: str = POSTGRES) -> Steps[T]:

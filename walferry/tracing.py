@@ -29,7 +29,7 @@ class _Carrier(dict[str, str]):
 def trace_headers() -> dict[str, object]:
     """Return the headers of the current trace, if there is one."""
     carrier: dict[str, object] = {}
-    if _is_tracing():
+    if is_tracing():
         _api("propagate").inject(carrier)
     return carrier
 
@@ -41,7 +41,7 @@ def consumer_span(
     attributes: Mapping[str, str],
 ) -> Iterator[None]:
     """Run a block in an OpenTelemetry span that continues the trace in ``headers``."""
-    if not _is_tracing():
+    if not is_tracing():
         yield
         return
     context, trace = _api("context"), _api("trace")
@@ -69,7 +69,7 @@ def consumer_span(
         context.detach(token)
 
 
-def _is_tracing() -> bool:
+def is_tracing() -> bool:
     # The SDK imports opentelemetry.trace, but not opentelemetry.propagate.
     modules = sys.modules
     is_imported = (

@@ -54,6 +54,12 @@ async def call(
         if _is_miscalled(handler, error) or _is_swapped(connection, message, error):
             raise Misuse(f"{_SIGNATURE.format(_name(handler))}: {error}") from error
         raise
+    if result is not None or is_async:
+        _check_result(result, is_async=is_async)
+
+
+def _check_result(result: object, *, is_async: bool) -> None:
+    """Raise Misuse if the result comes from the wrong kind of function."""
     if inspect.isgenerator(result) or inspect.isasyncgen(result):
         raise Misuse("the handler is a generator and never ran: remove its yield")
     if is_async or inspect.isawaitable(result):

@@ -127,6 +127,8 @@ def read(message: Any) -> Message:  # noqa: PLR0911 - one for each client
     message = getattr(message, "raw_message", message)  # FastStream
     if isinstance(message, Message):
         return message
+    if callable(getattr(message, "headers", None)):
+        return _confluent(message)
     if received := aws_message(message):
         return _aws(received)
     if isinstance(message, Mapping):
@@ -134,8 +136,6 @@ def read(message: Any) -> Message:  # noqa: PLR0911 - one for each client
     match message:
         case (_, Mapping()) | (_, _, Mapping()):
             return _redis(*reversed(message))
-    if callable(getattr(message, "headers", None)):
-        return _confluent(message)
     if hasattr(message, "offset"):
         return _kafka(
             (message.topic, message.partition, message.offset),
@@ -216,12 +216,12 @@ def _confluent(message: Any) -> Message:
 
 def _kafka(where: tuple[str, int, int], key: Any, value: Any, headers: Any) -> Message:
     topic, partition, offset = where
-    content = _content(value)
-    pairs = (value, content), (key, _content(key))
+    content, key_content = _content(value), _content(key)
+    pairs = (value, content), (key, key_content)
     lost = [given for given, kept in pairs if kept is None and given is not None]
     return Message(
         topic=topic,
-        key=_content(key) or _bytes(key),
+        key=key_content or _bytes(key),
         value=_bytes(value) if content is None else content,
         deserialized_as=type(lost[0]).__name__ if lost else None,
         headers=_headers(headers),

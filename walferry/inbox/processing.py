@@ -10,6 +10,7 @@ import inspect
 import logging
 import random
 import time
+from contextlib import nullcontext
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
@@ -26,7 +27,7 @@ from walferry.inbox.message import (
     unidentified,
 )
 from walferry.inbox.transient import causes, is_disconnect, is_transient
-from walferry.tracing import consumer_span
+from walferry.tracing import consumer_span, is_tracing
 from walferry.transactions import (
     ask,
     committed,
@@ -253,6 +254,8 @@ class Processor:
         return "parked"
 
     def _span(self, arrival: Arrival) -> AbstractContextManager[None]:
+        if not is_tracing():
+            return nullcontext()
         message = arrival.message
         attributes = {
             "messaging.operation.type": "process",
