@@ -379,7 +379,10 @@ async def test_position_of_an_older_release_allows_no_pruning_until_a_replay(
     assert (code, await left(shop)) == (0, {})
 
 
-async def test_replay_that_lost_its_lock_stores_nothing(shop: FileRelay) -> None:
+@pytest.mark.parametrize("published", [0, 10])
+async def test_replay_that_lost_its_lock_sends_no_more_and_stores_nothing(
+    shop: FileRelay, published: int
+) -> None:
     """Another relay may have taken over and advanced the position."""
     source = shop.source
     await insert(shop, "pending", 10)
@@ -391,7 +394,9 @@ async def test_replay_that_lost_its_lock_stores_nothing(shop: FileRelay) -> None
         await sink.wait_for(1)
     kept = dict(store.kept)
 
-    def lose_lock(_progress: Progress) -> None:
+    def lose_lock(progress: Progress) -> None:
+        if progress.published < published:
+            return
         with psycopg.connect(source.dsn) as other:
             other.execute(
                 "SELECT pg_terminate_backend(pid, 5000) FROM pg_locks"
@@ -403,5 +408,5 @@ async def test_replay_that_lost_its_lock_stores_nothing(shop: FileRelay) -> None
             relay, sink, ReplayRequest(unproven=True), lose_lock, replay_unproven
         )
 
-    assert len(sink.events) == 11
+    assert len(sink.events) == 1 + published
     assert store.kept == kept

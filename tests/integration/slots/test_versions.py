@@ -45,7 +45,13 @@ async def test_listing_has_the_same_keys_on_every_version(
 
     document = await slots.json(stage.target, "list")
 
-    assert set(document) == {"schema_version", "server", "findings", "slots"}
+    assert set(document) == {
+        "schema_version",
+        "server",
+        "findings",
+        "not_checked",
+        "slots",
+    }
     logical, physical = document["slots"]
     assert set(logical) == set(physical) == KEYS
     assert logical["name"] == "orders"
