@@ -12,7 +12,6 @@ import sys
 import tomllib
 from pathlib import Path
 
-PIP = [sys.executable, "-m", "pip", "--disable-pip-version-check"]
 # uv reads none of pip's settings. They are passed as variables, since a URL may hold a
 # password.
 VARIABLES = {
@@ -49,14 +48,14 @@ def uv_environment(settings):
     return found
 
 
-def install_with_uv(pins, target, *, compiles):
+def install_with_uv(pip, pins, target, *, compiles):
     """Return whether uv has installed the target."""
-    listing = subprocess.check_output([*PIP, "config", "list"], text=True, timeout=60)
+    listing = subprocess.check_output([*pip, "config", "list"], text=True, timeout=60)
     settings = pip_settings(listing)
     if "no-index" in settings:
         return False
     if not importlib.util.find_spec("uv") and subprocess.call(
-        [*PIP, "install", "--quiet", "--only-binary=uv", *pins, "uv"]
+        [*pip, "install", "--quiet", "--only-binary=uv", *pins, "uv"]
     ):
         return False
     command = [sys.executable, "-m", "uv", "pip", "install", "--python", sys.executable]
@@ -66,21 +65,29 @@ def install_with_uv(pins, target, *, compiles):
     return not subprocess.call([*command, *pins, *target], env=environment)
 
 
-def main(extra):
+def pip_command(base_python):
+    """Return this environment's pip, or until it has one, that of its base."""
+    module = ["-m", "pip", "--disable-pip-version-check"]
+    if importlib.util.find_spec("pip"):
+        return [sys.executable, *module]
+    return [base_python, *module, "--python", sys.executable]
+
+
+def main(extra, base_python):
     project = tomllib.loads(Path("pyproject.toml").read_text("utf-8"))["project"]
     extras = project["optional-dependencies"]
     if extra not in extras:
         sinks = [one.removeprefix("demo-") for one in extras if one.startswith("demo-")]
         return f"walferry has no extra {extra}; SINK is one of {', '.join(sinks)}"
     pins = [] if os.environ.get("WALFERRY_UNPINNED") else ["-c", "constraints.txt"]
-    target = ["-e", f".[{extra}]"]
+    pip, target = pip_command(base_python), ["pip", "-e", f".[{extra}]"]
     print(f"installing walferry[{extra}]", flush=True)
     # The demo imports few of the installed modules, and each only once.
-    if install_with_uv(pins, target, compiles=extra == "dev"):
+    if install_with_uv(pip, pins, target, compiles=extra == "dev"):
         return 0
     print("uv cannot be used here; installing with pip, which is slower", flush=True)
-    return subprocess.call([*PIP, "install", *pins, *target])
+    return subprocess.call([*pip, "install", *pins, *target])
 
 
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1]))
+    sys.exit(main(*sys.argv[1:]))

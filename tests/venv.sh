@@ -11,9 +11,12 @@ fi
 # Test for pip, not for the folder: without python3-venv, Debian creates one that lacks pip.
 if ! "$venv/bin/python" -c 'import pip' 2>/dev/null; then
     echo "creating $venv"
-    "$python" -m venv --clear "$venv" >/dev/null || {
+    # Bootstrapping pip takes seconds, so borrow the interpreter's own if that is recent.
+    option=--without-pip
+    "$python" -c 'import pip; assert pip.__version__ >= "23"' 2>/dev/null || option=
+    "$python" -m venv --clear ${option:+"$option"} "$venv" >/dev/null || {
         echo "python's venv module is missing: apt-get install python3-venv" >&2
         exit 1
     }
 fi
-exec "$venv/bin/python" -m tests.install "$extra"
+exec "$venv/bin/python" -m tests.install "$extra" "$python"

@@ -16,8 +16,6 @@ from walferry import emit
 _EVERY_ROLLBACK: Final = 10
 _EVERY_SAVEPOINT: Final = 7
 _ORDERS_PER_TRANSACTION: Final = 3
-_PAUSE_S: Final = 0.004
-"""The pause between small transactions, so that the user can follow the progress."""
 
 BUSINESS_TABLE: Final = """
 CREATE TABLE public.orders (
@@ -80,7 +78,7 @@ async def write(dsn: str, workload: Workload, written: Written) -> None:
             await _small(connection, number, written)
             if number == workload.small_transactions // 2:
                 await _large(connection, workload.large_transaction_events, written)
-            await asyncio.sleep(_PAUSE_S)
+            await asyncio.sleep(0)  # the relay and the display share this event loop
     written.is_done = True
 
 
