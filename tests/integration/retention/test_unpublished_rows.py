@@ -394,8 +394,8 @@ async def test_replay_that_lost_its_lock_sends_no_more_and_stores_nothing(
         await sink.wait_for(1)
     kept = dict(store.kept)
 
-    def lose_lock(progress: Progress) -> None:
-        if progress.published < published:
+    def lose_lock(_progress: Progress) -> None:
+        if len(sink.events) < 1 + published:
             return
         with psycopg.connect(source.dsn) as other:
             other.execute(
