@@ -35,6 +35,9 @@ _MOST_CAUTION: Final = 4.0
 _GROWTH: Final = 2e-5
 """The rate regains 20 % in 30 steps, and doubles in 50."""
 
+_SEARCH_STEPS_PER_S: Final = 10
+"""The growth while no limit has been confirmed, as after a rolling deploy."""
+
 _MOST_GROWTH: Final = 1.1
 _WINDOW_STEPS: Final = 50
 
@@ -109,12 +112,19 @@ class Pace:
         if self._excess > _BURST * self._tolerance:
             self._cut(now)
         elif self.interval_s > _SHORTEST_S:
-            step = max(1.0, self.interval_s) / self._caution
+            step = self._step()
             self._steps += step
             self.interval_s /= min(1 + _GROWTH * self._steps**2, _MOST_GROWTH) ** step
         else:
             self.interval_s = self._cut_to_s = 0.0
             self._slowdown = self._caution = 1.0
+
+    def _step(self) -> float:
+        """Return how many steps of growth a success is worth."""
+        has_no_limit = self._caution == 1 and len(self._recent) > _STABLE_SAMPLES
+        is_searching = has_no_limit and self._cut_to_s < 1
+        per_s = _SEARCH_STEPS_PER_S if is_searching else 1
+        return max(1.0, self.interval_s * per_s) / self._caution
 
     def _cut(self, now: float) -> None:
         measured_s, longest_s = _gaps([at for at, _ in self._recent])

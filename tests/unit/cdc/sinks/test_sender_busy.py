@@ -9,6 +9,7 @@ import pytest
 from cdc.errors import RecordRefused, SinkUnavailable, SinkUncertain
 from cdc.sinks import Busy
 from cdc.sinks.failures import Declined
+from cdc.sinks.http.response import error_of
 from tests.unit.cdc.parking.shop import at
 from tests.unit.cdc.sinks.test_sender import (
     Gateway,
@@ -211,3 +212,27 @@ async def test_limited_route_does_not_slow_another():
         await asyncio.sleep(30)
 
         await asyncio.wait_for(await sink.emit("order", 500), 2)
+
+
+async def catch_up_after_deploy_s(seed):
+    chance, deployed_at = random.Random(seed), now() + 10  # noqa: S311
+
+    async def route(_event):
+        await asyncio.sleep(0.005)
+        if chance.random() < (deployed_at - now()) / 8 < 1:
+            raise error_of("receiver", chance.choice([400, 422, 422, 502]), "", 0)
+
+    async with Gateway(order=route) as sink:
+        sent = []
+        while now() < deployed_at:
+            sent.append(await sink.emit("order", key=b"%d" % chance.randrange(12)))
+            await asyncio.sleep(1 / 18)
+        await asyncio.gather(*sent)
+
+    return now() - deployed_at
+
+
+async def test_full_speed_returns_soon_after_most_rolling_deploys():
+    seconds = sorted([await catch_up_after_deploy_s(seed) for seed in range(50)])
+
+    assert seconds[40] < 16
