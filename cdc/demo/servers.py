@@ -56,7 +56,6 @@ def demo_servers(
             f" make demo SINK={sink}",
         )
     with ExitStack() as servers:
-        say("starting Postgres 18")
         postgres = servers.enter_context(
             LocalPostgres("18", settings=_SETTINGS[source], progress=say)
         )

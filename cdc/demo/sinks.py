@@ -74,7 +74,6 @@ class DemoSink(ABC):
 class _Kafka(DemoSink):
     @override
     def start(self, servers: ExitStack, say: Callable[[str], None]) -> dict[str, str]:
-        say("starting Kafka")
         broker = LocalKafka(progress=say)
         # The optimizing compiler would take more time than it saves in so short a run.
         broker.jvm_options = (*broker.jvm_options, "-XX:TieredStopAtLevel=1")
