@@ -20,6 +20,7 @@ import psycopg
 import structlog
 
 from cdc.relay.lock import key_of
+from cdc.relay_states import State
 from slots.errors import SlotError
 from slots.postgres import connect
 from slots.redaction import redacted
@@ -106,11 +107,15 @@ async def send_heartbeats(
     # Let the relay connect first, in case the server is short of connections.
     await asyncio.sleep(_CHANGE_S)
     while True:
+        follows = False
         try:
+            # If the relay gets its connections back first, follow it at once.
+            follows = status()["state"] != State.STREAMING
             connection = await connect(target)
             try:
                 ((free,),) = await connection.rows(_FREE_CONNECTIONS)
                 if free >= _RESERVED_CONNECTIONS:
+                    follows = True
                     await _send(connection, _prefix(config), status, secrets)
             finally:
                 await connection.close()
@@ -118,7 +123,17 @@ async def send_heartbeats(
             _log.debug("heartbeat_failed", reason=str(exc))
         except Exception as exc:  # noqa: BLE001 - must never stop the relay
             _log.error("heartbeat_failed", reason=type(exc).__name__)
-        await asyncio.sleep(_RECONNECT_S)
+            follows = False
+        await _pause(status, ends_if_streaming=follows)
+
+
+async def _pause(
+    status: Callable[[], Mapping[str, object]], *, ends_if_streaming: bool
+) -> None:
+    for _ in range(round(_RECONNECT_S / _CHANGE_S)):
+        await asyncio.sleep(_CHANGE_S)
+        if ends_if_streaming and status()["state"] == State.STREAMING:
+            return
 
 
 async def read_heartbeats(

@@ -216,3 +216,17 @@ async def test_frozen_leader_is_not_healthy(shop):
         status = await status_when(shop, lambda s: s["state"] == "unknown", UNHEALTHY)
 
     assert "no heartbeat" in status["problems"][0]["reason"]
+
+
+@pytest.mark.slow
+async def test_relay_is_healthy_as_soon_as_it_has_reconnected(shop):
+    async with shop.process() as relay:
+        await status_when(shop, lambda status: status["leader"])
+        await shop.source.fetch(
+            "SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity"
+            " WHERE datname = current_database() AND pid <> pg_backend_pid()"
+        )
+        await shop.source.insert_event()
+        await relay.shows("walferry_events_published_total", 1)
+
+        assert (await ask(shop, "status"))["leader"]["pid"] == relay.pid
