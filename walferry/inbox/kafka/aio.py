@@ -125,12 +125,21 @@ class Aiokafka(Client):
             return False
         return True
 
+    async def _stop(self) -> None:
+        try:
+            async with asyncio.timeout(3 * REQUEST_TIMEOUT_S):
+                await self._consumer.stop()
+        except TimeoutError:
+            _log.warning("stopped without leaving the group: Kafka did not answer")
+            await self._consumer._fetcher.close()  # the remaining steps of stop()
+            await self._connections.close()
+
     async def release(self) -> None:
         if self._fetch:
             self._fetch.cancel()
             await asyncio.gather(self._fetch, return_exceptions=True)
         if not self._was_started:
-            await self._consumer.stop()
+            await self._stop()
             return
         self.resume()
         for partition, offset in self.first_pending().items():
