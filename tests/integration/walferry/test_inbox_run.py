@@ -179,7 +179,8 @@ async def test_consumer_starts_and_stops_without_a_broker_and_creates_no_topic(
 
 
 @pytest.mark.slow
-async def test_stop_does_not_wait_for_a_silent_broker(shop, topics, kafka_proxy):
+async def test_stop_does_not_wait_for_a_silent_broker(kafka_proxy, shop, topics):
+    """The proxy outlives the consumer, whose ``close()`` needs the broker."""
     await topics.create(shop.topic, partitions=1)
     await shop.send("a1")
     shop.servers = kafka_proxy.address
