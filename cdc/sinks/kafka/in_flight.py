@@ -71,6 +71,7 @@ class InFlight:
         self._producer = producer
         self._topics = topics
         self._offsets = offsets
+        self._loop = asyncio.get_running_loop()
         self._batches: dict[asyncio.Future[None], RecordBatch] = {}
         self._deadline_timer: asyncio.TimerHandle | None = None
         self._grace_timer: asyncio.TimerHandle | None = None
@@ -80,10 +81,10 @@ class InFlight:
         self.on_failure: Callable[[CdcError], None] = lambda _: None
         self.events = 0
 
-    async def submit(self, batch: RecordBatch) -> None:
-        """Queue a batch at the producer, waiting while its queue is full."""
-        batch.outcome = asyncio.get_running_loop().create_future()
-        await self._producer.submit(batch, self._on_response)
+    def submit(self, batch: RecordBatch) -> None:
+        """Queue a batch at the producer."""
+        batch.outcome = self._loop.create_future()
+        self._producer.submit(batch, self._on_response)
         self._batches[batch.outcome] = batch
         if self._deadline_timer is None:
             self._schedule_check(self._producer.deadline(batch))
@@ -112,7 +113,7 @@ class InFlight:
         batches fail with Withdrawn. The relay sends those events after its next start.
         """
         if self._stop_timer is None:
-            self._stop_timer = asyncio.get_running_loop().call_later(
+            self._stop_timer = self._loop.call_later(
                 limit_s * _DRAINING_SHARE, self._withdraw
             )
 
@@ -134,7 +135,7 @@ class InFlight:
         producer, state = self._producer, self._state
         if not producer.is_throttled:
             return ""
-        now = asyncio.get_running_loop().time()
+        now = self._loop.time()
         if now > producer.quota.throttled_until + SILENCE_S:
             return ""
         return DelayReason(
@@ -145,12 +146,12 @@ class InFlight:
 
     def silence(self) -> str:
         """Describe how long nothing has been acknowledged; empty if all is well."""
-        oldest = next(iter(self._batches.values()), None)
-        if oldest is None:
+        if not self._batches:
             return ""
+        oldest = next(iter(self._batches.values()))
         settings = self._state.settings
         since = max(self._producer.waits_since(oldest), self._producer.acknowledged_at)
-        silent_s = asyncio.get_running_loop().time() - since
+        silent_s = self._loop.time() - since
         if silent_s < SILENCE_S:
             return ""
         error = self._producer.error_messages.get(oldest.place)
@@ -195,7 +196,7 @@ class InFlight:
         if self._grace_timer is None:
             # The producer has already stopped sending.
             self._producer.fail_queued()
-            self._grace_timer = asyncio.get_running_loop().call_later(
+            self._grace_timer = self._loop.call_later(
                 RESPONSE_GRACE_S, self._fail_batches, first
             )
 
@@ -223,9 +224,8 @@ class InFlight:
             learned.unexplained.discard(batch.where)
 
     def _schedule_check(self, deadline: float) -> None:
-        loop = asyncio.get_running_loop()
-        due = min(deadline, loop.time() + SILENCE_S)
-        self._deadline_timer = loop.call_at(due, self._check_oldest)
+        due = min(deadline, self._loop.time() + SILENCE_S)
+        self._deadline_timer = self._loop.call_at(due, self._check_oldest)
 
     def _check_oldest(self) -> None:
         """Stop the producer if the longest-waiting batch is past its deadline.
@@ -238,7 +238,7 @@ class InFlight:
         if oldest is None:
             return
         deadline = self._producer.deadline(oldest)
-        if asyncio.get_running_loop().time() >= deadline:
+        if self._loop.time() >= deadline:
             self._time_out(oldest)
             return
         if topic := self._topics.known(oldest.topic):

@@ -169,6 +169,8 @@ else:
         Add events to the batch with :func:`fill`.
         """
 
+        __slots__ = ("_compression",)
+
         def __init__(self, limit_bytes: int, compression: int) -> None:
             self.limit_bytes = limit_bytes
             self._compression = compression
@@ -180,9 +182,9 @@ else:
                 records = bytes(memoryview(data)[_HEADER_BYTES:])
                 data[_HEADER_BYTES:] = _COMPRESSORS[self._compression](records)
             _CHECKED.pack_into(
-                *(data, _HEAD.size, self._compression, self.count - 1),
-                *(first_ms, max_ms, producer_id, epoch, sequence, self.count),
-            )
+                data, _HEAD.size, self._compression, self.count - 1,
+                first_ms, max_ms, producer_id, epoch, sequence, self.count,
+            )  # fmt: skip
             checked = memoryview(data)[_HEAD.size :]
             crc = _records.crc32c(checked) or calc_crc32c(checked)
             _HEAD.pack_into(data, 0, 0, len(data) - _NOT_IN_LENGTH, -1, _MAGIC, crc)

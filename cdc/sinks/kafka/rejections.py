@@ -13,7 +13,7 @@ from cdc.errors import (
     RecordTooLarge,
     SinkUncertain,
 )
-from cdc.sinks.kafka.client.batches import ANY_TIME, too_large
+from cdc.sinks.kafka.client.batches import too_large
 from cdc.sinks.kafka.client.commands import configure_topic
 from cdc.sinks.kafka.client.errors import (
     TOO_LARGE,
@@ -22,6 +22,7 @@ from cdc.sinks.kafka.client.errors import (
     named,
     one_line,
 )
+from cdc.sinks.kafka.client.packer import ANY_TIME
 from slots.text import counted
 
 if TYPE_CHECKING:

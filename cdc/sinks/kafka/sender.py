@@ -7,8 +7,9 @@ from bisect import bisect
 from itertools import accumulate
 from typing import TYPE_CHECKING
 
-from cdc.errors import RecordTooLarge, SinkUncertain
-from cdc.sinks.kafka.client.batches import ANY_TIME, PartitionMissing, now_ms, pack
+from cdc.errors import CdcError, RecordTooLarge, SinkUncertain
+from cdc.sinks.kafka.client.batches import now_ms
+from cdc.sinks.kafka.client.packer import ANY_TIME, Packer, PartitionMissing
 from cdc.sinks.kafka.in_flight import InFlight
 from cdc.sinks.kafka.partitioner import PARTITIONERS
 from cdc.sinks.kafka.rejections import larger_records
@@ -51,7 +52,7 @@ class Sender:
         offsets = None if once is None else once.offsets
         self.in_flight = InFlight(state, producer, topics, offsets)
         self.lock = asyncio.Lock()
-        self._partition_counts: dict[str, int] = {}
+        self._packers: dict[str, Packer] = {}
 
     def ready_topic(self, name: str) -> Topic | None:
         """Return a topic's metadata if events can be sent to it now, or else None.
@@ -83,6 +84,8 @@ class Sender:
         ``delivery`` tracks the acknowledgements. Under exactly-once delivery, events
         that an earlier run has delivered are skipped. While the broker throttles the
         producer, events are queued a few at a time.
+
+        The caller must then let the producer dispatch, also after an error.
         """
         if self.once is not None:
             events = self.once.unsent(topic, events)
@@ -97,39 +100,21 @@ class Sender:
     async def _pack(
         self, topic: Topic, events: Sequence[Event], delivery: KafkaDelivery
     ) -> None:
-        producer, in_flight, state = self.producer, self.in_flight, self.state
-        settings, learned = state.settings, state.learned
         self.watch.publishing_to(topic)
-        state.max_message_bytes[topic.name] = topic.limit_bytes
-        if self._partition_counts.get(topic.name) != topic.partitions:
-            in_flight.require_partitions(topic)
-            self._partition_counts[topic.name] = topic.partitions
-        limit = learned.batch_limit(
-            topic.name,
-            settings.batch_bytes,
-            settings.max_request_bytes,
-            topic.limit_bytes,
-        )
-        limit = producer.batches.batch_limit(topic.name, limit)
-        queued = producer.batches.open[topic.name]
-        counts = [(batch, batch.count) for batch in queued.values()]
-        in_flight.events += len(events)
-        batches = pack(
-            events,
-            topic,
-            lambda partition: producer.new_batch(topic.name, partition, limit),
-            queued,
-            max_record_bytes=settings.max_request_bytes,
-            now_ms=now_ms(),
-            clock_limit_ms=learned.clock_limits.get(topic.name, ANY_TIME),
-            partitioner=PARTITIONERS[settings.partitioner],
-        )
+        packer = self._packers.get(topic.name)
+        if not (
+            packer and packer.topic is topic and packer.partitions == topic.partitions
+        ):
+            packer = self._packers[topic.name] = self._new_packer(topic)
+        counts = [(batch, batch.count) for batch in packer.batches.values()]
+        self.in_flight.events += len(events)
         try:
-            for batch in batches:
-                await in_flight.submit(batch)
+            for batch in packer.pack(events, now_ms()):
+                await self.producer.wait_for_room(batch.place)
+                self.in_flight.submit(batch)
                 delivery.sent.append(batch.outcome)
         except RecordTooLarge as exc:
-            exc.hint = larger_records(exc, settings, topic.limit_bytes)
+            exc.hint = larger_records(exc, self.state.settings, topic.limit_bytes)
             raise
         except PartitionMissing as exc:
             # The cached partition count may be minutes old, so refresh it before
@@ -141,15 +126,42 @@ class Sender:
                 hint="none needed: its events are sent again",
             ) from exc
         finally:
-            delivery.sent += [
-                batch.outcome for batch, count in counts if batch.count > count
-            ]
+            for batch, count in counts:
+                if batch.count > count:
+                    delivery.sent.append(batch.outcome)
+
+    def _new_packer(self, topic: Topic) -> Packer:
+        """Work out a topic's limits. A rejection that changes them ends the session."""
+        self.in_flight.require_partitions(topic)
+        self.state.max_message_bytes[topic.name] = topic.limit_bytes
+        settings, learned = self.state.settings, self.state.learned
+        limits = settings.batch_bytes, settings.max_request_bytes, topic.limit_bytes
+        limit = learned.batch_limit(topic.name, *limits)
+        return Packer(
+            topic=topic,
+            batches=self.producer.batches.open[topic.name],
+            limit_bytes=self.producer.batches.batch_limit(topic.name, limit),
+            max_record_bytes=settings.max_request_bytes,
+            compression=self.producer.codec,
+            clock_limit_ms=learned.clock_limits.get(topic.name, ANY_TIME),
+            partitioner=PARTITIONERS[settings.partitioner],
+        )
 
     async def _has_same_partitions(self, name: str) -> bool:
         if not await self.producer.connections.force_metadata_update():
             return False
         topic = self.topics.known(name)
-        return topic is not None and topic.partitions == self._partition_counts[name]
+        return topic is not None and topic.partitions == self._packers[name].partitions
+
+    async def give_up(self, delivery: KafkaDelivery, error: CdcError) -> CdcError:
+        """Record an error of :meth:`send`, and return the session's first error.
+
+        Waits until the events before a rejected one have arrived.
+        """
+        first = self.in_flight.fail(error)
+        self.producer.dispatch()
+        await delivery.answers()
+        return first
 
     async def close(self) -> None:
         """Mark all unacknowledged deliveries as failed, and disconnect from Kafka."""

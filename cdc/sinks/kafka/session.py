@@ -14,7 +14,8 @@ import structlog
 from cdc.errors import CdcError, SinkDenied, SinkUnavailable
 from cdc.outbox.event import reference_of
 from cdc.sinks.interface import Withdrawn
-from cdc.sinks.kafka.client.batches import KafkaDelivery, spread
+from cdc.sinks.kafka.client.batches import KafkaDelivery
+from cdc.sinks.kafka.client.packer import spread
 from cdc.sinks.kafka.client.producer import Producer
 from cdc.sinks.kafka.client.topics import IllegalTopic, TopicDirectory
 from cdc.sinks.kafka.exactly_once.takeover import ExactlyOnce
@@ -129,34 +130,20 @@ class Session:
 
     async def publish(self, batch: EventBatch) -> asyncio.Future[None]:
         """Queue a batch, waiting while the producer's queues are full."""
-        try:
-            return (await self._queue(batch)).outcome()
-        except Withdrawn as exc:
-            # The relay expects this from a delivery, and not from publish() itself.
-            withdrawn = asyncio.get_running_loop().create_future()
-            fail(withdrawn, exc)
-            return withdrawn
-
-    async def _queue(self, batch: EventBatch) -> KafkaDelivery:
-        sender = self.sender
-        in_flight = sender.in_flight
-        if in_flight.error is not None:
-            raise in_flight.error
-        delivery = KafkaDelivery()
+        sender, delivery = self.sender, KafkaDelivery()
+        if sender.in_flight.error is not None:
+            return _failed_delivery(sender.in_flight.error)
         try:
             async with sender.lock:
                 if sender.once is not None:
                     sender.once.accept(batch)
                 await sender.producer.wait_for_room()
                 await self._route(spread(batch.events), delivery)
-                # Send now, or the request would wait until the caller next yields.
-                sender.producer.dispatch()
         except CdcError as exc:
-            first = in_flight.fail(exc)
-            # Let the events before a rejected one arrive before the session ends.
-            await delivery.answers()
-            raise first from exc.__cause__
-        return delivery
+            return _failed_delivery(await sender.give_up(delivery, exc))
+        finally:
+            sender.producer.dispatch()
+        return delivery.outcome()
 
     async def _route(
         self, by_topic: dict[str, list[Event]], delivery: KafkaDelivery
@@ -194,6 +181,15 @@ class Session:
             await once.touch()
         except CdcError as exc:
             self.sender.in_flight.abort(exc)
+
+
+def _failed_delivery(error: CdcError) -> asyncio.Future[None]:
+    """Raise ``error``, unless it is Withdrawn: the relay expects that later."""
+    if not isinstance(error, Withdrawn):
+        raise error from error.__cause__
+    delivery = asyncio.get_running_loop().create_future()
+    fail(delivery, error)
+    return delivery
 
 
 async def _take_over(

@@ -165,7 +165,10 @@ class WaitingTopics:
                 if waiting is None:
                     _log.info("topic_found", topic=name)
                     return
-                await sender.send(topic, waiting.events, waiting.delivery)
+                try:
+                    await sender.send(topic, waiting.events, waiting.delivery)
+                finally:
+                    sender.producer.dispatch_soon()
                 self._queues.release(name, waiting)
 
     async def _has_recovered(self, name: str) -> bool:
@@ -243,8 +246,7 @@ async def _deliver(sender: Sender, name: str, events: list[Event]) -> bool:
     try:
         await sender.send(topic, events, delivery)
     except CdcError as exc:
-        first = sender.in_flight.fail(exc)
-        await delivery.answers()
-        raise first from exc.__cause__
+        raise await sender.give_up(delivery, exc) from exc.__cause__
+    sender.producer.dispatch()
     await delivery
     return True

@@ -91,6 +91,7 @@ class Accumulator:
             encode it.
 
     Attributes:
+        waiting: the partitions with queued batches, in the order of their turns.
         open: the batches to which records can still be appended, by topic and
             partition. The producer adds new batches here, and the accumulator removes
             each batch after calling ``close``.
@@ -101,14 +102,11 @@ class Accumulator:
         self, request_bytes: int, close: Callable[[RecordBatch], None]
     ) -> None:
         self._request_bytes = request_bytes
+        self._room_bytes = max(0, request_bytes - _HEADROOM_BYTES)
         self._close = close
         self._partitions: dict[TopicPartition, _Partition] = defaultdict(_Partition)
-        # Those with queued batches, in the order of their turns.
-        self._waiting: dict[TopicPartition, _Partition] = {}
+        self.waiting: dict[TopicPartition, _Partition] = {}
         self.open: defaultdict[str, dict[int, RecordBatch]] = defaultdict(dict)
-
-    def __bool__(self) -> bool:
-        return bool(self._waiting)
 
     def batch_limit(self, topic: str, limit_bytes: int) -> int:
         """Lower the batch size ``limit_bytes`` slightly, so batches fill a request.
@@ -128,6 +126,8 @@ class Accumulator:
         Without ``place``, return whether all queues together have reached their size
         limit.
         """
+        if not self.waiting:
+            return False
         if place is not None:
             return len(self._partitions[place].queued) >= MAX_IN_FLIGHT
         sizes = [batch.size_bytes or batch.size() for batch in self._queued()]
@@ -135,7 +135,7 @@ class Accumulator:
 
     def add(self, batch: RecordBatch) -> None:
         """Queue a batch after all others of its partition."""
-        partition = self._waiting[batch.place] = self._partitions[batch.place]
+        partition = self.waiting[batch.place] = self._partitions[batch.place]
         partition.queued.append(batch)
 
     def next_requests(
@@ -154,16 +154,16 @@ class Accumulator:
 
         """
         requests: dict[int, Request] = {}
-        sizes: defaultdict[int, int] = defaultdict(int)
-        room = max(0, self._request_bytes - _HEADROOM_BYTES)
-        for place, partition in list(self._waiting.items()):
+        sizes: dict[int, int] = {}
+        room = self._room_bytes
+        for place, partition in list(self.waiting.items()):
             leader = None if partition.is_muted else available_leader(place)
-            if leader is None or sizes[leader] > room:
+            if leader is None or (size := sizes.get(leader, 0)) > room:
                 continue
             if not partition.may_send(leader, now):
                 continue
             batch = self._closed(partition.queued[0])
-            sizes[leader] += len(batch.data) + len(place.topic) + _FRAMING_BYTES
+            sizes[leader] = size + len(batch.data) + len(batch.topic) + _FRAMING_BYTES
             if sizes[leader] > room and leader in requests:
                 continue
             request = requests.setdefault(leader, {})
@@ -173,9 +173,9 @@ class Accumulator:
             # Producer state expires by the timestamps of the latest batch.
             left_s = (batch.last_ms + batch.age_limit_ms - now_ms) / 1000
             partition.sent.append((request, now + min(KNOWN_S, left_s)))
-            del self._waiting[place]
+            del self.waiting[place]
             if partition.queued:
-                self._waiting[place] = partition
+                self.waiting[place] = partition
         return requests
 
     def _closed(self, batch: RecordBatch) -> RecordBatch:
@@ -205,7 +205,7 @@ class Accumulator:
         Returns the requeued batches, oldest first.
         """
         place = failed.place
-        partition = self._waiting[place] = self._partitions[place]
+        partition = self.waiting[place] = self._partitions[place]
         partition.known_until, partition.is_muted = -math.inf, True
         at = [request[place] for request, _ in partition.sent].index(failed)
         batches = [request.pop(place) for request, _ in partition.sent[at:]]
@@ -222,14 +222,14 @@ class Accumulator:
     def clear(self) -> list[RecordBatch]:
         """Remove and return the queued batches."""
         queued = self._queued()
-        for partition in self._waiting.values():
+        for partition in self.waiting.values():
             partition.queued.clear()
         for batches in self.open.values():
             batches.clear()
-        self._waiting.clear()
+        self.waiting.clear()
         return queued
 
     def _queued(self) -> list[RecordBatch]:
         return [
-            batch for partition in self._waiting.values() for batch in partition.queued
+            batch for partition in self.waiting.values() for batch in partition.queued
         ]

@@ -1,37 +1,23 @@
-"""Packs events into record batches, and tracks when they are all acknowledged."""
+"""Record batches, and the delivery that tracks when they are all acknowledged."""
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections import defaultdict
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
-import structlog
 from aiokafka.record.memory_records import MemoryRecords
 from aiokafka.structs import TopicPartition
 
-from cdc.errors import RecordRefused, RecordTooLarge
-from cdc.outbox.event import reference_of, without_detected_headers
+from cdc.errors import RecordTooLarge
+from cdc.outbox.event import reference_of
 from cdc.sinks.interface import Withdrawn
-from cdc.sinks.kafka.partitioner import partition_of
-from cdc.sinks.kafka.record_batch import Clock, Records, fill_with, size_alone
+from cdc.sinks.kafka.record_batch import Records
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Generator, Iterator, Sequence
+    from collections.abc import Collection, Generator
 
     from cdc.outbox import Event
-    from cdc.sinks.kafka.client.topics import Topic
-    from cdc.sinks.kafka.partitioner import Partitioner
-
-ANY_TIME: Final = 1 << 62
-"""A value for ``clock_limit_ms`` in :func:`pack` that accepts every timestamp."""
-
-_log = structlog.get_logger("cdc.sinks.kafka")
-
-
-class PartitionMissing(RecordRefused):
-    """An event names a partition that its topic does not have."""
 
 
 class RecordBatch(Records):
@@ -61,12 +47,28 @@ class RecordBatch(Records):
 
     """
 
+    __slots__ = (
+        "age_limit_ms",
+        "data",
+        "first_id",
+        "first_ms",
+        "is_compressed",
+        "max_message_bytes",
+        "outcome",
+        "partition",
+        "place",
+        "size_bytes",
+        "topic",
+        "tries",
+        "waits_since",
+        "was_followed",
+    )
     data: bytearray
     outcome: asyncio.Future[None]
     waits_since: float
 
     def __init__(
-        self, topic: str, partition: int, *, limit_bytes: int, compression: int = 0
+        self, topic: str, partition: int, limit_bytes: int, compression: int = 0
     ) -> None:
         super().__init__(limit_bytes, compression)
         self.topic = topic
@@ -202,99 +204,6 @@ class KafkaDelivery:
         else:
             self._outcome.set_exception(error or Withdrawn(events=self.withdrawn))
             self._outcome.exception()  # or asyncio would warn if nobody awaits it
-
-
-def pack(  # noqa: PLR0913 - the limits are keywords
-    events: Sequence[Event],
-    topic: Topic,
-    new_batch: Callable[[int], RecordBatch],
-    batches: dict[int, RecordBatch],
-    *,
-    max_record_bytes: int,
-    now_ms: int,
-    clock_limit_ms: int = ANY_TIME,
-    partitioner: Partitioner = partition_of,
-) -> Iterator[RecordBatch]:
-    """Pack events into record batches in order, yielding each new batch as it begins.
-
-    Args:
-        events: the events of one topic. Those without a key are distributed
-            round-robin, a batch at a time.
-        topic: the destination topic. An event that is too old for the topic is
-            timestamped with ``now_ms`` instead.
-        new_batch: creates an empty batch for a partition.
-        batches: the open batch of each partition, which is filled before a new batch is
-            begun. A new batch is added to this dict after it has been yielded. While
-            the generator is suspended, the caller may remove batches from the dict.
-        max_record_bytes: the size limit for a batch that holds a single event.
-        now_ms: the time of publishing.
-        clock_limit_ms: an event whose timestamp differs from ``now_ms`` by more than
-            this is also timestamped with ``now_ms``.
-        partitioner: chooses the partition of an event with a key.
-
-    Raises RecordRefused at an event that is too large or names a missing partition,
-    after packing everything before it and nothing after it.
-
-    """
-    oldest_ms = now_ms - min(clock_limit_ms, topic.age_limit_ms)
-    clock = Clock(now_ms, oldest_ms, now_ms - clock_limit_ms, now_ms + clock_limit_ms)
-    partitions, unkeyed, rest = topic.partitions, next(topic.unkeyed), iter(events)
-    fill = fill_with(partitioner)
-    while (event := fill(rest, batches, partitions, unkeyed, clock)) is not None:
-        key = event.partition_key
-        if key is None and unkeyed in batches:
-            unkeyed = next(topic.unkeyed)
-        partition = unkeyed if key is None else partitioner(key, partitions)
-        batch = new_batch(partition)
-        event = _accepted(event, batch, topic, max_record_bytes)
-        batch.begin(event, clock.record_time(event.timestamp_ms))
-        batch.max_message_bytes = topic.limit_bytes
-        batch.age_limit_ms = topic.age_limit_ms
-        yield batch
-        batches[partition] = batch
-
-
-def _accepted(event: Event, batch: RecordBatch, topic: Topic, max_bytes: int) -> Event:
-    """Check that an event can begin a new batch, and return the event to send.
-
-    Raises RecordRefused if the event exceeds ``max_bytes``, or if its partition does
-    not exist.
-
-    An oversized event may fit without the headers from its row's headers column. In
-    that case the event is returned without those headers, unless the user configured
-    that column explicitly.
-    """
-    if batch.partition >= topic.partitions:
-        raise PartitionMissing(
-            f"event {event.event_id} names partition {batch.partition}, but topic"
-            f" {topic.name} has partitions 0 to {topic.partitions - 1}",
-            hint="add partitions to the topic, or unset CDC_OUTBOX__COLUMNS__PARTITION",
-            event_position=reference_of(event.headers),
-            event_id=event.event_id,
-        )
-    size, limit = size_alone(event), min(max_bytes, topic.limit_bytes or max_bytes)
-    smaller = without_detected_headers(event) if size > limit else None
-    if smaller is not None and size_alone(smaller) <= limit:
-        reason = f"with them the record has {size} bytes, and the limit is {limit}"
-        _log.warning(
-            "headers_dropped", event_id=event.event_id, topic=topic.name, reason=reason
-        )
-        return smaller
-    if size > max_bytes:
-        batch.first_id, batch.size_bytes = event.event_id, size
-        reason = f"CDC_KAFKA__MAX_REQUEST_BYTES is {max_bytes}"
-        if 0 < topic.limit_bytes < size:
-            reason += f", and the topic's max.message.bytes is {topic.limit_bytes}"
-        raise too_large(batch, reason, max_bytes, reference_of(event.headers))
-    return event
-
-
-def spread(events: Sequence[Event]) -> dict[str, list[Event]]:
-    """Group events by topic, each group in order."""
-    topics: defaultdict[str, list[Event]] = defaultdict(list)
-    for event in events:
-        topics[event.topic].append(event)
-    return dict(topics)
 
 
 def now_ms() -> int:

@@ -32,16 +32,15 @@ from cdc.sinks.kafka.client.errors import (
     is_login_throttled,
     named,
 )
-from cdc.sinks.kafka.client.produce_request import ProduceRequests, throttle_of
+from cdc.sinks.kafka.client.produce_request import ProduceProtocol, throttle_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
 
-    from cdc.sinks.kafka.client.produce_request import Topics
-
 Result = TypeVar("Result")
 
 REQUEST_TIMEOUT_S: Final = 5.0
+_MAIN: Final = int(ConnectionGroup.DEFAULT)
 FETCHES: Final = 2
 """Connection group for fetches. A broker mutes a throttled connection, and a consumer
 quota must not delay produce and metadata requests."""
@@ -66,6 +65,8 @@ class Connections(AIOKafkaClient):  # type: ignore[misc] # aiokafka has no types
         cluster_id: empty where the brokers report none.
         responsive: the id of the broker that last answered :meth:`send_to_any`.
         login_throttle: set while a broker rejects logins as too frequent.
+        producing: sends Produce requests, by broker id. Check :meth:`is_ready` just
+            before each, and pass the throttle time of its response to :meth:`pause`.
 
     """
 
@@ -82,7 +83,7 @@ class Connections(AIOKafkaClient):  # type: ignore[misc] # aiokafka has no types
         self._arguments = arguments
         self._connecting: dict[tuple[int, int], asyncio.Task[Any]] = {}
         self._throttled_until: dict[tuple[int, int], float] = {}
-        self._producing: dict[tuple[int, int], ProduceRequests] = {}
+        self.producing: dict[int, ProduceProtocol] = {}
 
     async def bootstrap(self) -> None:
         """Learn the brokers from the first bootstrap server that answers."""
@@ -112,9 +113,7 @@ class Connections(AIOKafkaClient):  # type: ignore[misc] # aiokafka has no types
             await asyncio.sleep(pause_s * random.uniform(1, 1.5))  # noqa: S311 - jitter
         return await create_conn(host, port, **self._arguments, **options)
 
-    async def _get_conn(
-        self, node_id: int, *, group: int = ConnectionGroup.DEFAULT, **_: object
-    ) -> Any:
+    async def _get_conn(self, node_id: int, *, group: int = _MAIN, **_: object) -> Any:
         """Return a connection to a broker, opening one if needed; None on failure.
 
         This overrides aiokafka's method, which takes a global lock and has no backoff.
@@ -126,12 +125,15 @@ class Connections(AIOKafkaClient):  # type: ignore[misc] # aiokafka has no types
         try:
             broker = self.cluster.broker_metadata(node_id)
             if broker is not None:
-                self._conns[key] = await self._connect(
+                connection = self._conns[key] = await self._connect(
                     broker.host,
                     broker.port,
                     on_close=self._on_connection_closed,
                     max_idle_ms=_IDLE_MS,
                 )
+                if group == _MAIN and connection.connected():
+                    limit_s = self._request_timeout_ms / 1000
+                    self.producing[node_id] = ProduceProtocol(connection, limit_s)
         except (OSError, KafkaError) as exc:
             _library_log.warning("Unable to connect to broker %s: %s", node_id, exc)
         if key not in self._conns:
@@ -255,9 +257,7 @@ class Connections(AIOKafkaClient):  # type: ignore[misc] # aiokafka has no types
             raise error
         return int(response.coordinator_id)
 
-    async def wait_out_throttle(
-        self, node_id: int, group: int = ConnectionGroup.DEFAULT
-    ) -> None:
+    async def wait_out_throttle(self, node_id: int, group: int = _MAIN) -> None:
         """Wait for the throttle time in the connection's last response (KIP-219)."""
         until, key = self._throttled_until, (node_id, group)
         while key in until:
@@ -267,9 +267,7 @@ class Connections(AIOKafkaClient):  # type: ignore[misc] # aiokafka has no types
             else:
                 del until[key]
 
-    async def ready(
-        self, node_id: int, *, group: int = ConnectionGroup.DEFAULT
-    ) -> bool:
+    async def ready(self, node_id: int, *, group: int = _MAIN) -> bool:
         """Connect to a broker, and return whether that succeeded.
 
         Once this has returned True, :meth:`send` writes without suspending.
@@ -291,9 +289,7 @@ class Connections(AIOKafkaClient):  # type: ignore[misc] # aiokafka has no types
             return False
         return key in self._conns and bool(self._conns[key].connected())
 
-    async def send(
-        self, node_id: int, request: Any, *, group: int = ConnectionGroup.DEFAULT
-    ) -> Any:
+    async def send(self, node_id: int, request: Any, *, group: int = _MAIN) -> Any:
         """Send a request to one broker, and return its response."""
         response = await super().send(node_id, request, group=group)
         if throttle_s := throttle_of(response):
@@ -302,7 +298,7 @@ class Connections(AIOKafkaClient):  # type: ignore[misc] # aiokafka has no types
 
     def is_ready(self, node_id: int) -> bool:
         """Return whether a broker is connected, and does not throttle us."""
-        key = node_id, ConnectionGroup.DEFAULT
+        key = node_id, _MAIN
         connection = self._conns.get(key)
         is_connected = connection is not None and bool(connection.connected())
         return is_connected and key not in self._throttled_until
@@ -313,33 +309,18 @@ class Connections(AIOKafkaClient):  # type: ignore[misc] # aiokafka has no types
         The evidence is the DescribeProducers API, which Kafka has had since 2.8. A
         compatible service without it may not check sequence numbers.
         """
-        connection = self._conns.get((node_id, ConnectionGroup.DEFAULT))
+        connection = self._conns.get((node_id, _MAIN))
         return connection is not None and _DESCRIBE_PRODUCERS in connection._versions  # noqa: SLF001
 
-    def produce(self, node_id: int, topics: Topics) -> asyncio.Future[Any]:
-        """Send record batches to a broker, and return a future for the response.
-
-        The caller must check :meth:`is_ready` just before this call. When the response
-        arrives, the caller must pass its throttle time to :meth:`pause`.
-        """
-        key = node_id, ConnectionGroup.DEFAULT
-        connection, requests = self._conns[key], self._producing.get(key)
-        if requests is None or requests.connection is not connection:
-            limit_s = self._request_timeout_ms / 1000
-            requests = self._producing[key] = ProduceRequests(connection, limit_s)
-        return requests.send(topics)
-
-    def pause(
-        self, node_id: int, wait_s: float, group: int = ConnectionGroup.DEFAULT
-    ) -> None:
+    def pause(self, node_id: int, wait_s: float, group: int = _MAIN) -> None:
         """Send no request on a connection for this long."""
         self._throttled_until[node_id, group] = self._loop.time() + wait_s
-        if requests := self._producing.get((node_id, group)):
-            requests.throttled(wait_s)
+        if group == _MAIN and node_id in self.producing:
+            self.producing[node_id].throttled(wait_s)
 
     def disconnect(self, node_id: int) -> None:
         """Close the main connection to a broker. The next request opens another."""
-        if connection := self._conns.get((node_id, ConnectionGroup.DEFAULT)):
+        if connection := self._conns.get((node_id, _MAIN)):
             connection.close()
 
 

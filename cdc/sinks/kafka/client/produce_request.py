@@ -1,20 +1,25 @@
 """Sends a Produce request, versions 3 to 8, on one of aiokafka's connections.
 
-The library's generic encoder copies every record batch eight times, and together with
-the decoder it dominates the cost of a small request. This relies on the same private
-parts of the connection as ``AIOKafkaConnection.send``; the dependency is pinned
-accordingly.
+The library's generic encoder copies every record batch eight times. Together with its
+decoder and its reader task, it dominates the cost of a small request. This relies on
+the same private parts of the connection as ``AIOKafkaConnection.send``; the dependency
+is pinned accordingly.
 """
+
+# ruff: noqa: SLF001
 
 from __future__ import annotations
 
 import asyncio
 import struct
 import time
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from dataclasses import dataclass
+from functools import lru_cache
+from typing import TYPE_CHECKING, Any, Final
 
 from aiokafka.conn import CloseReason
 from aiokafka.errors import (
+    CorrelationIdError,
     IncompatibleBrokerVersion,
     KafkaConnectionError,
     RequestTimedOutError,
@@ -22,10 +27,11 @@ from aiokafka.errors import (
 from aiokafka.protocol import produce
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-    from io import BytesIO
+    from collections.abc import Callable, Mapping, Sequence
 
     Topics = Mapping[str, Sequence[tuple[int, bytearray]]]
+    Response = tuple[list[tuple[str, list[tuple[Any, ...]]]], float]
+    """Each topic's partitions as aiokafka decodes them, and the throttle in seconds."""
 
 _API_KEY: Final = 0
 _OLDEST, _NEWEST = 3, 8
@@ -35,55 +41,10 @@ _LONGEST_THROTTLE_S: Final = 600.0
 _JOINED_BYTES: Final = 64 << 10
 """Smaller requests are written as one buffer, which is cheaper than many."""
 
-_INT16, _INT32 = struct.Struct("!h"), struct.Struct("!i")
+_INT16, _INT32, _TWO_INT32 = map(struct.Struct, ("!h", "!i", "!ii"))
+_REQUEST_HEADER: Final = struct.Struct("!ihhi")
+_REQUEST: Final = struct.Struct("!hhii")
 _PARTITION: Final = struct.Struct("!ihqqqih")
-
-
-class Response(NamedTuple):
-    """A Produce response, with the same fields as aiokafka's ``ProduceResponse_v8``."""
-
-    topics: list[tuple[str, list[tuple[Any, ...]]]]
-    throttle_time_ms: int
-
-    @classmethod
-    def decode(cls, data: BytesIO) -> Any:
-        """Decode a Produce v8 response; use aiokafka if it has error details."""
-        start, read, topics = data.tell(), data.read, []
-        for _ in range(*_INT32.unpack(read(4))):
-            name = read(*_INT16.unpack(read(2))).decode()
-            partitions = []
-            for _ in range(*_INT32.unpack(read(4))):
-                *fields, errors, message = _PARTITION.unpack(read(_PARTITION.size))
-                if errors or message != _NULL:
-                    data.seek(start)
-                    return produce.ProduceResponse_v8.decode(data)
-                partitions.append((*fields, [], None))
-            topics.append((name, partitions))
-        return cls(topics, *_INT32.unpack(read(4)))
-
-
-class _Header(NamedTuple):
-    correlation_id: int
-
-
-class _Pending(NamedTuple):
-    """Tells aiokafka how to parse the response to a request that we encoded ourselves.
-
-    aiokafka's connection keeps this object in place of one of its own request objects.
-    """
-
-    RESPONSE_TYPE: Any
-    sent_at: float
-
-    @staticmethod
-    def parse_response_header(data: BytesIO) -> _Header:
-        return _Header(*_INT32.unpack(data.read(4)))
-
-
-_RESPONSES: Final[dict[int, Any]] = {_NEWEST: Response} | {
-    version: getattr(produce, f"ProduceResponse_v{version}")
-    for version in range(_OLDEST, _NEWEST)
-}
 
 
 def encode(
@@ -95,19 +56,43 @@ def encode(
     not copied.
     """
     parts: list[bytes | bytearray] = [
-        struct.pack("!hhi", _API_KEY, version, correlation_id),
+        b"",
         _string(client_id),
-        struct.pack("!hhii", _NULL, _ALL_REPLICAS, timeout_ms, len(topics)),
+        _REQUEST.pack(_NULL, _ALL_REPLICAS, timeout_ms, len(topics)),
     ]
     for name, batches in topics.items():
-        parts.append(_string(name) + _INT32.pack(len(batches)))
+        parts += _string(name), _INT32.pack(len(batches))
         for partition, data in batches:
-            parts += struct.pack("!ii", partition, len(data)), data
-    size = sum(map(len, parts))
-    parts.insert(0, _INT32.pack(size))
+            parts += _TWO_INT32.pack(partition, len(data)), data
+    size = 8 + sum(map(len, parts))
+    parts[0] = _REQUEST_HEADER.pack(size, _API_KEY, version, correlation_id)
     return [b"".join(parts)] if size <= _JOINED_BYTES else parts
 
 
+def decode(body: bytes, version: int) -> Response:
+    """Decode a Produce response; aiokafka does older versions, and error details."""
+    if version != _NEWEST:
+        return _decoded_by_library(body, version)
+    at, topics = 4, []
+    for _ in range(_INT32.unpack_from(body)[0]):
+        end = at + 2 + _INT16.unpack_from(body, at)[0]
+        name, partitions, at = body[at + 2 : end].decode(), [], end + 4
+        for _ in range(_INT32.unpack_from(body, end)[0]):
+            fields = _PARTITION.unpack_from(body, at)
+            if fields[5] or fields[6] != _NULL:
+                return _decoded_by_library(body, version)
+            partitions.append(fields[:5])
+            at += _PARTITION.size
+        topics.append((name, partitions))
+    return topics, min(_INT32.unpack_from(body, at)[0] / 1000, _LONGEST_THROTTLE_S)
+
+
+def _decoded_by_library(body: bytes, version: int) -> Response:
+    response = getattr(produce, f"ProduceResponse_v{version}").decode(body)
+    return response.topics, throttle_of(response)
+
+
+@lru_cache(maxsize=1024)
 def _string(text: str) -> bytes:
     data = text.encode()
     return _INT16.pack(len(data)) + data
@@ -121,61 +106,130 @@ def throttle_of(response: object) -> float:
     return min(getattr(response, "throttle_time_ms", 0) / 1000, _LONGEST_THROTTLE_S)
 
 
-class ProduceRequests:
-    """Writes the Produce requests of one connection, and closes it if one times out.
+@dataclass(slots=True, eq=False)
+class _Pending:
+    """Takes the place of a future in aiokafka's queue of unanswered requests.
 
-    A broker handles a connection's requests one at a time, so ``limit_s`` counts from
-    the response to the previous one, and excludes that response's throttle time. Only
-    the oldest request can be overdue, so one timer serves them all.
+    aiokafka fails it if the connection closes.
+    """
+
+    loop: asyncio.AbstractEventLoop
+    answered: Callable[[Response | Exception], None]
+    sent_at: float
+    has_failed: bool = False
+
+    def done(self) -> bool:
+        return self.has_failed
+
+    def set_exception(self, error: Exception) -> None:
+        self.has_failed = True
+        self.loop.call_soon(self.answered, error)
+
+
+class ProduceProtocol(asyncio.Protocol):
+    """Writes a connection's Produce requests, and handles responses as they arrive.
+
+    It replaces the protocol of an open connection that awaits no response. Responses to
+    other requests, and the end of the connection, are passed on to aiokafka.
+
+    A request that times out closes the connection. A broker handles requests one at a
+    time, so ``limit_s`` counts from the response to the previous one, and excludes that
+    response's throttle time. Only the oldest request can be overdue, so one timer
+    serves them all.
     """
 
     def __init__(self, connection: Any, limit_s: float) -> None:
-        lowest, highest = connection._versions.get(_API_KEY, (0, 0))  # noqa: SLF001
+        self._connection = connection
+        self._supported = lowest, highest = connection._versions.get(_API_KEY, (0, 0))
         self._version = min(highest, _NEWEST)
-        if self._version < max(lowest, _OLDEST):
+        self._is_supported = self._version >= max(lowest, _OLDEST)
+        self._limit_s, self._limit_ms = limit_s, int(limit_s * 1000)
+        self._loop = asyncio.get_running_loop()
+        self._timer: asyncio.TimerHandle | None = None
+        self._throttled_until = 0.0
+        self._unfinished = bytearray()  # the start of a response
+        self._transport = connection._writer.transport
+        if not self._transport.is_closing():
+            self._transport.set_protocol(self)
+
+    def send(
+        self, topics: Topics, answered: Callable[[Response | Exception], None]
+    ) -> None:
+        """Write a request; ``answered`` later gets its response or an error."""
+        if not self._is_supported:
+            lowest, highest = self._supported
             raise IncompatibleBrokerVersion(
                 f"the broker supports Produce versions {lowest} to {highest},"
                 f" walferry {_OLDEST} to {_NEWEST}"
             )
-        self.connection = connection
-        self._limit_s = limit_s
-        self._loop = asyncio.get_running_loop()
-        self._timer: asyncio.TimerHandle | None = None
-        self._throttled_until = 0.0
-
-    def send(self, topics: Topics) -> asyncio.Future[Any]:
-        """Write a request, and return the future of its response."""
-        connection, version, limit_s = self.connection, self._version, self._limit_s
-        number, client_id = connection._next_correlation_id(), connection._client_id  # noqa: SLF001
-        request = encode(topics, version, number, client_id, int(limit_s * 1000))
+        connection = self._connection
+        number, client_id = connection._next_correlation_id(), connection._client_id
+        request = encode(topics, self._version, number, client_id, self._limit_ms)
         try:
-            connection._writer.writelines(request)  # noqa: SLF001
+            self._transport.writelines(request)
         except (OSError, RuntimeError) as exc:  # the latter from uvloop, once closed
             connection.close(reason=CloseReason.CONNECTION_BROKEN)
             where = f"{connection.host}:{connection.port}"
             raise KafkaConnectionError(f"Connection at {where} broken: {exc}") from exc
-        response = self._loop.create_future()
-        pending = _Pending(_RESPONSES[version], time.monotonic())
-        connection._requests.append((number, pending, response))  # noqa: SLF001
+        pending = _Pending(self._loop, answered, time.monotonic())
+        connection._requests.append((number, None, pending))
         if self._timer is None:
-            self._timer = self._loop.call_later(limit_s, self._check_oldest)
-        return response
+            self._timer = self._loop.call_later(self._limit_s, self._check_oldest)
+
+    def data_received(self, data: bytes) -> None:
+        """Handle each complete response, and keep the rest."""
+        if unfinished := self._unfinished:
+            unfinished += data
+            if len(unfinished) < 4 + int.from_bytes(unfinished[:4]):
+                return
+            data = bytes(unfinished)
+            unfinished.clear()
+        while data:
+            end = 4 + int.from_bytes(data[:4])
+            if end > len(data):
+                unfinished += data
+                return
+            self._handle(data[4:end])
+            data = data[end:]
+
+    def _handle(self, frame: bytes) -> None:
+        connection = self._connection
+        try:
+            number, request, pending = connection._requests[0]
+            if request is not None:
+                connection._handle_frame(frame)
+                return
+            if int.from_bytes(frame[:4]) != number:
+                raise CorrelationIdError(f"expected the response to {number}")  # noqa: TRY301
+            response = decode(frame[4:], self._version)
+        except Exception as exc:  # noqa: BLE001 - fails the connection's requests
+            connection.close(reason=CloseReason.CONNECTION_BROKEN, exc=exc)
+            return
+        connection._requests.popleft()
+        connection._last_action = time.monotonic()
+        pending.answered(response)
+
+    def eof_received(self) -> Any:
+        """Tell aiokafka, which closes the connection."""
+        return self._connection._protocol.eof_received()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        """Tell aiokafka, which fails the unanswered requests."""
+        self._connection._protocol.connection_lost(exc)
 
     def throttled(self, wait_s: float) -> None:
         """Note that the broker will ignore the connection for this long."""
         self._throttled_until = time.monotonic() + wait_s
 
     def _check_oldest(self) -> None:
-        self._timer, connection = None, self.connection
-        for _, request, response in connection._requests:  # noqa: SLF001
-            if isinstance(request, _Pending) and not response.done():
-                break
-        else:
+        self._timer, connection = None, self._connection
+        ours = (one for _, request, one in connection._requests if request is None)
+        if (oldest := next(ours, None)) is None:
             return
-        since = max(request.sent_at, connection._last_action, self._throttled_until)  # noqa: SLF001
+        since = max(oldest.sent_at, connection._last_action, self._throttled_until)
         left_s = since + self._limit_s - time.monotonic()
         if left_s > 0:
             self._timer = self._loop.call_later(left_s, self._check_oldest)
         else:
-            response.set_exception(RequestTimedOutError())
+            oldest.set_exception(RequestTimedOutError())
             connection.close(reason=CloseReason.CONNECTION_TIMEOUT)

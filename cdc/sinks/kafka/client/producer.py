@@ -28,7 +28,6 @@ from cdc.sinks.kafka.client.batches import RecordBatch, now_ms
 from cdc.sinks.kafka.client.cluster import KafkaClient
 from cdc.sinks.kafka.client.errors import THROTTLED, AppendUnverified, named
 from cdc.sinks.kafka.client.options import codec_of
-from cdc.sinks.kafka.client.produce_request import throttle_of
 from cdc.sinks.kafka.client.quota import Quota
 
 if TYPE_CHECKING:
@@ -37,6 +36,7 @@ if TYPE_CHECKING:
     from aiokafka.structs import TopicPartition
 
     from cdc.sinks.kafka.client.accumulator import Request
+    from cdc.sinks.kafka.client.produce_request import Response
     from cdc.sinks.kafka.settings import KafkaSettings
 
     Answered = Callable[[RecordBatch, int | Exception], None]
@@ -107,19 +107,18 @@ class Producer(KafkaClient):
     before_send: Callable[[], None] | None = None
     producer_id = -1
     epoch = -1
-    is_stopped = False
+    is_stopped = _is_halted = False
     max_throttle_s = math.inf
     acknowledged_at = _responded_at = -math.inf
 
     def _prepare(self) -> None:
         super()._prepare()
-        self._codec = codec_of(self.settings)
+        self.codec = codec_of(self.settings)
         self.batches = Accumulator(self.settings.max_request_bytes, self._close)
         self._answers: dict[RecordBatch, Answered] = {}
         self._next_sequence: defaultdict[TopicPartition, int] = defaultdict(int)
         self._brokers: defaultdict[int, _Broker] = defaultdict(_Broker)
-        # Our tasks, and the futures of the responses that they await.
-        self._tasks: set[asyncio.Future[Any]] = set()
+        self._tasks: set[asyncio.Task[None]] = set()
         self._has_room = asyncio.Event()
         self._is_dispatch_due = self._is_looking_up_leaders = self._is_abandoned = False
         self.error_messages: dict[TopicPartition, KafkaError] = {}
@@ -174,29 +173,20 @@ class Producer(KafkaClient):
         if self._tasks:
             await asyncio.wait(self._tasks)
 
-    def new_batch(self, topic: str, partition: int, limit_bytes: int) -> RecordBatch:
-        """Return an empty record batch with a size limit."""
-        return RecordBatch(
-            topic, partition, limit_bytes=limit_bytes, compression=self._codec
-        )
-
-    async def submit(self, batch: RecordBatch, answered: Answered) -> None:
-        """Queue a batch for sending, and wait first if its partition's queue is full.
+    def submit(self, batch: RecordBatch, answered: Answered) -> None:
+        """Queue a batch, to be sent by the next :meth:`dispatch`.
 
         The callback ``answered`` later receives the batch, together with either its
         base offset or an error. Raises SinkUncertain if the producer has already given
         up its queued batches through :meth:`fail_queued`.
 
-        This method has no timeout. The caller must call :meth:`halt` once a batch is
-        past its :meth:`deadline`. Halting also ends the wait for queue space.
+        The caller must call :meth:`halt` once a batch is past its :meth:`deadline`.
         """
-        await self.wait_for_room(batch.place)
         if self._is_abandoned:
             raise SinkUncertain(f"{batch.where}: not sent, an earlier batch has failed")
         batch.waits_since = self._clock()
         self.batches.add(batch)
         self._answers[batch] = answered
-        self._dispatch_soon()
 
     def deadline(self, batch: RecordBatch) -> float:
         """Return the loop time at which a batch times out, unless there is progress."""
@@ -226,9 +216,8 @@ class Producer(KafkaClient):
         Without ``place``, wait for room under the limit that all partitions share. The
         wait also ends if the producer stops.
         """
-        while self.batches and self.batches.is_full(place) and not self.is_stopped:
-            self._has_room.clear()
-            await self._has_room.wait()
+        while self.batches.is_full(place) and not self.is_stopped:
+            await self._wait_for_progress()
 
     @property
     def is_throttled(self) -> bool:
@@ -246,8 +235,12 @@ class Producer(KafkaClient):
             pending = sum(batch.size_bytes or batch.size() for batch in self._answers)
             if pending <= half or self.is_stopped:
                 return half
-            self._has_room.clear()
-            await self._has_room.wait()
+            await self._wait_for_progress()
+
+    async def _wait_for_progress(self) -> None:
+        self._has_room.clear()
+        self.dispatch_soon()
+        await self._has_room.wait()
 
     def _close(self, batch: RecordBatch) -> None:
         sequence = self._next_sequence[batch.place]
@@ -272,7 +265,7 @@ class Producer(KafkaClient):
         SinkUncertain if they were rejected or the outcome is unknown.
         """
         limit_bytes = min(limit_bytes, self.settings.max_request_bytes)
-        batch = self.new_batch(topic, 0, limit_bytes)
+        batch = RecordBatch(topic, 0, limit_bytes, self.codec)
         time_ms = now_ms()
         for key, value in records:
             if batch.encode(batch.count, time_ms, key, value, []) is None:
@@ -280,7 +273,8 @@ class Producer(KafkaClient):
             batch.count += 1
         answer: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         try:
-            await self.submit(batch, partial(_resolve, answer))
+            self.submit(batch, partial(_resolve, answer))
+            self.dispatch()
             await self._await_answer(batch, answer, when_slow)
         except BaseException as exc:
             answer.cancel()
@@ -329,6 +323,7 @@ class Producer(KafkaClient):
     def halt(self) -> None:
         """Stop at once, and fail both queued and in-flight batches."""
         self.stop_sending()
+        self._is_halted = True
         for task in self._tasks:
             task.cancel()
         self.fail_queued()
@@ -342,20 +337,16 @@ class Producer(KafkaClient):
                 # reenter this method.
                 asyncio.get_running_loop().call_soon(answered, batch, error)
 
-    def _dispatch_soon(self) -> None:
+    def dispatch_soon(self) -> None:
         """Dispatch in the next loop iteration, so that batches share a request."""
-        if self.batches and not self._is_dispatch_due:
+        if self.batches.waiting and not self._is_dispatch_due:
             self._is_dispatch_due = True
             asyncio.get_running_loop().call_soon(self.dispatch)
 
     def dispatch(self) -> None:
-        """Send the queued batches, as far as their leaders can take requests.
-
-        :meth:`submit` schedules this for the next loop iteration; calling it directly
-        only avoids that delay.
-        """
+        """Send the queued batches, as far as their leaders can take requests."""
         self._is_dispatch_due = False
-        while self.batches and not self.is_stopped:
+        while self.batches.waiting and not self.is_stopped:
             requests = self.batches.next_requests(
                 self._available_leader, now=time.monotonic(), now_ms=now_ms()
             )
@@ -397,7 +388,7 @@ class Producer(KafkaClient):
         await asyncio.sleep(_PAUSE_S)
         await self.connections.force_metadata_update()
         self._is_looking_up_leaders = False
-        self._dispatch_soon()
+        self.dispatch_soon()
 
     async def _connect_and_send(self, leader: int, request: Request) -> None:
         try:
@@ -415,49 +406,39 @@ class Producer(KafkaClient):
 
     def _send(self, leader: int, request: Request) -> None:
         """Write one request to a broker that is ready."""
+        if self.is_stopped:
+            self._request_failed(leader, request, KafkaError(_NOT_SENT))
+            return
+        topics: dict[str, list[tuple[int, bytearray]]] = {}
+        for batch in request.values():
+            topics.setdefault(batch.topic, []).append((batch.partition, batch.data))
+        answered = partial(self._on_response, leader, request, time.monotonic())
         try:
-            response = self._write(leader, request)
+            if self.before_send is not None:
+                self.before_send()
+            self.connections.producing[leader].send(topics, answered)
         except Exception as exc:  # noqa: BLE001 - becomes the batches' outcome
             self._request_failed(leader, request, exc)
-        else:
-            self._tasks.add(response)
-            handle = partial(self._on_response, leader, request, time.monotonic())
-            response.add_done_callback(handle)
-
-    def _write(self, leader: int, request: Request) -> asyncio.Future[Any]:
-        topics: defaultdict[str, list[tuple[int, bytearray]]] = defaultdict(list)
-        for batch in request.values():
-            topics[batch.topic].append((batch.partition, batch.data))
-        if self.is_stopped:
-            raise KafkaError(_NOT_SENT)
-        if self.before_send is not None:
-            self.before_send()
-        response: asyncio.Future[Any] = self.connections.produce(leader, topics)
-        return response
 
     def _on_response(
         self,
         leader: int,
         request: Request,
         sent_at: float,
-        response: asyncio.Future[Any],
+        response: Response | Exception,
     ) -> None:
         """Handle a produce response: acknowledge, retry or fail each of its batches."""
-        self._tasks.discard(response)
-        if response.cancelled():
+        if self._is_halted:
             return  # halt() has failed the batches
-        try:
-            answer = response.result()
-        except Exception as exc:  # noqa: BLE001 - becomes the batches' outcome
-            self._request_failed(leader, request, exc)
+        if not isinstance(response, tuple):
+            self._request_failed(leader, request, response)
             return
-        broker, throttle_s = self._brokers[leader], throttle_of(answer)
-        self._responded_at = self._clock()
-        broker.progress_at = self._responded_at + min(throttle_s, self.max_throttle_s)
+        broker, (topics, throttle_s) = self._brokers[leader], response
+        broker.progress_at = self._responded_at = self._clock()
         if throttle_s:
             self._throttle(leader, throttle_s)
         enforces_order = self.connections.has_producer_state(leader)
-        for topic, partitions in answer.topics:
+        for topic, partitions in topics:
             for found in partitions:
                 if (batch := request.get((topic, found[0]))) is not None:
                     self._handle_partition(batch, found, enforces_order=enforces_order)
@@ -469,7 +450,9 @@ class Producer(KafkaClient):
 
     def _throttle(self, leader: int, throttle_s: float) -> None:
         self.quota.throttled(throttle_s, self._clock())
-        self.connections.pause(leader, min(throttle_s, self.max_throttle_s))
+        pause_s = min(throttle_s, self.max_throttle_s)
+        self._brokers[leader].progress_at += pause_s
+        self.connections.pause(leader, pause_s)
         if throttle_s > self.max_throttle_s:
             self.connections.disconnect(leader)
 
@@ -477,7 +460,7 @@ class Producer(KafkaClient):
         for batch in list(request.values()):
             self._judge(batch, error)
         self._brokers[leader].in_flight -= 1
-        self._dispatch_soon()
+        self.dispatch_soon()
 
     def _handle_partition(
         self, batch: RecordBatch, found: tuple[Any, ...], *, enforces_order: bool
@@ -488,8 +471,7 @@ class Producer(KafkaClient):
         says whether the broker checks sequence numbers, which makes it safe to have
         several batches in flight.
         """
-        _, code, offset, *_ = found
-        place = batch.place
+        code, offset, place = found[1], found[2], batch.place
         log_end = self.log_ends.get(place)
         if code not in _ACKNOWLEDGED:
             error = _explained(found, batch)
@@ -539,7 +521,7 @@ class Producer(KafkaClient):
 
     def _unmute(self, place: TopicPartition) -> None:
         self.batches.unmute(place)
-        self._dispatch_soon()
+        self.dispatch_soon()
 
 
 def producer_for_checks(settings: KafkaSettings, client_id: str) -> Producer:

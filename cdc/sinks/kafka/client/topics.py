@@ -125,7 +125,7 @@ class TopicDirectory:
         topic = self._topics.get(name)
         if topic is None:
             return None
-        partitions = self._client.connections.cluster.partitions_for_topic(name)
+        partitions = self._client.connections.partitions(name)
         if not partitions:
             del self._topics[name]
             return None

@@ -14,6 +14,10 @@ HOUR_MS = 3_600_000
 MIB = 1 << 20
 
 
+class NumberedBatch(RecordBatch):
+    sequence = None
+
+
 def accumulator(request_bytes=MIB):
     sequences = defaultdict(itertools.count)
 
@@ -25,7 +29,7 @@ def accumulator(request_bytes=MIB):
 
 
 def add(subject, partition=0, *, size=1, ms=NOW_MS):
-    batch = RecordBatch("t", partition, limit_bytes=MIB)
+    batch = NumberedBatch("t", partition, limit_bytes=MIB)
     batch.begin(Event("id", "t", None, bytes(size), [], ms, None, size), ms)
     batch.age_limit_ms = HOUR_MS
     subject.add(batch)
@@ -98,7 +102,7 @@ def test_batch_takes_records_until_it_is_sent_or_dropped():
     assert subject.open["t"] == {0: waiting}
     assert subject.clear() == [waiting]
     assert subject.open["t"] == {}
-    assert not subject
+    assert not subject.waiting
 
 
 def test_full_batches_fill_a_request_and_partitions_take_turns():

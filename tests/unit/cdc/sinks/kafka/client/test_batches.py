@@ -13,12 +13,14 @@ from structlog.testing import capture_logs
 from cdc.errors import RecordRefused
 from cdc.outbox import Event
 from cdc.outbox.event import ColumnTime, with_detected_headers
-from cdc.sinks.kafka.client.batches import RecordBatch, pack, spread
+from cdc.sinks.kafka.client.packer import Packer, spread
 from cdc.sinks.kafka.client.topics import Topic
 from cdc.sinks.kafka.partitioner import partition_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
+
+    from cdc.sinks.kafka.client.batches import RecordBatch
 
 LIMIT = 500
 NOW_MS = 1_800_000_000_000
@@ -52,14 +54,8 @@ def packing(
 ) -> Iterator[RecordBatch]:
     unkeyed = itertools.cycle(range(3))
     topic = Topic("t", 3, limit_bytes, age_limit_ms=age_limit_ms, unkeyed=unkeyed)
-    limits = {"max_record_bytes": 1000, "now_ms": NOW_MS}
-    return pack(
-        events,
-        topic,
-        lambda partition: RecordBatch("t", partition, limit_bytes=LIMIT),
-        {},
-        **limits | changes,
-    )
+    limits = {"limit_bytes": LIMIT, "max_record_bytes": 1000} | changes
+    return Packer(topic=topic, batches={}, **limits).pack(events, NOW_MS)
 
 
 def values(batches: list[RecordBatch]) -> list[bytes | None]:

@@ -1,11 +1,9 @@
 """Our Produce encoder and decoder agree with aiokafka's."""
 
-from io import BytesIO
-
 import pytest
 from aiokafka.protocol import produce as library
 
-from cdc.sinks.kafka.client.produce_request import Response, encode
+from cdc.sinks.kafka.client.produce_request import decode, encode
 
 
 @pytest.mark.parametrize("version", range(3, 9))
@@ -25,12 +23,18 @@ def test_encoded_request_matches_aiokafka_byte_for_byte(version, size):
     assert any(part is batch for part in parts) == (size > 70)
 
 
-@pytest.mark.parametrize("details", [([], None), ([], "why"), ([(2, None)], None)])
-def test_response_encoded_by_aiokafka_is_decoded_correctly(details):
+@pytest.mark.parametrize("details", [([], "why"), ([(2, None)], None)])
+def test_error_details_are_decoded(details):
     topics = [("a", [(0, 0, 2**40, -1, 5, [], None), (1, 87, -1, -1, 0, *details)])]
-    data = BytesIO(b"head" + library.ProduceResponse_v8.SCHEMA.encode([topics, 25]))
-    data.seek(4)
+    body = library.ProduceResponse_v8.SCHEMA.encode([topics, 25])
 
-    response = Response.decode(data)
+    assert decode(body, 8) == (topics, 0.025)
 
-    assert (response.topics, response.throttle_time_ms) == (topics, 25)
+
+@pytest.mark.parametrize(("version", "details"), [(7, ()), (8, ([], None))])
+def test_response_without_details_is_decoded(version, details):
+    entries = [(0, 0, 2**40, -1, 5), (1, 87, -1, -1, 0)]
+    topics = [(name, [entry + details for entry in entries]) for name in ("a", "bc")]
+    body = getattr(library, f"ProduceResponse_v{version}").SCHEMA.encode([topics, 25])
+
+    assert decode(body, version) == ([("a", entries), ("bc", entries)], 0.025)
