@@ -104,6 +104,10 @@ class StatusSchedule:
     """Decides when the next status update is sent.
 
     Times are seconds on a monotonic clock. Updates are at most ``interval_s`` apart.
+
+    Attributes:
+        due_at: when the next update is due.
+
     """
 
     def __init__(self, interval_s: float, *, now: float) -> None:
@@ -111,8 +115,7 @@ class StatusSchedule:
         self._sent_at = now
         self._requested_at: float | None = None
         self._requesting_since = now
-        self._is_reply_requested = False
-        self._has_moved = False
+        self.due_at = now + interval_s
 
     def asked(self, *, now: float) -> None:
         """Record a keepalive that requests a reply."""
@@ -122,29 +125,18 @@ class StatusSchedule:
         ):
             self._requesting_since = now
         self._requested_at = now
-        self._is_reply_requested = True
+        # Answer the first request at once; throttle only repeated ones.
+        pause_s = 0.0 if self._requesting_since == now else REPLY_PAUSE_S
+        self.due_at = min(self.due_at, self._sent_at + pause_s)
 
     def moved(self) -> None:
         """Record that the confirmed position has changed."""
-        self._has_moved = True
+        self.due_at = min(self.due_at, self._sent_at + CONFIRM_PAUSE_S)
 
     def sent(self, *, now: float) -> None:
         """Record that a status update was sent."""
         self._sent_at = now
-        self._is_reply_requested = False
-        self._has_moved = False
-
-    def wait_s(self, *, now: float) -> float:
-        """Return the seconds until the next update, or 0 if it is due."""
-        pause = self._interval_s
-        if self._has_moved:
-            pause = min(pause, CONFIRM_PAUSE_S)
-        if self._is_reply_requested:
-            pause = min(pause, REPLY_PAUSE_S)
-            if self._requesting_since == self._requested_at:
-                # Answer the first request at once; throttle only repeated ones.
-                pause = 0.0
-        return max(0.0, self._sent_at + pause - now)
+        self.due_at = now + self._interval_s
 
     def reply_requested_for_s(self, *, now: float) -> float:
         """Return how long the server has been requesting replies nonstop, or 0."""

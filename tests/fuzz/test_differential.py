@@ -211,6 +211,9 @@ def test_c_and_python_read_copy_data_identically(source):
         inputs = Inputs(seed)
         tags = inputs.choices([b"w"] * 9 + [b"k"], k=5)
         received = [tag + inputs.randbytes(inputs.randint(22, 40)) for tag in tags]
+        for _ in range(inputs.randint(0, 3)):
+            keepalive = b"k" + inputs.randbytes(16) + inputs.choice([b"\0", b"\1"])
+            received.insert(inputs.randint(0, 5), keepalive)
         room = inputs.randint(0, 250)
 
         in_c = drained_in_c(source, received, room)

@@ -5,8 +5,10 @@
 #define PY_SSIZE_T_CLEAN
 #include <Python.h>
 #include <stdint.h>
+#include <string.h>
 
 #define WAL_DATA_HEADER 25
+#define KEEPALIVE_SIZE ((Py_ssize_t)18)
 
 typedef int (*GetCopyData)(void *connection, char **buffer, int is_async);
 typedef void (*FreeMem)(void *buffer);
@@ -20,23 +22,29 @@ drain(PyObject *Py_UNUSED(module), PyObject *arguments)
     if (!PyArg_ParseTuple(arguments, "(KK)KO!n", &get, &release, &connection,
                           &PyList_Type, &frames, &room))
         return NULL;
+    char keepalive[KEEPALIVE_SIZE], *latest = NULL;
     while (room > 0) {
         char *data;
         int size = ((GetCopyData)(uintptr_t)get)((void *)(uintptr_t)connection, &data, 1);
         if (size <= 0)
-            return Py_BuildValue("ni", room, size);
+            return Py_BuildValue("niy#", room, size, latest, KEEPALIVE_SIZE);
+        room -= size;
+        if (size == KEEPALIVE_SIZE && data[0] == 'k' && !data[size - 1]) {
+            latest = memcpy(keepalive, data, KEEPALIVE_SIZE);
+            ((FreeMem)(uintptr_t)release)(data);
+            continue;
+        }
         int header = data[0] == 'w' && size >= WAL_DATA_HEADER ? WAL_DATA_HEADER : 0;
         PyObject *frame = PyBytes_FromStringAndSize(data + header, size - header);
         ((FreeMem)(uintptr_t)release)(data);
-        room -= size;
         if (frame == NULL || header == 0)
-            return Py_BuildValue("nN", room, frame);
+            return Py_BuildValue("nNy#", room, frame, latest, KEEPALIVE_SIZE);
         int failed = PyList_Append(frames, frame);
         Py_DECREF(frame);
         if (failed)
             return NULL;
     }
-    return Py_BuildValue("ni", room, 0);
+    return Py_BuildValue("niy#", room, 0, latest, KEEPALIVE_SIZE);
 }
 
 static struct PyModuleDef module = {

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from psycopg import OperationalError
 
-from cdc.wal.frames import WAL_DATA_HEADER, WAL_DATA_TAG
+from cdc.wal.frames import WAL_DATA_HEADER, WAL_DATA_TAG, is_routine
 from slots.postgres.libpq import copy_functions
 
 if TYPE_CHECKING:
@@ -14,49 +14,51 @@ if TYPE_CHECKING:
 
     from cdc.wal.frames import Frame
 
+    Drained = tuple[int, bytes | int, bytes | None]
+
 COPY_ENDED: Final = -1
 _FAILED: Final = -2
 
 
-def python_drain(
-    pgconn: Any, frames: list[Frame], room: int
-) -> tuple[int, bytes | int]:
+def python_drain(pgconn: Any, frames: list[Frame], room: int) -> Drained:
     """Append the WAL messages that libpq has received to ``frames``.
 
     ``room`` is the number of bytes after which to stop reading. Returns what is left of
-    ``room``, and one of these values to say why reading stopped:
+    ``room``, why reading stopped, and the last keepalive that needs no reply, if any.
+    The reason is one of these:
 
     - 0, if no more data is available or ``room`` is used up.
     - ``COPY_ENDED``, if the stream has ended.
-    - A message's bytes, if that message is not WAL data but, say, a keepalive.
+    - A message's bytes, if it is of any other kind, such as a request for a reply.
     """
-    take, keep = pgconn.get_copy_data, frames.append
+    take, keep, keepalive = pgconn.get_copy_data, frames.append, None
     while room > 0:
         size, data = take(1)
         if size <= 0:
-            return room, size
+            return room, size, keepalive
         room -= size
-        if data[0] != WAL_DATA_TAG or size < WAL_DATA_HEADER:
-            return room, data.tobytes()
-        keep(data[WAL_DATA_HEADER:].tobytes())
-    return room, 0
+        if data[0] == WAL_DATA_TAG and size >= WAL_DATA_HEADER:
+            keep(data[WAL_DATA_HEADER:].tobytes())
+        elif is_routine(data):
+            keepalive = data.tobytes()
+        else:
+            return room, data.tobytes(), keepalive
+    return room, 0, keepalive
 
 
-def _fastest_drain() -> Callable[[Any, list[Frame], int], tuple[int, bytes | int]]:
+def _fastest_drain() -> Callable[[Any, list[Frame], int], Drained]:
     try:
         from cdc.sources.slot.streaming import _copy_data  # noqa: PLC0415 - it is optional
     except ImportError:
         return python_drain
     libpq = copy_functions()
 
-    def compiled(
-        pgconn: Any, frames: list[Frame], room: int
-    ) -> tuple[int, bytes | int]:
-        room, reason = _copy_data.drain(libpq, pgconn.pgconn_ptr or 0, frames, room)
-        if reason == _FAILED:
+    def compiled(pgconn: Any, frames: list[Frame], room: int) -> Drained:
+        drained = _copy_data.drain(libpq, pgconn.pgconn_ptr or 0, frames, room)
+        if drained[1] == _FAILED:
             message = pgconn.get_error_message()
             raise OperationalError(f"receiving copy data failed: {message}")
-        return room, reason
+        return drained
 
     return compiled if libpq else python_drain
 

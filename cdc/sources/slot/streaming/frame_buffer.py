@@ -9,6 +9,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from psycopg import OperationalError
+
 from cdc.errors import StreamLost
 from cdc.sources.slot.streaming.copy_data import COPY_ENDED, drain
 from cdc.sources.slot.streaming.socket_options import unread_bytes
@@ -41,7 +43,11 @@ _TRICKLE_BYTES: Final = 8 << 10
 They are left for the next read, because chasing a trickle would be a busy loop.
 """
 
-_SKIMMED_RECORDS: Final = 16
+_SHORT_READ_BYTES: Final = 4 << 10
+"""Fewer bytes than this count as all that had arrived, as libpq reads at least 8 KiB.
+
+The rest of a larger message makes the socket readable again.
+"""
 
 
 class FrameBuffer:
@@ -50,11 +56,11 @@ class FrameBuffer:
     Args:
         pgconn: a connection in COPY mode.
         note_keepalive: a callback that lets the caller react to keepalives as they
-            arrive. It may receive other frames too, and must return its argument.
+            are buffered. It may receive other frames, and must return its argument.
 
     Attributes:
         frames: the buffered frames, in order of arrival.
-        size_bytes: the size of those frames on the wire.
+        size_bytes: the size of those frames on the wire, and of omitted keepalives.
         has_leftover: whether reading stopped because this buffer was full. If so, libpq
             may hold more frames even though the socket is not readable.
         failure: an error that the caller sets to end the stream. :meth:`fill` raises
@@ -67,8 +73,9 @@ class FrameBuffer:
     ) -> None:
         self._pgconn = pgconn
         self._descriptor = pgconn.socket
+        self._uses_tls = pgconn.ssl_in_use
         self._note_keepalive = note_keepalive
-        self._skimmed: list[bytes] = []  # taken from libpq, but not parsed yet
+        self._keepalive: bytes | None = None  # the latest that needs no reply
         self._gap_at: int | None = None  # frames from here on follow a fatal notice
         self.frames: list[Frame] = []
         self.size_bytes = 0
@@ -95,84 +102,66 @@ class FrameBuffer:
         if self._gap_at is None:
             self._gap_at = len(self.frames)
 
-    def skim_keepalives(self) -> bool:
-        """Cheaply consume the server's keepalive messages that need no reply.
+    def add_keepalive(self) -> None:
+        """Append the latest of the keepalives that :meth:`fill` has omitted, if any.
 
-        Only the newest of these keepalives is kept, for :meth:`fill` to parse later.
-
-        Returns True if such keepalives arrived and there is nothing else to handle.
-        Otherwise, the caller must call :meth:`fill` immediately.
+        A keepalive says that all earlier commits were sent, which stays true if other
+        frames overtake it.
         """
-        pgconn, latest = self._pgconn, None
-        # OpenSSL returns one record per read, and each keepalive is a record.
-        rereads = _SKIMMED_RECORDS if pgconn.ssl_in_use else 0
-        while True:
-            pgconn.consume_input()
-            size, data = pgconn.get_copy_data(1)
-            is_last_read = size == 0 or rereads == 0
-            while size > 0 and frames.is_routine(data):
-                latest = data
-                size, data = pgconn.get_copy_data(1)
-            if size or is_last_read:
-                break
-            rereads -= 1
-        if size == COPY_ENDED:
-            self._raise_end()
-        if latest is not None:
-            self._skimmed = [bytes(latest)]
-        if size:
-            self._skimmed.append(bytes(data))
-        return latest is not None and not (size or self.failure)
+        if self._keepalive is not None:
+            self._add(self._keepalive)
+
+    def _add(self, data: bytes) -> None:
+        self._keepalive = None
+        self.frames.append(self._note_keepalive(frames.parse(data)))
 
     def fill(self) -> bool:
         """Read the replication messages that have arrived into this buffer.
 
+        Keepalives that need no reply are omitted: one follows almost every commit.
+
         Returns True if reading has caught up: libpq holds no more messages, and less
         than 8 KiB is waiting in the socket.
         """
-        silent_reads, uses_tls = 0, self._pgconn.ssl_in_use
-        for data in self._skimmed:
-            self.frames.append(self._note_keepalive(frames.parse(data)))
-            self.size_bytes += len(data)
-        self._skimmed.clear()
-        self.has_leftover = self._take_frames()
+        if self.has_leftover:
+            self._take_frames()
+        silent_reads = 0
         while not self.has_leftover and silent_reads < _READS_PER_WAKEUP:
-            self._pgconn.consume_input()
-            count = len(self.frames)
-            self.has_leftover = self._take_frames()
-            silent_reads = silent_reads + 1 if len(self.frames) == count else 0
-            if not (uses_tls or silent_reads) and self._is_drained():
-                return True
+            try:
+                self._pgconn.consume_input()
+            except OperationalError:
+                self._take_frames()  # a failed write may have read the server's error
+                raise
+            silent_reads = 0 if self._take_frames() else silent_reads + 1
+            if silent_reads or self._uses_tls:
+                continue
+            if self.size_bytes < _SHORT_READ_BYTES or self._is_drained():
+                return not self.has_leftover
         return self._is_drained()
 
     def _is_drained(self) -> bool:
         return not self.has_leftover and unread_bytes(self._descriptor) < _TRICKLE_BYTES
 
-    def _take_frames(self) -> bool:
-        """Drain libpq's buffer; return True if the frame buffer filled up first."""
-        room, routine = BUFFER_BYTES - self.size_bytes, None
+    def _take_frames(self) -> int:
+        """Drain libpq's buffer until this one is full; return the number of bytes."""
+        room = before = BUFFER_BYTES - self.size_bytes
         while True:
             try:
-                room, other = drain(self._pgconn, self.frames, room)
+                room, other, keepalive = drain(self._pgconn, self.frames, room)
             finally:
                 if self._gap_at is not None:
                     del self.frames[self._gap_at :]
             if self.failure is not None:
                 raise self.failure
+            self._keepalive = keepalive or self._keepalive
             if isinstance(other, int):
                 break
-            # A keepalive follows almost every commit; only the last one matters.
-            routine = (len(self.frames), other) if frames.is_routine(other) else None
-            if routine is None:
-                self.frames.append(self._note_keepalive(frames.parse(other)))
-        if routine is not None:
-            self.frames.insert(
-                routine[0], self._note_keepalive(frames.parse(routine[1]))
-            )
-        self.size_bytes = BUFFER_BYTES - room
+            self._add(other)
+        self.size_bytes, self.has_leftover = BUFFER_BYTES - room, room <= 0
         if other == COPY_ENDED:
+            self.add_keepalive()
             self._raise_end()
-        return room <= 0
+        return before - room
 
     def _raise_end(self) -> None:
         """Raise the error with which the server ended the stream."""

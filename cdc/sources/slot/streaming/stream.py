@@ -141,6 +141,7 @@ class ReplicationStream:
         self._connection = connection
         self._pgconn = connection.pgconn
         self._descriptor = connection.pgconn.socket
+        self._loop = asyncio.get_running_loop()
         self._publication = publication
         self._silence_timeout_s = silence_timeout_s
         self._shutdown_grace_s = shutdown_grace_s
@@ -226,7 +227,7 @@ class ReplicationStream:
         self._buffer.has_leftover = True
         self._is_serving = True
         self._watch(is_reading=True)
-        self._wake_in(0)
+        self._wake_at(-math.inf)
 
     async def read(self) -> list[Frame]:
         """Wait for frames, and return all that have arrived, in order.
@@ -247,7 +248,7 @@ class ReplicationStream:
         if self.failure is None:
             self._arrived.clear()
         if self._buffer.has_leftover:
-            self._wake_in(0)
+            self._wake_at(-math.inf)
         return taken
 
     def interrupt(self) -> None:
@@ -326,44 +327,42 @@ class ReplicationStream:
 
     def _on_readable(self) -> None:
         self._is_readable = True
-        self._serve(may_skim=self._idle_reads >= _IDLE_READS)
+        self._serve()
 
     def _on_timer(self) -> None:
         self._timer, self._wakes_at = None, math.inf
         self._serve()
 
-    def _serve(self, *, may_skim: bool = False) -> None:
+    def _serve(self) -> None:
         """Read and send what is due, and arrange to be called again."""
         if not self._is_serving:
             return
         buffer = self._buffer
         try:
-            if may_skim and buffer.skim_keepalives():
-                return
             now = time.monotonic()
             if self._is_readable or buffer.has_leftover or self._read_at < now + TICK_S:
                 self._read_all(now)
-            if self._schedule.wait_s(now=now) <= 0:
+            if self._schedule.due_at <= now:
                 self._send_status()
                 self._check_server(now)
             self._watch(is_reading=not buffer.is_full)
-            now = time.monotonic()
-            self._wake_in(min(self._schedule.wait_s(now=now), self._read_at - now))
+            self._wake_at(min(self._schedule.due_at, self._read_at))
         except Exception as exc:  # noqa: BLE001 - even after a bug, read() must not hang
             # libpq may have closed the socket. Unregister it at once, before another
             # connection can get its descriptor.
             self._stop(_failure_of(exc))
 
-    def _wake_in(self, delay_s: float) -> None:
+    def _wake_at(self, due_at: float) -> None:
         """Set the timer, unless it will fire by then anyway."""
+        if due_at >= self._wakes_at - TICK_S:
+            return
+        if self._timer is not None:
+            self._timer.cancel()
         # uvloop would round less than a tick down to no wait at all.
+        delay_s = due_at - time.monotonic()
         delay_s = max(delay_s, TICK_S) if delay_s > 0 else 0.0
-        due_at = time.monotonic() + delay_s
-        if due_at < self._wakes_at - (TICK_S if delay_s else 0):
-            if self._timer is not None:
-                self._timer.cancel()
-            self._wakes_at = due_at
-            self._timer = asyncio.get_running_loop().call_later(delay_s, self._on_timer)
+        self._wakes_at = due_at
+        self._timer = self._loop.call_later(delay_s, self._on_timer)
 
     def _stop_serving(self) -> None:
         self._is_serving = False
@@ -390,11 +389,10 @@ class ReplicationStream:
         is_wanted = is_reading and not self._is_paused
         if is_wanted != self._is_registered:
             self._is_registered = is_wanted
-            loop = asyncio.get_running_loop()
             if is_wanted:
-                loop.add_reader(self._descriptor, self._on_readable)
+                self._loop.add_reader(self._descriptor, self._on_readable)
             else:
-                loop.remove_reader(self._descriptor)
+                self._loop.remove_reader(self._descriptor)
 
     def _read_all(self, now: float) -> None:
         """Drain the socket, TLS and libpq buffers, unless the frame buffer fills up."""
@@ -403,20 +401,23 @@ class ReplicationStream:
         is_due = self._read_at < now + TICK_S
         is_drained = buffer.fill()
         new, size_bytes = buffer.frames[first:], buffer.size_bytes - buffered
-        if self._is_readable or new:
+        if self._is_readable or size_bytes:
             self._is_readable = False
             self._received_at = now
         is_large = size_bytes >= _LARGE_READ_BYTES or not is_drained
         is_urgent = self._account_for(new, size_bytes, is_large=is_large)
-        if buffer.frames and (is_urgent or is_due or self._read_at == math.inf):
+        is_overdue = self._read_at == math.inf or (is_due and not self._is_paused)
+        if is_overdue or is_large:
+            buffer.add_keepalive()
+        if buffer.frames and (is_urgent or is_overdue):
             self._arrived.set()
         due_at = self._pacing.drained(now=now) if is_drained and is_urgent else now
         self._is_paused = due_at > now
         if self._is_paused or (is_drained and is_large):
             self._read_at = max(due_at, now + TICK_S)
-        elif is_due and not new:
+        elif is_overdue and not size_bytes:
             self._read_at = math.inf
-        elif is_due or (new and self._read_at == math.inf):
+        elif is_urgent or is_due or is_overdue:
             self._read_at = now + _IDLE_READ_S
 
     def _account_for(
@@ -437,7 +438,7 @@ class ReplicationStream:
                 messages += 1
                 has_rows = has_rows or not frame.startswith(_BOUNDARIES)
                 has_commit = has_commit or frame.startswith(_COMMITS)
-        self._count_idle_read(is_idle=bool(new) and not messages)
+        self._count_idle_read(is_idle=size_bytes > 0 and not messages)
         if messages:
             self._pacing.count(messages, size_bytes, has_rows=has_rows)
         return has_commit
