@@ -19,7 +19,7 @@ typedef struct {
     PyObject *prefixes; /* the text before each wal2json value; NULL for pgoutput */
     int columns;
     unsigned int epoch; /* the first part of a position */
-    PyObject *begin;    /* the Python types Begin and Lsn */
+    PyObject *begin;    /* the constructors of Begin and Lsn */
     PyObject *lsn;
     TimeText committed; /* caches the last formatted commit time */
 } Plan;

@@ -5,7 +5,7 @@
 # both yield the same events. A row is plain if it is valid and its topic has been seen
 # before.
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Self, TypeVar
 
 from cdc.outbox.event import Event
@@ -29,7 +29,7 @@ class Plan:
         overhead: tuple[int, int],  # bytes per event and per header
         epoch: int,
         # The second is for events with headers from the headers column.
-        types: tuple[type[Event], type[Event], type[Begin], type[Lsn]],
+        types: tuple[type[Event], type[Event], type[Begin], Callable[[int], Lsn]],
         /,
     ) -> Self: ...
     def event(

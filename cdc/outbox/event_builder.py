@@ -25,7 +25,7 @@ from cdc.outbox.headers_column import (
 from cdc.outbox.times import US_PER_MS, time_text
 from cdc.outbox.topic import sent
 from cdc.wal.changes import Begin, ColumnType
-from slots.lsn import Lsn
+from slots.lsn import lsn_of_wire
 
 try:
     from cdc.outbox._rows import Plan
@@ -143,7 +143,7 @@ class RowMapper:
             self.anomalies,
             (_EVENT_OVERHEAD_BYTES, HEADER_OVERHEAD_BYTES),
             self._epoch,
-            (Event, self._with_headers, Begin, Lsn),
+            (Event, self._with_headers, Begin, lsn_of_wire),
         )
 
     def transaction_headers(self, transaction: Begin) -> TransactionHeaders:

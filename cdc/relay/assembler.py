@@ -207,7 +207,7 @@ class Assembler:
         self._note_anomalies()
         events, last = self._events, None
         self._events = [events.pop()] if self._rows else []
-        kept_bytes = sum([event.size_bytes for event in self._events])
+        kept_bytes = self._events[0].size_bytes if self._rows else 0
         if self._last is not None:
             begun, end_lsn = self._last
             last_id = events[self._whole - 1].event_id
@@ -394,9 +394,10 @@ class Assembler:
 
     def _drop_outdated(self) -> None:
         """Clear this object's row mappers if any no longer matches the table cache."""
-        current = map(self._relations.mappers.get, self._active.values())
-        if list(current) != list(self._active):
-            self._forget_mappers()
+        for mapper, relation in self._active.items():
+            if self._relations.mappers.get(relation) is not mapper:
+                self._forget_mappers()
+                return
 
     def _forget_mappers(self) -> None:
         """Clear the cached mappers, so that the next row looks up its table again."""
@@ -407,4 +408,5 @@ class Assembler:
 
     def _note_anomalies(self) -> None:
         for mapper in self._active:
-            self.ignored.update(mapper.anomalies)
+            if mapper.anomalies:
+                self.ignored.update(mapper.anomalies)

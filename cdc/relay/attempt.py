@@ -224,8 +224,7 @@ class Attempt(ABC):
         before the position is stored again.
         """
         destination = self._config.destination
-        return replace(
-            position,
+        return position.with_fields(
             appends_once=self._sink.appends_once,
             sink_digest=destination.address if destination else None,
         )
@@ -244,10 +243,9 @@ class Attempt(ABC):
 
     def _annotated(self, position: Position) -> Position:
         position = self._with_sink(self._parking.annotate(position))
-        return replace(
-            with_lost_topics(position, self._sink.lost_topics),
-            last_stop=summarized(position.last_stop),
-        )
+        if self._sink.lost_topics:
+            position = with_lost_topics(position, self._sink.lost_topics)
+        return position.with_fields(last_stop=summarized(position.last_stop))
 
     @asynccontextmanager
     async def _recording_stop(self, checkpointer: Checkpointer) -> AsyncIterator[None]:

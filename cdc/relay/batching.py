@@ -95,6 +95,8 @@ class ReplicationSource:
         self._failure: CdcError | None = None
         self._warned: set[str] = set()
         self._bulk_until = 0.0
+        self._loop = asyncio.get_running_loop()
+        self._timer: asyncio.TimerHandle | None = None  # ends the lingering
         self.ended = stream.ended
 
     @property
@@ -136,12 +138,16 @@ class ReplicationSource:
             return self.assembler.flush()
         finally:
             self._is_interrupted = False
-            self._report()
+            if self._timer is not None:
+                self._timer.cancel()
+                self._timer = None
+            if self.assembler.skipped or self.assembler.ignored:
+                self._report()
 
     def _flush(self) -> EventBatch:
         batch = self.assembler.flush()
         if len(batch.events) >= _BULK_EVENTS or self.assembler.is_full:
-            self._bulk_until = asyncio.get_running_loop().time() + _BULK_LINGER_S
+            self._bulk_until = self._loop.time() + _BULK_LINGER_S
         return batch
 
     async def _gather(self, linger_s: float) -> None:
@@ -153,20 +159,21 @@ class ReplicationSource:
         - the batch has had something to send for about ``linger_s``;
         - :meth:`interrupt` is called.
         """
-        loop = asyncio.get_running_loop()
         due_at: float | None = None
         while not self._is_interrupted:
             if self._unread or self.assembler.is_full:
                 await self._take()
             if self.assembler.has_output:
-                now, is_first = loop.time(), due_at is None
+                now = self._loop.time()
                 # Measured from the first event. Otherwise mapping a steady flow of rows
                 # would use up the time, and batches would stay small.
                 due_at = due_at or max(now + linger_s, self._bulk_until)
                 if self.assembler.is_full or now >= due_at:
                     break
-                if is_first:
-                    loop.call_at(due_at + TICK_S, self.stream.interrupt)
+                if self._timer is None:
+                    self._timer = self._loop.call_at(
+                        due_at + TICK_S, self.stream.interrupt
+                    )
             if not self.assembler.is_full:
                 self._unread = (await self.stream.read())[::-1]
                 self._relations.expire_lookups()

@@ -94,11 +94,11 @@ class Pump:
         self._window = window
         self._acknowledged = acknowledged
         self._group = asyncio.TaskGroup()
-        # Each batch has its own queue, whose first delivery is watched. While a topic
-        # is unavailable, there is one per topic instead: a delivery that is not a
-        # future needs a task, which would use more memory than its events.
-        self._queues: dict[object, deque[tuple[Delivery, SentBatch, str]]] = {}
-        self._watched: dict[object, asyncio.Future[None]] = {}
+        self._watched: dict[SentBatch, asyncio.Future[None]] = {}
+        # While a topic is unavailable, only the first delivery of each topic is
+        # watched, and the others queue here. A delivery that is not a future needs a
+        # task, which would use more memory than its events.
+        self._queues: dict[str, deque[tuple[Delivery, SentBatch, str]]] = {}
         self._ended: asyncio.Future[None]  # all is settled, or a delivery has failed
         self._is_leaving = False
         self._has_room = asyncio.Event()
@@ -129,10 +129,12 @@ class Pump:
         else:
             return
         finally:
+            deliveries = list(self._watched.values())
+            self._watched.clear()
             self._queues.clear()
-            for delivery in self._watched.values():
+            for delivery in deliveries:
                 delivery.cancel()
-            await asyncio.gather(*self._watched.values(), return_exceptions=True)
+            await asyncio.gather(*deliveries, return_exceptions=True)
         raise failure
 
     @property
@@ -159,7 +161,8 @@ class Pump:
                 await self._publish_batch(batch)
             if batch.position is not None:
                 self._window.offer(batch.position)
-                self._acknowledged(self._window.position, self._window.last, None)
+                if self._window.oldest is None:
+                    self._acknowledged(self._window.position, self._window.last, None)
             del batch  # free its events while they are in the CPU cache
 
     async def _publish_batch(self, batch: EventBatch) -> None:
@@ -200,11 +203,13 @@ class Pump:
                 self.leftovers.is_supported = True
                 own.on_progress = partial(self._shrink, sent)
                 own.on_rejected = partial(_count_rejected, sent)
-            queue_of = first.topic if is_split else sent
-            if queue_of not in self._queues:
-                self._watch(queue_of, delivery)
-                self._queues[queue_of] = deque()
-            self._queues[queue_of].append((delivery, sent, what))
+            if not is_split:
+                self._watch(None, delivery, sent, what)
+            elif first.topic in self._queues:
+                self._queues[first.topic].append((delivery, sent, what))
+            else:
+                self._queues[first.topic] = deque()
+                self._watch(first.topic, delivery, sent, what)
         self.leftovers.note_published(batch)
 
     def _shrink(self, sent: SentBatch, events: int, size_bytes: int) -> None:
@@ -216,26 +221,28 @@ class Pump:
         self._has_room.set()
         self._acknowledged(self._window.position, self._window.last, done)
 
-    def _watch(self, queue_of: object, delivery: Delivery) -> None:
-        watched = self._watched[queue_of] = asyncio.ensure_future(delivery)
-        watched.add_done_callback(partial(self._on_done, queue_of))
+    def _watch(
+        self, topic: str | None, delivery: Delivery, sent: SentBatch, what: str
+    ) -> None:
+        watched = self._watched[sent] = asyncio.ensure_future(delivery)
+        watched.add_done_callback(partial(self._on_done, topic, sent, what))
 
-    def _on_done(self, queue_of: object, delivery: asyncio.Future[None]) -> None:
-        """Settle the first batch of a queue, and watch its next one.
-
-        ``queue_of`` is the queue's key in ``_queues``: a topic or a single batch.
-        """
-        queue = self._queues.get(queue_of)
-        if queue is None:
+    def _on_done(
+        self,
+        topic: str | None,
+        sent: SentBatch,
+        what: str,
+        delivery: asyncio.Future[None],
+    ) -> None:
+        """Settle a batch, and watch the next one that queues for its ``topic``."""
+        if self._watched.pop(sent, None) is None:
             return  # the pump has exited
         try:
-            _, sent, what = queue.popleft()
             self._settle(delivery, sent, what)
-            if queue:
-                self._watch(queue_of, queue[0][0])
-            else:
-                del self._queues[queue_of], self._watched[queue_of]
-                self._end_if_settled()
+            if topic is not None and (queue := self._queues.pop(topic)):
+                self._queues[topic] = queue
+                self._watch(topic, *queue.popleft())
+            self._end_if_settled()
         except Exception as exc:  # noqa: BLE001 - raised when the pump exits
             self._failure = self._failure or exc
             if not self._ended.done():
@@ -264,7 +271,7 @@ class Pump:
         self._has_room.set()
 
     def _end_if_settled(self) -> None:
-        if self._is_leaving and not self._queues and not self._ended.done():
+        if self._is_leaving and not self._watched and not self._ended.done():
             self._ended.set_result(None)
 
 

@@ -3,7 +3,7 @@
 import json
 import re
 from dataclasses import dataclass, field, fields, replace
-from typing import Any, Final, NamedTuple, Self
+from typing import Any, Final, NamedTuple, Self, TypeVar
 
 from cdc.position.record.coverage import Coverage, HistoryStart
 from cdc.position.record.flat_json import members_of, record_of
@@ -25,6 +25,7 @@ Older releases refuse a longer list, but ignore unknown members. So the remainin
 go into ``last_stop_details``.
 """
 
+_Record = TypeVar("_Record", bound=Any)
 _SNAPSHOT: Final = re.compile(r"[0-9]+:[0-9]+:([0-9]+(,[0-9]+)*)?")
 
 
@@ -135,6 +136,10 @@ class Position:
     losses: KnownLosses = field(default_factory=KnownLosses)
     polling: PollingState = field(default_factory=PollingState)
 
+    def with_fields(self, **changes: Any) -> Self:
+        """Return a copy with these fields replaced."""
+        return _replaced(self, changes)
+
     def with_identity(self, **changes: Any) -> Self:
         """Return a copy with these fields of ``identity`` replaced."""
         return self._with("identity", changes)
@@ -160,12 +165,9 @@ class Position:
         return self._with("polling", changes)
 
     def _with(self, group: str, changes: dict[str, Any]) -> Self:
-        """Copy only if a value differs; most are the same at every checkpoint."""
         before = getattr(self, group)
-        for name, value in changes.items():
-            if getattr(before, name) != value:
-                return replace(self, **{group: replace(before, **changes)})
-        return self
+        after = _replaced(before, changes)
+        return self if after is before else replace(self, **{group: after})
 
     @property
     def own_epochs(self) -> tuple[int, ...]:
@@ -217,6 +219,14 @@ class Position:
         else:
             members["version"] = POLLING_VERSION
         return json.dumps(members, separators=(",", ":")).encode()
+
+
+def _replaced(record: _Record, changes: dict[str, Any]) -> _Record:
+    """Copy only if a value differs; most are the same at every checkpoint."""
+    for name, value in changes.items():
+        if getattr(record, name) != value:
+            return replace(record, **changes)
+    return record
 
 
 def parse(document: bytes) -> Position:
