@@ -1,6 +1,6 @@
 """The library that services import: transactional events, tasks and an inbox.
 
-Start with ``outbox.py`` for ``emit()``, ``tasks.py`` for Celery and Dramatiq, and
+Start with ``outbox.py`` for ``emit()``, ``tasks/`` for Celery and Dramatiq, and
 ``inbox/`` for consumers. ``connections.py`` runs their queries on the caller's own
 driver, so the package has no dependencies and never imports the relay.
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from walferry.tasks import request_scope
+from walferry.tasks.scope import request_scope
 
 
 class TasksMiddleware:

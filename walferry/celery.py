@@ -21,20 +21,20 @@ from kombu import Producer, pools
 from kombu.exceptions import OperationalError
 from kombu.transport import TRANSPORT_ALIASES, resolve_transport
 
-from walferry.amqp import MOST_MS, Message, message_row
-from walferry.bypass_guard import warn_of_bypass
 from walferry.callers import is_called_by, warn
-from walferry.celery_message import TaskMessage
-from walferry.celery_redis import redis_route, refuse_broadcast
-from walferry.celery_sqs import sqs_route
 from walferry.connections import in_test_transaction
 from walferry.errors import UsageError
-from walferry.held_tasks import NAME_OPTION, checked_name, holding_connection
 from walferry.outbox import TABLE
 from walferry.private_names import private
 from walferry.schedule import schedule_of
-from walferry.task_row import TaskRow
-from walferry.tasks import task_connection, tasks_in, write_task
+from walferry.tasks.amqp import MOST_MS, Message, message_row
+from walferry.tasks.bypass_guard import warn_of_bypass
+from walferry.tasks.celery_message import TaskMessage
+from walferry.tasks.celery_redis import redis_route, refuse_broadcast
+from walferry.tasks.celery_sqs import sqs_route
+from walferry.tasks.held import NAME_OPTION, checked_name, holding_connection
+from walferry.tasks.row import TaskRow
+from walferry.tasks.scope import task_connection, tasks_in, write_task
 
 if TYPE_CHECKING:
     from collections.abc import Callable

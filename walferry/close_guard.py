@@ -26,9 +26,15 @@ from functools import cache
 from typing import TYPE_CHECKING, Any, Final
 
 from walferry.callers import is_after_error_handlers
-from walferry.connections import Query, run, unproxied
+from walferry.connections import (
+    Query,
+    is_session,
+    resolved,
+    run,
+    sync_session,
+    unproxied,
+)
 from walferry.errors import NoTransaction
-from walferry.session_hooks import is_session, resolved, sync_session
 from walferry.transactions import ask, complete, is_open
 
 if TYPE_CHECKING:

@@ -347,6 +347,26 @@ async def _asyncpg(connection: Any, steps: Steps[T], *, autocommit: bool | None)
     return await _async_loop(_cached(steps, owner), execute)
 
 
+def is_session(connection: Any) -> bool:
+    return hasattr(connection, "identity_map")
+
+
+def sync_session(connection: Any) -> Any:
+    """Return the session behind an ``AsyncSession``, and anything else unchanged."""
+    return getattr(connection, "sync_session", connection)
+
+
+def resolved(connection: Any) -> Any:
+    """Return the current session of a SQLAlchemy ``scoped_session``, or None.
+
+    A missing session is not created, because this may be the wrong thread for it. An
+    argument that is not a ``scoped_session`` is returned unchanged.
+    """
+    if not hasattr(connection, "registry"):
+        return connection
+    return connection() if connection.registry.has() else None
+
+
 def _sqlalchemy(session: Any, steps: Steps[T], *, autocommit: bool | None) -> T:
     connection = session.connection() if hasattr(session, "bind") else session
     require_dialect(connection.dialect.name)

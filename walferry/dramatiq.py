@@ -16,13 +16,13 @@ from dramatiq import Actor
 from dramatiq.brokers.rabbitmq import RabbitmqBroker
 from dramatiq.common import current_millis, dq_name
 
-from walferry.amqp import Message, message_row
 from walferry.callers import is_called_by
-from walferry.held_tasks import NAME_OPTION, checked_name, holding_connection
 from walferry.outbox import TABLE
 from walferry.schedule import schedule_of
-from walferry.task_row import TaskRow
-from walferry.tasks import task_connection, tasks_in, write_task
+from walferry.tasks.amqp import Message, message_row
+from walferry.tasks.held import NAME_OPTION, checked_name, holding_connection
+from walferry.tasks.row import TaskRow
+from walferry.tasks.scope import task_connection, tasks_in, write_task
 
 if TYPE_CHECKING:
     from walferry.event import OutboxRow

@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from uuid import UUID
 
 from walferry import delayed, sqlite
-from walferry.amqp import PREBUILT_HEADER
 from walferry.close_guard import run_after_pending_rows, unwatch
 from walferry.connections import Query, is_sqlite
 from walferry.event_ids import Moment, note_use
 from walferry.outbox import TABLE, has_bytea_payload, quoted
 from walferry.task_results import names_of
+from walferry.tasks.amqp import PREBUILT_HEADER
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

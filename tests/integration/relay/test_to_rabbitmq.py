@@ -12,7 +12,7 @@ from pamqp import commands
 from tests.relays.process import RelayProcess, cdc, environment
 from tests.servers.rabbitmq import Queues, Streams
 from tests.waiting import eventually
-from walferry.amqp import Message, message_row
+from walferry.tasks.amqp import Message, message_row
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

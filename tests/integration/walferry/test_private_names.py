@@ -6,8 +6,9 @@ import sys
 import pytest
 from sqlalchemy.orm import SessionTransaction
 
-from walferry import UsageError, session_hooks
-from walferry.tasks import task_connection
+from walferry import UsageError
+from walferry.tasks import session_hooks
+from walferry.tasks.scope import task_connection
 
 # Loads one module with a name changed throughout, as a future release might have it.
 SERVICE = """

@@ -55,7 +55,9 @@ async def test_library_works_with_other_dependency_versions(
     assert await run(*install) == 0
     # Old releases use APIs that have since been deprecated.
     options = ("-q", "-W", "default", "-m", "not slow and not faults")
-    tests = [str(Path(__file__).with_name(f"test_{name}.py")) for name in TESTS]
+    tests = [
+        str(next(Path(__file__).parent.rglob(f"test_{name}.py"))) for name in TESTS
+    ]
 
     assert await run("pytest", *options, *tests, PYTHONPATH=folder) == 0
 

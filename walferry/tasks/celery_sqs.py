@@ -12,13 +12,13 @@ import string
 from base64 import b64encode
 from typing import TYPE_CHECKING, Any, Final
 
-from walferry.celery_redis import bindings_of
 from walferry.errors import UsageError
+from walferry.tasks.celery_redis import bindings_of
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from walferry.amqp import Message
+    from walferry.tasks.amqp import Message
 
 _KOMBU_NAME: Final = str.maketrans(
     dict.fromkeys(string.punctuation, "_") | {".": "-", "-": "-"}

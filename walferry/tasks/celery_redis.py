@@ -16,7 +16,7 @@ from walferry.errors import UsageError
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from walferry.amqp import Message
+    from walferry.tasks.amqp import Message
 
 
 def redis_route(

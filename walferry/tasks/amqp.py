@@ -78,8 +78,8 @@ def message_row(  # noqa: PLR0913 - one argument per part of the header
     """Build the outbox row from which the relay will send a Celery or Dramatiq task.
 
     ``task`` is the task's name. If the broker is Redis or SQS, the argument of that
-    name tells the relay where to put the message. :mod:`walferry.celery_redis` and
-    :mod:`walferry.celery_sqs` build those arguments. ``result_ids`` are the ids that
+    name tells the relay where to put the message. ``celery_redis.py`` and
+    ``celery_sqs.py`` build those arguments. ``result_ids`` are the ids that
     cancel a held task, apart from its name.
 
     Raises UsageError if the relay could not publish the message unchanged.

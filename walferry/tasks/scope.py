@@ -20,28 +20,28 @@ from walferry.connections import (
     SQLITE,
     driver_in_transaction,
     in_test_transaction,
+    is_session,
+    resolved,
     run,
+    sync_session,
     warn_of_test_transaction,
 )
 from walferry.errors import NoTransaction, UsageError
-from walferry.held_tasks import OwnTransaction
-from walferry.no_relay import warn_without_relay
 from walferry.private_names import private
-from walferry.session_hooks import (
+from walferry.tasks.held import OwnTransaction
+from walferry.tasks.no_relay import warn_without_relay
+from walferry.tasks.session_hooks import (
     can_commit,
-    is_session,
     keep_for_hooks,
     kept_session,
-    resolved,
     session_in_hook,
-    sync_session,
 )
-from walferry.sync_thread import in_sync_thread
+from walferry.tasks.sync_thread import in_sync_thread
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from walferry.task_row import TaskRow
+    from walferry.tasks.row import TaskRow
 
 # A mutable list, so that code running in a copy of the request's context can append a
 # connection that the request sees too. The last entry applies.
@@ -285,7 +285,7 @@ def _write_in_session(given: Any, task: TaskRow) -> None:
     elif session is given:
         _insert_now(session, task)
     else:
-        from walferry.sqlalchemy_row import add_row
+        from walferry.tasks.async_session import add_row
 
         add_row(given, task)
 

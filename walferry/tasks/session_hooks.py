@@ -14,6 +14,7 @@ from functools import cache
 from typing import Any, Final
 
 from walferry.callers import calling_object
+from walferry.connections import is_session, resolved, sync_session
 from walferry.private_names import require_method
 
 _MODULE: Final = "sqlalchemy.orm.session"
@@ -25,26 +26,6 @@ _RUN_HOOKS: Final = frozenset({"flush", "commit", "rollback", "close"})
 _outlived: Final[weakref.WeakKeyDictionary[Any, tuple[Any, Any]]] = (
     weakref.WeakKeyDictionary()
 )
-
-
-def is_session(connection: Any) -> bool:
-    return hasattr(connection, "identity_map")
-
-
-def sync_session(connection: Any) -> Any:
-    """Return the session behind an ``AsyncSession``, and anything else unchanged."""
-    return getattr(connection, "sync_session", connection)
-
-
-def resolved(connection: Any) -> Any:
-    """Return the current session of a SQLAlchemy ``scoped_session``, or None.
-
-    A missing session is not created, because this may be the wrong thread for it. An
-    argument that is not a ``scoped_session`` is returned unchanged.
-    """
-    if not hasattr(connection, "registry"):
-        return connection
-    return connection() if connection.registry.has() else None
 
 
 def can_commit(session: Any) -> bool:

@@ -43,7 +43,7 @@ from walferry.connections import (
 from walferry.sqlalchemy import outbox_table
 
 if TYPE_CHECKING:
-    from walferry.task_row import TaskRow
+    from walferry.tasks.row import TaskRow
 
 _QUOTED: Final = re.compile(r'"((?:[^"]|"")+)"')
 

@@ -6,7 +6,7 @@ import logging
 from functools import cache
 
 from walferry.callers import is_called_by
-from walferry.tasks import in_scope
+from walferry.tasks.scope import in_scope
 
 _log = logging.getLogger("walferry")
 

@@ -25,7 +25,7 @@ from tests.services.shop import OUTBOX, make_app
 from tests.services.transactions import known_to_django, opened, uri
 from walferry import NoTransaction, UsageError
 from walferry.celery import tasks_in
-from walferry.tasks import task_connection
+from walferry.tasks.scope import task_connection
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

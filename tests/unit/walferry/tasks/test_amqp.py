@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from walferry import UsageError
-from walferry.amqp import Message, message_row
+from walferry.tasks.amqp import Message, message_row
 
 
 def header(message: Message) -> Any:

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 from kombu import Connection
 
-from walferry.celery_redis import redis_route
+from walferry.tasks.celery_redis import redis_route
 
 
 @pytest.mark.parametrize(

@@ -31,7 +31,7 @@ from sqlalchemy.types import UserDefinedType
 
 from walferry.delayed import SUFFIX, table_of
 from walferry.outbox import create_delayed_table
-from walferry.sqlalchemy_ddl import (
+from walferry.sqlalchemy.ddl import (
     DELAYED_MARK,
     OUTBOX_MARK,
     completing_statements,
@@ -61,7 +61,7 @@ class XID8(UserDefinedType[Any]):
 def _extend_alembic() -> None:
     """Register the autogenerate hook, unless that would be the first use of Alembic."""
     if "alembic" in sys.modules:
-        import walferry.alembic  # noqa: F401
+        import walferry.sqlalchemy.autogenerate  # noqa: F401
 
 
 ischema_names.setdefault("xid8", XID8)
@@ -151,6 +151,6 @@ def include_name(
         return True
     # The hook recognizes a table of delayed events by its columns. If this module was
     # imported before Alembic, there is no hook, and only the name can tell.
-    if "walferry.alembic" not in sys.modules and name.endswith(SUFFIX):
+    if "walferry.sqlalchemy.autogenerate" not in sys.modules and name.endswith(SUFFIX):
         return "outbox" not in name.lower()
     return not name.startswith(_PREFIX)

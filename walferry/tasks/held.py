@@ -13,7 +13,7 @@ from walferry.callers import is_in_test, warn
 from walferry.connections import POSTGRES, SQLITE, in_test_transaction
 from walferry.errors import NoTransaction, NoTransactionWarning, UsageError
 from walferry.schedule import event_name
-from walferry.sync_thread import in_new_thread, in_sync_thread, is_in_event_loop
+from walferry.tasks.sync_thread import in_new_thread, in_sync_thread, is_in_event_loop
 
 if TYPE_CHECKING:
     from collections.abc import Callable

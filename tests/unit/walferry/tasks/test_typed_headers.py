@@ -9,7 +9,7 @@ import pytest
 from amqp.serialization import dumps
 
 from cdc.sinks.rabbitmq.prebuilt import prebuilt_message
-from walferry.amqp import PREBUILT_HEADER, Message, message_row
+from walferry.tasks.amqp import PREBUILT_HEADER, Message, message_row
 
 
 def published(headers, **overrides):
