@@ -5,10 +5,16 @@ from __future__ import annotations
 import asyncio
 import json
 import time
+from contextlib import closing
 from typing import TYPE_CHECKING, Any, Final
 from uuid import uuid4
 
+import asyncpg
+import django.conf
+import django.db.transaction
 import psycopg
+import sqlalchemy.orm
+from psycopg.conninfo import conninfo_to_dict
 
 from bench.events import PAYLOAD_BYTES
 from bench.figures import paired_ratio, spread
@@ -17,86 +23,184 @@ from bench.table import Table, around
 from walferry import Inbox, Message, emit
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
     from bench.session import Session
 
-    Call = Callable[[psycopg.Connection[Any], Message], object]
+    Call = Callable[[Any], Any]
+    Rounds = tuple[list[float], list[float]]
 
-_ROUNDS: Final = 7
+_ROUNDS: Final = 31
+_MOST_CALLS: Final = 250
+_TARGET: Final = 1.25
+_TIMEOUT_S: Final = 30
+_OPTIONS: Final = f"-c statement_timeout={_TIMEOUT_S}s"
 _PAYLOAD: Final = {"n": 1, "filler": "x" * PAYLOAD_BYTES}
 _HEADERS: Final = {"traceparent": f"00-{'a' * 32}-{'b' * 16}-01", "tenant": "tenant-1"}
+_INSERT: Final = (
+    "INSERT INTO outbox (id, aggregatetype, aggregateid, type, payload, headers)"
+    " VALUES ({}, 'order', {}, 'Placed', CAST({} AS jsonb), CAST({} AS jsonb))"
+)
+_PERCENT_INSERT: Final = _INSERT.replace("{}", "%s")
+_INSERT_ID: Final = (
+    "INSERT INTO walferry_inbox (consumer, event_id) VALUES (%s, %s)"
+    " ON CONFLICT DO NOTHING"
+)
 _HEAD: Final = ("call", "us a transaction", "bare SQL, us", "ratio")
 _METHOD: Final = (
-    "BEGIN, one call and COMMIT with psycopg on loopback, without fsync: a real commit"
-    f" adds the same to both. Median (lowest..highest) of {_ROUNDS} alternating rounds."
+    "BEGIN, one call and COMMIT on an open loopback connection, without fsync: a real"
+    " commit adds the same to both. Django and SQLAlchemy use psycopg. Events have"
+    " headers, and emit() looks for a trace if OpenTelemetry is loaded. Median"
+    f" (lowest..highest) of {_ROUNDS} alternating rounds."
 )
 
 
 async def library(session: Session) -> None:
     """Time each call and its hand-written equivalent in turn."""
-    count = max(100, session.options.events // 400)
-    pairs: dict[str, tuple[Call, Call]] = {
-        "emit()": (_emit, _insert_event),
-        "Inbox.take()": (Inbox("bench").take, _insert_id),
+    count = min(_MOST_CALLS, max(20, session.options.events // 400))
+    measurements = {
+        "emit(), psycopg": _psycopg,
+        "emit(), Django": _django,
+        "emit(), SQLAlchemy": _sqlalchemy,
+        "emit(), asyncpg": _asyncpg,
+        "Inbox.take(), psycopg": _inbox,
     }
+    report = session.report
     table = Table(title="Library calls", head=_HEAD, notes=[_METHOD])
     async with Source("18", session.broker.address) as source:
         await source.execute(Inbox.create_table())
-        with session.report.table(table):
-            for name, calls in pairs.items():
-                ours, bare = await asyncio.to_thread(_rounds, source.dsn, calls, count)
-                cells = spread(ours), spread(bare), paired_ratio(ours, bare)
-                table.add(name, *map(around, cells))
-                session.report.keep("library", {"call": name, "us": ours, "bare": bare})
+        with report.table(table):
+            for name, measure in measurements.items():
+                ours, bare = await asyncio.to_thread(measure, source.dsn, count)
+                ratio = paired_ratio(ours, bare)
+                table.add(name, *map(around, (spread(ours), spread(bare), ratio)))
+                report.keep("library", {"call": name, "us": ours, "bare": bare})
+                if measure is not _inbox:
+                    median = ratio.median if ratio else None
+                    report.target(f"{name} / a plain INSERT", median, most=_TARGET)
 
 
-def _rounds(dsn: str, calls: tuple[Call, Call], count: int) -> list[list[float]]:
-    """Return the microseconds per transaction of each call; one round warms up."""
-    taken: list[list[float]] = [[] for _ in calls]
-    with psycopg.connect(dsn, options="-c statement_timeout=30s") as db:
-        for _ in range(_ROUNDS + 1):
-            for call, times in zip(calls, taken, strict=True):
-                ids = [str(uuid4()).encode() for _ in range(count)]
-                messages = [
-                    Message(
-                        topic="orders",
-                        key=one,
-                        value=b"{}",
-                        headers=(("id", one),),
-                        ordered_by=one.decode(),
-                    )
-                    for one in ids
-                ]
-                began = time.perf_counter()
-                for message in messages:
-                    call(db, message)
-                    db.commit()
-                times.append((time.perf_counter() - began) / count * 1e6)
-    return [times[1:] for times in taken]
+def _rounds(
+    run: Callable[[Call, Sequence[Any]], object],
+    calls: tuple[Call, Call],
+    inputs: Callable[[], Sequence[Any]],
+) -> Rounds:
+    """Return the microseconds per transaction of each call; one round warms up.
+
+    ``run`` makes a call in one transaction for each of a round's ``inputs``.
+    """
+    taken: Rounds = [], []
+    for _ in range(_ROUNDS + 1):
+        for call, times in zip(calls, taken, strict=True):
+            given = inputs()
+            began = time.perf_counter()
+            run(call, given)
+            times.append((time.perf_counter() - began) / len(given) * 1e6)
+    return taken[0][1:], taken[1][1:]
 
 
-def _emit(db: psycopg.Connection[Any], message: Message) -> object:
-    return emit(db, "order", message.ordered_by, "Placed", _PAYLOAD, headers=_HEADERS)
+def _emit(db: Any) -> Any:
+    return emit(db, "order", "4711", "Placed", _PAYLOAD, headers=_HEADERS)
 
 
-def _insert_event(db: psycopg.Connection[Any], message: Message) -> object:
-    return db.execute(
-        "INSERT INTO outbox (aggregatetype, aggregateid, type, payload, headers)"
-        " VALUES (%s, %s, %s, %s, %s)",
-        (
-            "order",
-            message.ordered_by,
-            "Placed",
-            json.dumps(_PAYLOAD),
-            json.dumps(_HEADERS),
-        ),
+def _values() -> tuple[str, ...]:
+    return str(uuid4()), "4711", json.dumps(_PAYLOAD), json.dumps(_HEADERS)
+
+
+def _insert(db: Any) -> None:
+    with db.cursor() as cursor:
+        cursor.execute(_PERCENT_INSERT, _values())
+
+
+def _psycopg(dsn: str, count: int) -> Rounds:
+    def run(call: Call, turns: Sequence[int]) -> None:
+        for _ in turns:
+            with db.transaction():
+                call(db)
+
+    with psycopg.connect(dsn, options=_OPTIONS) as db:
+        return _rounds(run, (_emit, _insert), lambda: range(count))
+
+
+def _django(dsn: str, count: int) -> Rounds:
+    def run(call: Call, turns: Sequence[int]) -> None:
+        for _ in turns:
+            with django.db.transaction.atomic():
+                call(db)
+
+    parts = conninfo_to_dict(dsn, options=_OPTIONS)
+    engine = "django.db.backends.postgresql"
+    database = {"ENGINE": engine, "NAME": parts.pop("dbname"), "OPTIONS": parts}
+    django.conf.settings.configure(DATABASES={"default": database})
+    django.setup()
+    with closing(django.db.connection) as db:
+        return _rounds(run, (_emit, _insert), lambda: range(count))
+
+
+def _sqlalchemy(dsn: str, count: int) -> Rounds:
+    def run(call: Call, turns: Sequence[int]) -> None:
+        for _ in turns:
+            with sqlalchemy.orm.Session(engine) as db, db.begin():
+                call(db)
+
+    def insert(db: Any) -> None:
+        db.execute(statement, dict(zip("abcd", _values(), strict=True)))
+
+    statement = sqlalchemy.text(_INSERT.format(":a", ":b", ":c", ":d"))
+    parts = conninfo_to_dict(dsn, options=_OPTIONS)
+    engine = sqlalchemy.create_engine("postgresql+psycopg://", connect_args=parts)
+    try:
+        return _rounds(run, (_emit, insert), lambda: range(count))
+    finally:
+        engine.dispose()
+
+
+def _asyncpg(dsn: str, count: int) -> Rounds:
+    async def run(call: Call, turns: Sequence[int]) -> None:
+        for _ in turns:
+            async with db.transaction():
+                await call(db)
+
+    statement = _INSERT.format("$1", "$2", "$3", "$4")
+    parts = conninfo_to_dict(dsn)
+    connecting = asyncpg.connect(
+        **{name: parts[name] for name in ("host", "port", "user")},
+        database=parts["dbname"],
+        server_settings={"statement_timeout": f"{_TIMEOUT_S}s"},
     )
+    with asyncio.Runner() as loop:
+        db = loop.run(connecting)
+        try:
+            return _rounds(
+                lambda call, turns: loop.run(run(call, turns)),
+                (_emit, lambda db: db.execute(statement, *_values())),
+                lambda: range(count),
+            )
+        finally:
+            loop.run(db.close(timeout=_TIMEOUT_S))
 
 
-def _insert_id(db: psycopg.Connection[Any], message: Message) -> object:
-    return db.execute(
-        "INSERT INTO walferry_inbox (consumer, event_id) VALUES (%s, %s)"
-        " ON CONFLICT DO NOTHING",
-        ("bench", message.ordered_by),
-    ).rowcount
+def _inbox(dsn: str, count: int) -> Rounds:
+    def run(call: Call, messages: Sequence[Message]) -> None:
+        for message in messages:
+            call(message)
+            db.commit()
+
+    inbox = Inbox("bench")
+    with psycopg.connect(dsn, options=_OPTIONS) as db:
+        calls: tuple[Call, Call] = (
+            lambda message: inbox.take(db, message),
+            lambda message: db.execute(_INSERT_ID, ("bench", message.ordered_by)),
+        )
+        return _rounds(run, calls, lambda: [_message() for _ in range(count)])
+
+
+def _message() -> Message:
+    key = str(uuid4()).encode()
+    return Message(
+        topic="orders",
+        key=key,
+        value=b"{}",
+        headers=(("id", key),),
+        ordered_by=key.decode(),
+    )
