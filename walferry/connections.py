@@ -36,11 +36,13 @@ class Query(NamedTuple):
             psycopg pipeline send a plain INSERT without waiting for the result.
         is_cached: whether to reuse the first non-empty result on the same connection.
             This is meant for catalog lookups.
+        is_shared: whether new connections to the same database reuse the cached result
+            too. The result must not depend on the session.
         is_logged: whether the statement appears in Django's query log. Cached queries
             are never logged, so that the count in ``assertNumQueries`` does not depend
             on the order of tests.
-        literal_sql: a simpler form of the statement, for drivers that send parameters
-            as untyped literals. Postgres then plans it anew each time.
+        unprepared_sql: a simpler statement, for drivers that neither prepare
+            it nor give strings a type. Postgres then infers the types anew each time.
 
     """
 
@@ -48,9 +50,10 @@ class Query(NamedTuple):
     values: tuple[object, ...] = ()
     has_rows: bool = True
     is_cached: bool = False
+    is_shared: bool = False
     is_logged: bool = True
     dialect: str = POSTGRES
-    literal_sql: str = ""
+    unprepared_sql: str = ""
 
 
 Rows = list[tuple[Any, ...]]
@@ -194,13 +197,48 @@ def _cached(steps: Steps[T], owner: Any, dialect: str = POSTGRES) -> Steps[T]:
             elif query.is_cached:
                 known = _CACHED.get(owner) or _CACHED.setdefault(owner, {})
                 if not (rows := known.get(query, [])):
-                    rows = known[query] = yield query
+                    rows = known[query] = yield from _look_up(query, owner)
             else:
                 rows = yield query
             query = steps.send(rows)
     except StopIteration as end:
         result: T = end.value
         return result
+
+
+def _look_up(query: Query, owner: Any) -> Steps[Rows]:
+    """Run a query, unless another connection has shared its result."""
+    address = _address(owner) if query.is_shared else None
+    known = _shared_results(address) if address else {}
+    if not (rows := known.get(query, [])):
+        rows = known[query] = yield query
+    return rows
+
+
+def _address(owner: Any) -> tuple[object, ...] | None:
+    """Identify a connection's database, or return None if it must not share results.
+
+    A SQLAlchemy engine outlives its connections, and asyncpg hides its address.
+    """
+    if settings := getattr(owner, "settings_dict", None):  # Django
+        return owner.alias, settings["HOST"], settings["PORT"], settings["NAME"]
+    if hasattr(owner, "get_dsn_parameters"):  # psycopg2
+        return owner.info.host, owner.info.port, owner.info.dbname, owner.info.user
+    # A pipeline raises its errors later, where they could not clear an outdated result.
+    if (libpq := getattr(owner, "pgconn", None)) and libpq.pipeline_status == IDLE:
+        return libpq.host, libpq.port, libpq.db, libpq.user
+    return None
+
+
+@lru_cache(maxsize=256)
+def _shared_results(_address: tuple[object, ...]) -> dict[Query, Rows]:
+    return {}
+
+
+def _forget_results() -> None:
+    """Clear the caches after an error, which a migration may have caused."""
+    _shared_results.cache_clear()
+    _CACHED.clear()
 
 
 def _loop(steps: Steps[T], execute: Callable[[Query], Rows]) -> T:
@@ -216,6 +254,9 @@ def _loop(steps: Steps[T], execute: Callable[[Query], Rows]) -> T:
     except StopIteration as end:
         result: T = end.value
         return result
+    except Exception:
+        _forget_results()
+        raise
 
 
 async def _async_loop(
@@ -233,11 +274,35 @@ async def _async_loop(
     except StopIteration as end:
         result: T = end.value
         return result
+    except Exception:
+        _forget_results()
+        raise
+
+
+def _for_cursor(query: Query, *, is_unprepared: bool) -> tuple[str, Any]:
+    """Return the arguments of a DB-API cursor's ``execute()``."""
+    sql, in_order = _with_percent((is_unprepared and query.unprepared_sql) or query.sql)
+    return sql, query.values if in_order else _named(query.values)
 
 
 @lru_cache(maxsize=256)
-def _with_percent(sql: str) -> str:
-    return _PARAMETER.sub(r"%(p\1)s", sql.replace("%", "%%"))
+def _with_percent(sql: str) -> tuple[str, bool]:
+    """Convert the placeholders; return whether they are positional, which is faster."""
+    numbers = list(map(int, _PARAMETER.findall(sql)))
+    in_order = bool(numbers) and numbers == list(range(1, len(numbers) + 1))
+    placeholder = "%s" if in_order else r"%(p\1)s"
+    return _PARAMETER.sub(placeholder, sql.replace("%", "%%")), in_order
+
+
+def _is_unprepared(connection: Any) -> bool:
+    """Return whether this is psycopg without prepared statements, as behind a pooler.
+
+    Strings must also be sent untyped, which an application can change.
+    """
+    return (
+        getattr(connection, "prepare_threshold", 0) is None
+        and not connection.adapters.get_dumper(str, "s").oid
+    )
 
 
 @lru_cache(maxsize=256)
@@ -294,10 +359,9 @@ def _psycopg(connection: Any, steps: Steps[T], *, autocommit: bool | None) -> T:
     _check(autocommit=autocommit, is_open=_psycopg_is_open(connection))
 
     def execute(query: Query) -> Rows:
-        with _psycopg_cursor(_module("psycopg").Cursor, connection, query) as cursor:
-            cursor.execute(_with_percent(query.sql), _named(query.values))
-            rows: Rows = cursor.fetchall() if query.has_rows else []
-            return rows
+        cursor = _psycopg_cursor(_module("psycopg").Cursor, connection, query)
+        cursor.execute(*_for_cursor(query, is_unprepared=_is_unprepared(connection)))
+        return cursor.fetchall() if query.has_rows else []
 
     return _loop(_cached(steps, connection), execute)
 
@@ -307,9 +371,7 @@ def _psycopg2(connection: Any, steps: Steps[T], *, autocommit: bool | None) -> T
 
     def execute(query: Query) -> Rows:
         with connection.cursor(cursor_factory=plain) as cursor:
-            cursor.execute(
-                _with_percent(query.literal_sql or query.sql), _named(query.values)
-            )
+            cursor.execute(*_for_cursor(query, is_unprepared=True))
             return cursor.fetchall() if query.has_rows else []
 
     info = connection.info
@@ -326,12 +388,10 @@ async def _async_psycopg(
     _check(autocommit=autocommit, is_open=_psycopg_is_open(connection))
 
     async def execute(query: Query) -> Rows:
-        async with _psycopg_cursor(
-            _module("psycopg").AsyncCursor, connection, query
-        ) as cursor:
-            await cursor.execute(_with_percent(query.sql), _named(query.values))
-            rows: Rows = await cursor.fetchall() if query.has_rows else []
-            return rows
+        cursor = _psycopg_cursor(_module("psycopg").AsyncCursor, connection, query)
+        arguments = _for_cursor(query, is_unprepared=_is_unprepared(connection))
+        await cursor.execute(*arguments)
+        return await cursor.fetchall() if query.has_rows else []
 
     return await _async_loop(_cached(steps, connection), execute)
 
@@ -374,7 +434,7 @@ def _sqlalchemy(session: Any, steps: Steps[T], *, autocommit: bool | None) -> T:
 
     def execute(query: Query) -> Rows:
         sends_literals = connection.dialect.driver == "psycopg2"
-        sql = (sends_literals and query.literal_sql) or query.sql
+        sql = (sends_literals and query.unprepared_sql) or query.sql
         found = connection.execute(_as_clause(sql), _named(query.values))
         return [tuple(row) for row in found] if query.has_rows else []
 
@@ -439,8 +499,7 @@ def _django(connection: Any, steps: Steps[T], *, autocommit: bool | None) -> T:
             # Django 4.2.0 does not set the client encoding; psycopg2 needs no help.
             if query.has_rows and hasattr(cursor, "adapters"):
                 _decode_text(cursor)
-            sql = (sends_literals and query.literal_sql) or query.sql
-            cursor.execute(_with_percent(sql), _named(query.values))
+            cursor.execute(*_for_cursor(query, is_unprepared=sends_literals))
             return cursor.fetchall() if query.has_rows else []
 
     return _loop(_cached(steps, connection, connection.vendor), execute)

@@ -57,7 +57,7 @@ class Moment:
 def use_id(given: UUID | str | None) -> str:
     """Return the id of an event that is being written: the given one, or a new one."""
     try:
-        event_id = str(UUID(str(given)) if given else new_id())
+        event_id = str(UUID(str(given))) if given else new_id()
     except ValueError:
         raise UsageError(f"event_id must be a UUID, not {given!r:.80}") from None
     note_use(event_id)
@@ -78,7 +78,7 @@ def _time_of(event_id: str) -> float | None:
     return (parsed.int >> 80) / 1000 if parsed.version == _UUID_VERSION else None
 
 
-def new_id() -> UUID:
+def new_id() -> str:
     """Return a UUIDv7, which increases with the system clock.
 
     Increasing ids keep new rows adjacent in the index. With random ids, nearly every
@@ -87,4 +87,6 @@ def new_id() -> UUID:
     milliseconds, rest = divmod(time.time_ns(), 1_000_000)
     fraction = rest * 4096 // 1_000_000
     random = int.from_bytes(os.urandom(8), "big") >> 2
-    return UUID(int=milliseconds << 80 | 7 << 76 | fraction << 64 | 2 << 62 | random)
+    number = milliseconds << 80 | 7 << 76 | fraction << 64 | 2 << 62 | random
+    text = number.to_bytes(16, "big").hex()  # twice as fast as through UUID
+    return f"{text[:8]}-{text[8:12]}-{text[12:16]}-{text[16:20]}-{text[20:]}"

@@ -294,20 +294,22 @@ def insert_event(
 
 @lru_cache(maxsize=64)
 def _layout(table: str) -> Query:
-    return Query(_LAYOUT, (table,), is_cached=True)
+    # Without a schema, the session's search_path decides which table is meant.
+    has_schema = len(_NAME.findall(table)) > 1
+    return Query(_LAYOUT, (table,), is_cached=True, is_shared=has_schema)
 
 
 def _ordinary_insert(row: OutboxRow, table: str) -> Query:
     """Return the INSERT for a table whose payload column was jsonb when last seen.
 
     Both forms still work after a migration to another type. Planning the conversion is
-    costly, but a prepared statement does that only once. An untyped literal needs none,
+    costly, but a prepared statement does that only once. An untyped string needs none,
     unless it has a backslash, which bytea would read as an escape.
     """
-    values = row if row.headers else row[:-1]
+    values = row[:] if row.headers else row[:-1]  # psycopg is faster on plain tuples
     converting, plain = _ordinary_statements(table, has_headers=bool(row.headers))
-    literal_sql = "" if "\\" in str(row.payload) else plain
-    return Query(converting, values, has_rows=False, literal_sql=literal_sql)
+    unprepared_sql = "" if "\\" in str(row.payload) else plain
+    return Query(converting, values, has_rows=False, unprepared_sql=unprepared_sql)
 
 
 @lru_cache(maxsize=128)

@@ -30,7 +30,9 @@ def trace_headers() -> dict[str, object]:
     """Return the headers of the current trace, if there is one."""
     carrier: dict[str, object] = {}
     if is_tracing():
-        _api("propagate").inject(carrier)
+        # is_tracing() has waited for the import, and repeating that is slow.
+        propagate = sys.modules.get("opentelemetry.propagate") or _api("propagate")
+        propagate.inject(carrier)
     return carrier
 
 

@@ -103,7 +103,8 @@ def test_explicit_headers_override_trace_headers(
 def test_ids_are_increasing_uuidv7() -> None:
     ids = []
     for _ in range(100):
-        ids.append(new_id())
+        ids.append(UUID(text := new_id()))
+        assert str(ids[-1]) == text
         time.sleep(0.000_01)
     assert ids == sorted(ids)
     assert {(one.version, one.variant) for one in ids} == {(7, "specified in RFC 4122")}
