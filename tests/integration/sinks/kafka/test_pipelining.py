@@ -61,6 +61,33 @@ async def test_five_lost_responses_cause_no_duplicate(kafka_proxy, topics, topic
     assert await published(topics, topic) == values(sent)
 
 
+@pytest.mark.parametrize("read_bytes", [1, 100, 65536])
+async def test_responses_are_matched_however_the_network_splits_them(
+    kafka_proxy, topics, topic, read_bytes
+):
+    await topics.create(topic)
+    sent = events(topic, 4)
+
+    async def has_all():
+        return await published(topics, topic) == values(sent)
+
+    async with KafkaSink(options(kafka_proxy.address)) as sink:
+        await warm_up(sink, topic)
+        connections = sink._session.sender.producer.connections
+        before = connections.transports()
+        kafka_proxy.stall(Direction.TO_CLIENT)
+        kafka_proxy.chunk(read_bytes, Direction.TO_CLIENT)
+        deliveries = await publish_singly(sink, sent)
+        metadata = asyncio.create_task(connections.describe([topic], limit_s=30))
+        await eventually(has_all, what="the requests arrive without a response")
+        kafka_proxy.resume()
+        async with asyncio.timeout(30):
+            await asyncio.gather(*deliveries, metadata)
+
+        assert [found[1] for found in metadata.result().topics] == [topic]
+        assert connections.transports() == before
+
+
 async def test_events_that_wait_for_a_broker_share_one_request(gateway, topics, topic):
     await topics.create(topic, partitions=3)
     sent = [event(topic, b"%d" % number) for number in range(100)]

@@ -154,6 +154,25 @@ async def test_commits_of_other_tables_delay_neither_an_event_nor_the_position(
     assert kinds == [b"B", b"R", b"I", b"C"]
 
 
+async def test_keepalive_that_arrives_with_a_commit_is_passed_on_later(source_of):
+    source = await source_of("18", "pgoutput")
+    await source.create_outbox()
+    target = Target(dsn=SecretStr(source.dsn))
+
+    async with ReplicationStream(
+        await connect(target, replication=True), publication="walferry"
+    ) as stream:
+        await stream.start(source.slot, pgoutput.options("walferry"), at=ZERO)
+        await source.insert_event()
+        end = Lsn.parse(await source.value("SELECT pg_current_wal_lsn()::text"))
+        received = []
+        async with asyncio.timeout(20):
+            while not received or getattr(received[-1], "wal_end", ZERO) < end:
+                received += await stream.read()
+
+    assert [frame[:1] for frame in received if isinstance(frame, bytes)][-1] == b"C"
+
+
 async def test_broken_socket_is_unwatched_before_its_descriptor_can_be_reused(
     source_of,
 ):
