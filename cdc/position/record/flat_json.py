@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import json
+from collections.abc import Iterable, Mapping
 from dataclasses import fields
 from functools import cache
 from typing import Any, Final, get_args, get_origin, get_type_hints
@@ -28,27 +29,45 @@ _GROUPS: Final = (
     PollingState,
 )
 
+_encode: Final = json.JSONEncoder(separators=(",", ":")).encode
+_latest: Final[dict[type, tuple[Any, str]]] = {}
+"""The last group of each type, with its JSON. Most checkpoints change none of them."""
+
 
 def members_of(record: Any) -> dict[str, Any]:
-    """Convert a dataclass to a flat dict that can be written as JSON.
+    """Convert a dataclass to a dict that can be written as JSON.
 
-    Nested dataclasses that are listed in ``_GROUPS`` are flattened. For example,
-    ``position.identity.slot`` is stored under the top-level key ``slot``.
+    Its nested dataclasses that are listed in ``_GROUPS`` are left to :func:`flattened`.
     """
-    members = {}
-    for name, member in _names(record.__class__):
-        value = getattr(record, name)
-        if type(value) in _GROUPS:
-            members.update(members_of(value))
-        else:
-            members[member] = _plain(value)
-    return members
+    return {
+        member: _plain(getattr(record, name))
+        for name, member in _names(record.__class__)
+    }
+
+
+def flattened(members: dict[str, Any], groups: Iterable[Any]) -> bytes:
+    """Return one JSON object with ``members``, and the fields of each of ``groups``.
+
+    For example, ``position.identity.slot`` is stored under the top-level key ``slot``.
+    """
+    texts = [_encode(members)[:-1]]
+    for group in groups:
+        latest, text = _latest.get(type(group), (None, ""))
+        if latest is not group:
+            text = _encode(members_of(group))[1:-1]
+            _latest[type(group)] = group, text
+        texts.append(text)
+    return (",".join(texts) + "}").encode()
 
 
 @cache
 def _names(kind: Any) -> list[tuple[str, str]]:
     """Return each field's name, with the name under which it is stored."""
-    return [(one.name, _OLD_NAMES.get(one.name, one.name)) for one in fields(kind)]
+    return [
+        (one.name, _OLD_NAMES.get(one.name, one.name))
+        for one in fields(kind)
+        if _hints(kind)[one.name] not in _GROUPS
+    ]
 
 
 def _plain(value: Any) -> Any:

@@ -2,11 +2,11 @@
 
 import json
 import re
-from dataclasses import dataclass, field, fields, replace
+from dataclasses import dataclass, field, replace
 from typing import Any, Final, NamedTuple, Self, TypeVar
 
 from cdc.position.record.coverage import Coverage, HistoryStart
-from cdc.position.record.flat_json import members_of, record_of
+from cdc.position.record.flat_json import flattened, members_of, record_of
 from cdc.position.record.identity import Identity
 from cdc.position.record.losses import KnownLosses
 from cdc.position.record.parking import ParkingState
@@ -213,12 +213,17 @@ class Position:
         if stop := members["last_stop"]:
             members["last_stop"] = stop[:_OLD_STOP_FIELDS]
             members["last_stop_details"] = stop[_OLD_STOP_FIELDS:]
-        if self.polling.poll is None:
-            for member in fields(PollingState):
-                del members[member.name]
-        else:
+        groups = [
+            self.identity,
+            self.coverage,
+            self.parking,
+            self.recovery,
+            self.losses,
+        ]
+        if self.polling.poll is not None:
             members["version"] = POLLING_VERSION
-        return json.dumps(members, separators=(",", ":")).encode()
+            groups.append(self.polling)
+        return flattened(members, groups)
 
 
 def _replaced(record: _Record, changes: dict[str, Any]) -> _Record:
