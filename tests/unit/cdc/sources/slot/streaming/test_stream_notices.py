@@ -14,7 +14,9 @@ from cdc.sources.slot.streaming.stream import ReplicationStream
 async def stream_that_hears(
     text: str, *, sqlstate: str = "55000", publication: str | None = "walferry"
 ) -> ReplicationStream:
-    connection = cast("Any", SimpleNamespace(pgconn=SimpleNamespace(socket=0)))
+    connection = cast(
+        "Any", SimpleNamespace(pgconn=SimpleNamespace(socket=0, ssl_in_use=False))
+    )
     stream = ReplicationStream(connection, publication=publication)
     notice = SimpleNamespace(message_primary=text, sqlstate=sqlstate)
     stream._on_notice(cast("Any", notice))
