@@ -25,7 +25,8 @@ class Scenario:
       the other events have arrived.
     - ``poison``: a few events always fail.
 
-    The failing events are consecutive if ``in_a_row``.
+    The failing events are consecutive if ``in_a_row``. No events follow the backlog
+    if ``is_silent``.
     """
 
     limiter: limiters.Unlimited = field(default_factory=limiters.Unlimited)
@@ -39,6 +40,7 @@ class Scenario:
     fault_s: float = 0
     share: float = 0
     in_a_row: bool = False
+    is_silent: bool = False
     seed: int = 0
 
     @cached_property
@@ -50,7 +52,9 @@ class Scenario:
 
     @property
     def needs_traffic(self):
-        """Whether only new events can tell the failing ones from an outage."""
+        """Whether only new events quickly tell the failing ones from an outage."""
+        if self.is_silent:
+            return False
         is_limited = self.limiter != limiters.Unlimited()
         return self.fault == "poison" or (self.fault == "tenant" and is_limited)
 

@@ -22,8 +22,10 @@ _FIRST_SWEEP_S: Final = 150.0
 A sweep then looks for others among them. It is repeated whenever the time has doubled.
 """
 
-_SWEEP_S: Final = 30.0
+_SWEEP_PROBES: Final = 300
 _SWEEP_PAUSE_S: Final = 0.1
+_SWEEP_SHARE: Final = 0.2
+"""Behind a limiter the probes take longer, but at most this share of the time."""
 
 
 class Streak:
@@ -35,11 +37,11 @@ class Streak:
 
     """
 
-    __slots__ = ("_down_at", "_longest_s", "_swept_s", "failures", "opens_at")
+    __slots__ = ("_down_at", "_longest_s", "_sweep", "_swept_s", "failures", "opens_at")
 
     def __init__(self, longest_pause_s: float) -> None:
         self._longest_s = longest_pause_s
-        self.failures, self.opens_at = 0, 0.0
+        self.failures, self.opens_at, self._sweep = 0, 0.0, 0
         self._down_at, self._swept_s = math.inf, -math.inf
 
     @property
@@ -59,13 +61,14 @@ class Streak:
         if self.is_down:
             down_s = now - self._down_at
             if down_s > max(2 * self._swept_s, _FIRST_SWEEP_S):
-                self._swept_s = down_s
+                self._swept_s, self._sweep = down_s, _SWEEP_PROBES
             pause_s = _FIRST_PAUSE_S + _PAUSE_SHARE * down_s
-            if down_s < self._swept_s + _SWEEP_S:
+            if self._sweep and down_s < self._swept_s * (1 + _SWEEP_SHARE):
+                self._sweep -= 1
                 pause_s = _SWEEP_PAUSE_S
             self.opens_at = now + min(pause_s, self._longest_s)
 
     def end(self) -> None:
         """Stop backing off."""
         self.failures, self.opens_at, self._down_at = 0, 0.0, math.inf
-        self._swept_s = -math.inf
+        self._swept_s, self._sweep = -math.inf, 0

@@ -82,6 +82,8 @@ async def test_rate_follows_a_limiter_and_recovers_without_it(per_s, keys, work_
         assert 200 / (now() - began) > 0.7 * per_s
         assert sink.attempts.total() < 200 * 2.5
 
+        # Only exceeding a limit shows that it is gone. Trying that every few requests
+        # would get more than a fifth of them refused.
         sink.routes.clear()
         began = now()
         await (await sink.emit("order", 500))
@@ -128,6 +130,14 @@ async def test_burst_of_a_waiting_tenant_pauses_the_others_only_once():
         assert len(sink.arrived) == 40
         sink.routes.clear()
         await backlog
+
+
+async def test_valid_event_among_hundreds_of_waiting_ones_is_found_in_a_silent_topic():
+    async with Gateway(order=failing_if(lambda n: n != 77, Busy("503"))) as sink:
+        await sink.emit("order", 250)
+        await asyncio.sleep(400)
+
+        assert [*sink.arrived] == ["77"]
 
 
 async def test_rolling_deploy_rejects_nothing():

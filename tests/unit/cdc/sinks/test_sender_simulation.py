@@ -1,11 +1,12 @@
 """A sender against the simulated receivers."""
 
+from dataclasses import replace
 from itertools import pairwise
 
 import pytest
 
 from tests.simulation.limiters import Bucket, CountsRefusals, Pool, Workers
-from tests.simulation.outcomes import utilization, violations
+from tests.simulation.outcomes import capacity, utilization, violations
 from tests.simulation.run import simulate
 from tests.simulation.scenario import Scenario, scenario_of
 
@@ -48,3 +49,14 @@ def test_known_limit_covers_all_topics_and_retries():
 
     assert min(b[0] - a[0] for a, b in pairwise(run.requests)) > 0.097
     assert len(run.arrived) / max(run.arrived.values()) > 9
+
+
+@pytest.mark.parametrize("seed", [471, 537, 624, 990])
+def test_failing_tenant_in_a_silent_topic_delays_others_for_a_bounded_time(seed):
+    """The limiter has refused some valid events, which now look like the tenant's."""
+    run = simulate(replace(scenario_of(seed), is_silent=True))
+    others = set(range(run.scenario.events)) - run.failing
+
+    assert others <= set(run.arrived)
+    drained_s = run.scenario.events / (capacity(run) / 4)
+    assert max(run.arrived[n] for n in others) < drained_s + 1800
