@@ -90,13 +90,15 @@ async def test_rate_limiter(open_shop, topic, tmp_path, status):
 
     shop = await open_shop(Limited(topic), CDC_HTTP_SINK__MAX_ATTEMPTS="1", **SETTINGS)
 
-    async with shop.routine():
-        await batch_job(shop)
-    while_streaming = refusals()
-    assert while_streaming > 5
-    async with shop.routine():
-        await lose_slot_with_a_backlog(shop)
-    assert refusals() > while_streaming + 5
+    # The relay soon stays below the limit, so one backlog may meet few refusals.
+    for backlog in (batch_job, lose_slot_with_a_backlog):
+        before = refusals()
+        for _ in range(5):
+            async with shop.routine():
+                await backlog(shop)
+            if refusals() > before + 20:
+                break
+        assert refusals() > before + 20
 
 
 async def test_rolling_deploy(open_shop, topic):
