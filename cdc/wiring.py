@@ -199,6 +199,7 @@ def sink_of(settings: Settings) -> Sink:
         constant_topics=constant_topics(settings),
         source=target_of(settings),
         schemas=schemas,
+        **({"topic": settings.outbox.topic} if kind.takes_topic else {}),
     )
     return sink
 

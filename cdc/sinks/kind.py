@@ -91,6 +91,8 @@ class SinkKind(Generic[GroupT]):
         needs_unique_ids: whether receivers treat any two events with the same id as
             duplicates.
         task_address: a function that returns where the sink delivers tasks, if it does.
+        takes_topic: whether the sink's ``from_settings`` has the argument ``topic``,
+            for the template in ``CDC_OUTBOX__TOPIC``.
         sentences: the console message template for each of the sink's log events.
 
     """
@@ -106,4 +108,5 @@ class SinkKind(Generic[GroupT]):
     topic_without_type: str = ""
     needs_unique_ids: bool = False
     task_address: Callable[[GroupT], TaskAddress] | None = None
+    takes_topic: bool = False
     sentences: Mapping[str, str] = field(default_factory=dict)

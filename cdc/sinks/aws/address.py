@@ -6,6 +6,8 @@ import re
 from functools import lru_cache
 from typing import Final, NamedTuple
 
+from cdc.outbox.topic import Template
+
 PLACEHOLDER: Final = "{topic}"
 REGION: Final = r"[a-z][a-z0-9-]{0,40}[a-z0-9]"
 ORIGIN: Final = r"https?://([A-Za-z0-9._-]+|\[[0-9a-fA-F:]+\])(:\d{1,5})?"
@@ -97,10 +99,17 @@ class Route(NamedTuple):
             return str(exc)
         return None if topic else "it is empty"
 
-    def may_reach(self, address: Address) -> bool:
-        """Return whether the events of some topic would go to this name."""
+    def may_reach(self, address: Address, topic: str) -> bool:
+        """Return whether events can go to a name, given their ``topic`` template."""
+        stem = topic.removesuffix(".fifo")
+        topics = "".join(
+            _NOT_IN_NAME.sub("-", literal) + ".*" * (column is not None)
+            for literal, column in Template.parse(stem).parts
+        )
         name = re.split(r"[:/]", self.template)[-1]
-        pattern = ".+".join(map(re.escape, name.split(PLACEHOLDER)))
+        pattern = topics.join(map(re.escape, name.split(PLACEHOLDER)))
+        if name.endswith(PLACEHOLDER):
+            pattern += re.escape(topic[len(stem) :])
         return bool(re.fullmatch(pattern, address.name))
 
     def example(self) -> Address:

@@ -40,7 +40,7 @@ async def create_queue(client: Client, address: Address, *, is_for_tasks: bool) 
         attributes["VisibilityTimeout"] = str(_CELERY_VISIBILITY_S)
         note = (
             f" with Celery's default visibility timeout of {_CELERY_VISIBILITY_S} s,"
-            " because CDC_SQS__QUEUE sends no events to it"
+            " because no topic's events go to it"
         )
     response = await client.call(
         "create_queue", address, QueueName=address.name, Attributes=attributes

@@ -36,4 +36,5 @@ KIND: Final = SinkKind(
     naming=_naming,
     location=SqsSettings.location,
     task_address=_task_address,
+    takes_topic=True,
 )

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 from cdc.check_result import Status
 from cdc.errors import SettingsError, SinkUnavailable
 from cdc.outbox.event import position_of
+from cdc.outbox.topic import DEFAULT_TOPIC
 from cdc.sinks.aws.address import parse_address
 from cdc.sinks.aws.errors import Invalid, Missing, Unreachable
 from cdc.sinks.aws.message import DEFAULT_BYTES
@@ -41,11 +42,18 @@ _START_WORKER: Final = (
 
 
 class SqsSink(AwsSender):
-    """Sends an event to its topic's queue, and a Celery task to the queue it names."""
+    """Sends an event to its topic's queue, and a Celery task to the queue it names.
+
+    Attributes:
+        topic: the template of the outbox's topics. A queue that none of them leads to
+            is created for tasks.
+
+    """
 
     noun = "queue"
     batch_method = "send_message_batch"
     has_queues = True
+    topic: str = DEFAULT_TOPIC
 
     def __init__(self, settings: AwsSettings, relay: str) -> None:
         super().__init__(settings, relay)
@@ -59,7 +67,7 @@ class SqsSink(AwsSender):
             with suppress(Missing):
                 await self._attributes(client, address)
                 return []
-            is_for_tasks = not self._route.may_reach(address)
+            is_for_tasks = not self._route.may_reach(address, self.topic)
             return [await create_queue(client, address, is_for_tasks=is_for_tasks)]
 
     async def check_queue(self, name: str) -> CheckResult:
@@ -196,4 +204,10 @@ def _given(name: str) -> Address:
         raise SettingsError(f"--queue: {exc}") from None
 
 
-from_settings = SqsSink.from_settings
+def from_settings(
+    settings: AwsSettings, *, topic: str = DEFAULT_TOPIC, **common: Any
+) -> SqsSink:
+    """Create the sink for an outbox whose topics follow the template ``topic``."""
+    sink = SqsSink.from_settings(settings, **common)
+    sink.topic = topic
+    return sink

@@ -9,10 +9,12 @@ from structlog.testing import capture_logs
 
 from cdc.errors import RecordRefused, SettingsError, SinkUnavailable, StreamLost
 from cdc.outbox.event import batch_of, with_detected_headers
+from cdc.settings.loading import validated
 from cdc.sinks.sns.settings import SnsSettings
 from cdc.sinks.sns.sink import SnsSink
 from cdc.sinks.sqs.settings import SqsSettings
 from cdc.sinks.sqs.sink import SqsSink
+from cdc.wiring import sink_of
 from tests.integration.sinks.aws.events import deliver, event, sqs_sink
 from tests.servers.aws import LOST, OMITTED, PARTIAL
 from tests.waiting import eventually
@@ -228,14 +230,29 @@ async def test_missing_celery_queue_is_left_to_a_worker(gateway, topic):
     assert "cdc init" not in trouble.remedy
 
 
-@pytest.mark.parametrize(("setting", "seconds"), [("{topic}", 30), ("events", 1800)])
+@pytest.mark.parametrize(
+    ("name", "settings", "seconds"),
+    [
+        ("outbox-event-{}.fifo", {}, 30),
+        ("{}.fifo", {"CDC_OUTBOX__TOPIC": "{aggregatetype}"}, 30),
+        ("{}.fifo", {}, 1800),
+        ("{}", {}, 1800),
+    ],
+)
 async def test_queue_that_gets_no_events_has_celerys_visibility_timeout(
-    gateway, elasticmq, topic, setting, seconds
+    gateway, elasticmq, topic, name, settings, seconds
 ):
-    (said,) = await sqs_sink(gateway, setting).make_queue(topic)
+    name = name.format(topic)
+    settings = settings | {
+        "CDC_POSTGRES__DSN": "host=/unused",
+        "CDC_SINK": "sqs",
+        "CDC_SQS__ENDPOINT_URL": gateway.url,
+    }
+
+    (said,) = await sink_of(validated(settings)).make_queue(name)
 
     with closing(elasticmq.client("sqs")) as sqs:
-        url = sqs.get_queue_url(QueueName=topic)["QueueUrl"]
+        url = sqs.get_queue_url(QueueName=name)["QueueUrl"]
         found = sqs.get_queue_attributes(QueueUrl=url, AttributeNames=["All"])
     assert found["Attributes"]["VisibilityTimeout"] == str(seconds)
     assert f" {seconds} s" in said

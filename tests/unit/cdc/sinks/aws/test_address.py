@@ -65,11 +65,20 @@ def test_invalid_setting_is_explained(name, value, cause):
         validated({"CDC_POSTGRES__DSN": "dbname=shop", name: value})
 
 
-def test_route_reaches_only_names_that_fit_its_template():
-    route = Route("sqs", "arn:aws:sqs:eu-west-1:1:app-{topic}.fifo")
+@pytest.mark.parametrize(
+    ("queue", "topic", "reached", "other"),
+    [
+        ("arn:aws:sqs:eu-west-1:1:a-{topic}.fifo", "{type}", "a-b.fifo", "a-celery"),
+        ("{topic}.fifo", "outbox.event.{type}", "outbox-event-b.fifo", "celery.fifo"),
+        ("{topic}", "orders.fifo", "orders.fifo", "orders"),
+        ("orders.fifo", "{type}", "orders.fifo", "celery.fifo"),
+    ],
+)
+def test_route_reaches_only_names_that_fit_both_templates(queue, topic, reached, other):
+    route = Route("sqs", queue)
 
-    assert route.may_reach(parse_address("sqs", "app-orders.fifo"))
-    assert not route.may_reach(parse_address("sqs", "app-celery"))
+    assert route.may_reach(parse_address("sqs", reached), topic)
+    assert not route.may_reach(parse_address("sqs", other), topic)
 
 
 def test_compatible_server_is_not_aws():
