@@ -23,25 +23,27 @@ from cdc.sinks.deprecated import (
 )
 from cdc.sinks.failures import Busy, Throttled
 from cdc.sinks.interface import (
-    Connectable,
     Delivery,
     Naming,
-    ParkedRecords,
-    ParkingPlace,
     PartialDelivery,
-    PositionStore,
-    PublishedIdReader,
     RejectionHandler,
     Sink,
-    StoredPosition,
     TopicCount,
     Withdrawn,
-    WriteInterval,
     remedies_of,
 )
 from cdc.sinks.reader import Record, RecordReader, Retained
 from cdc.sinks.registry import BUILT_IN
 from cdc.sinks.sender import Sender
+from cdc.sinks.store_interfaces import (
+    Connectable,
+    ParkedRecords,
+    ParkingPlace,
+    PositionStore,
+    PublishedIdReader,
+    StoredPosition,
+    WriteInterval,
+)
 
 # Deprecated aliases.
 Kept = StoredPosition

@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from cdc.errors import SettingsError
 from cdc.outbox.topic import any_name
-from cdc.sinks.interface import Naming, PositionStore, PublishedIdReader, Sink
+from cdc.sinks.interface import Naming, Sink
+from cdc.sinks.store_interfaces import PositionStore, PublishedIdReader
 from cdc.sinks.stores.parking_table import TableParking
 from cdc.sinks.stores.position_table import TablePositions
 from cdc.sinks.stores.source_table import setup_sql_of

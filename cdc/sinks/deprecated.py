@@ -15,7 +15,8 @@ if TYPE_CHECKING:
 
     from cdc.check_result import CheckResult
     from cdc.outbox import Event
-    from cdc.sinks.interface import ParkingPlace, TopicCount
+    from cdc.sinks.interface import TopicCount
+    from cdc.sinks.store_interfaces import ParkingPlace
 
 
 @runtime_checkable

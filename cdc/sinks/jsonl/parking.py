@@ -20,8 +20,8 @@ import orjson
 
 from cdc.check_result import failure, ok
 from cdc.errors import SinkUnavailable
-from cdc.sinks.interface import ParkedRecords
 from cdc.sinks.jsonl.disk import DiskWork, copy_owner_and_mode, sync_folder
+from cdc.sinks.store_interfaces import ParkedRecords
 from cdc.wal.large_strings import abridged
 
 if TYPE_CHECKING:

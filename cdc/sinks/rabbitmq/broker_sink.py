@@ -23,9 +23,10 @@ if TYPE_CHECKING:
 
     from cdc.errors import CdcError, RecordRefused
     from cdc.outbox import Event
-    from cdc.sinks.interface import ParkingPlace, PositionStore, TopicCount
+    from cdc.sinks.interface import TopicCount
     from cdc.sinks.rabbitmq.link import Link
     from cdc.sinks.rabbitmq.settings import RabbitmqSettings
+    from cdc.sinks.store_interfaces import ParkingPlace, PositionStore
 
 _STORE_LOSSES_S: Final = 0.5
 

@@ -12,7 +12,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from cdc.errors import CdcError, SinkDenied, SinkUnavailable, SinkUncertain
-from cdc.sinks.interface import ParkedRecords
+from cdc.sinks.store_interfaces import ParkedRecords
 from cdc.sinks.stores import large_documents
 from cdc.sinks.stores.source_table import SourceTable
 from cdc.wal.large_strings import LARGE_BYTES

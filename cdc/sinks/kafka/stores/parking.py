@@ -13,12 +13,12 @@ from cdc.errors import (
     RequirementMissing,
     SinkDenied,
 )
-from cdc.sinks.interface import ParkedRecords
 from cdc.sinks.kafka.client.cluster import BEGINNING, KafkaClient
 from cdc.sinks.kafka.client.errors import TOO_LARGE
 from cdc.sinks.kafka.client.topics import MAX_MESSAGE_BYTES, TopicDirectory, grant
 from cdc.sinks.kafka.stores.chunks import Manifest, manifest_in, owner_of, split
 from cdc.sinks.kafka.stores.compacted_topic import PARTITION, CompactedTopic
+from cdc.sinks.store_interfaces import ParkedRecords
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Sequence
