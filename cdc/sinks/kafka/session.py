@@ -85,6 +85,7 @@ class Session:
             await topics.require(required_topics)
             if positions is not None:
                 once = await _take_over(state, producer, topics, positions, watch)
+                positions.set_pace(appends_once=bool(once and not once.unreadable))
                 if once is None:
                     # Reset the offsets, or a later exactly-once run would read back
                     # everything that was published since they were stored.
@@ -148,17 +149,18 @@ class Session:
     async def _route(
         self, by_topic: dict[str, list[Event]], delivery: KafkaDelivery
     ) -> None:
-        sender, waiting = self.sender, self._waiting
-        if not all(map(sender.ready_topic, by_topic)):
-            await self._prepare(by_topic)
+        sender, waiting, is_prepared = self.sender, self._waiting, False
         for name, events in by_topic.items():
+            # Checked for each topic in turn, because sending may suspend.
+            topic = sender.ready_topic(name)
+            if topic is None and not is_prepared:
+                await self._prepare(by_topic)
+                topic, is_prepared = sender.ready_topic(name), True
             if sender.in_flight.error is not None:
                 # Stop here: events queued after the failure would wait forever.
                 raise sender.in_flight.error
-            # Checked for each topic in turn, because sending may suspend.
             must_wait = name in waiting or sender.state.learned.needs_own_producer(name)
-            topic = None if must_wait else sender.ready_topic(name)
-            if topic is None:
+            if topic is None or must_wait:
                 waiting.add(name, events, delivery)
             else:
                 await sender.send(topic, events, delivery)

@@ -353,6 +353,7 @@ class ExactlyOnce:
                 )
             return reading.denied
         self.unreadable |= reading.compressed | reading.denied
+        self._positions.set_pace(appends_once=not self.unreadable)
         for topic in reading.compressed:
             _log.warning(
                 "topic_at_least_once",
@@ -385,11 +386,12 @@ class ExactlyOnce:
     def unsent(self, topic: Topic, events: Sequence[Event]) -> Sequence[Event]:
         """Return the events that no earlier run of the relay has delivered."""
         published = self._published
-        if published and self.offsets.position > published.last:
+        if not published:
+            return events
+        if self.offsets.position > published.last:
             # The stored position is past every event that the read-back found, so none
             # of them will come again.
             published.clear()
-        if not published:
             return events
         count, own = topic.partitions, PARTITIONERS[self._producer.settings.partitioner]
         return [event for event in events if published.must_send(event, count, own)]

@@ -17,6 +17,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -52,6 +53,11 @@ _OFFSETS_BYTES_S: Final = 20_000
 thousands of partitions.
 """
 
+_AT_LEAST_ONCE: Final = WriteInterval(
+    events_s=0.1, idle_s=1.0, idle_bytes=0, heartbeat_s=5.0
+)
+_EXACTLY_ONCE: Final = replace(_AT_LEAST_ONCE, events_s=0.5)
+
 _log = structlog.get_logger("cdc.sinks.kafka")
 
 
@@ -64,8 +70,7 @@ class KafkaPositions(CompactedTopic):
         client_id: the name of this client in the broker's logs and quotas.
 
     Attributes:
-        pace: how often the position is written. While events flow, it is written ten
-            times a second, so that few events are resent after a crash. Without events,
+        pace: how often the position is written; see :meth:`set_pace`. Without events,
             once a second is enough, because a write only lets Postgres free WAL.
         offsets: the Kafka offsets from which a restarted relay searches for events that
             it has already sent. They are stored along with the position.
@@ -78,7 +83,7 @@ class KafkaPositions(CompactedTopic):
     check_name = "kafka.state_topic"
     setting = "CDC_KAFKA__STATE_TOPIC"
     contents = "the positions"
-    pace = WriteInterval(events_s=0.1, idle_s=1.0, idle_bytes=0, heartbeat_s=5.0)
+    pace = _AT_LEAST_ONCE
     max_throttle_s = 3.0
 
     def __init__(self, settings: KafkaSettings, client_id: str = "walferry") -> None:
@@ -90,6 +95,13 @@ class KafkaPositions(CompactedTopic):
         self._offsets_due_at = 0.0
         self._stored_topic_ids: dict[str, str] = {}
         self.offsets = PublishedOffsets()
+
+    def set_pace(self, *, appends_once: bool) -> None:
+        """Write often only if a crash would duplicate the events since the last write.
+
+        A write costs as much CPU time as a transaction.
+        """
+        self.pace = _EXACTLY_ONCE if appends_once else _AT_LEAST_ONCE
 
     async def read(self, name: str) -> StoredPosition | None:
         """Return the latest position of a relay's latest run; None if there is none.

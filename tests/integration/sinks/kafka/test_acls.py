@@ -139,6 +139,8 @@ async def test_denied_transactional_id_falls_back_to_at_least_once(
     async with strict.positions, entered(strict):
         await (await strict.publish(batch(event(topic, b"k", b"1"))))
         assert strict.appends_once
+    # Only a crash of the first would repeat the events since its last position.
+    assert sink.positions.pace.events_s < strict.positions.pace.events_s
     *_, found = await strict.check(())
     assert found.status is Status.OK, found
 
