@@ -97,7 +97,7 @@ class ReplicationSource:
         self._bulk_until = 0.0
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None  # ends the lingering
-        self.ended = stream.ended
+        self.ended, self.check_held = stream.ended, stream.check_held
 
     @property
     def confirmed(self) -> Lsn:
@@ -212,10 +212,6 @@ class ReplicationSource:
     def acknowledge(self, position: Lsn) -> None:
         """Confirm a stored position to the server."""
         self.stream.confirm(position)
-
-    def check_held(self) -> None:
-        """Raise StreamLost if another relay may have taken over."""
-        self.stream.check_held()
 
     async def finish(self, *, limit_s: float) -> None:
         """Report the last position to the server and end the stream."""

@@ -10,11 +10,14 @@ from __future__ import annotations
 import math
 import select
 import time
+from functools import partial
 from typing import Final
 
 from cdc.errors import StreamLost
 
-_CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+_now: Final = partial(
+    time.clock_gettime, getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+)
 """Keeps counting during a suspend, which the monotonic clock on Linux does not."""
 
 _POLLRDHUP: Final = getattr(select, "POLLRDHUP", 0)
@@ -61,7 +64,3 @@ class HeldSlot:
             )
         if self._poll.poll(0):
             raise StreamLost("the server has closed the replication connection")
-
-
-def _now() -> float:
-    return time.clock_gettime(_CLOCK)

@@ -172,7 +172,7 @@ class Pump:
         while self._window.is_full and not self._has_withdrawn:
             self._has_room.clear()
             await self._has_room.wait()
-        is_waiting = bool(self._sink.troubles)
+        is_waiting = self._window.oldest is not None and bool(self._sink.troubles)
         is_split = is_waiting and self._may_split
         parts = _by_topic(batch) if is_split else [batch]
         for part in parts:

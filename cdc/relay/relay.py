@@ -152,7 +152,8 @@ class Relay:
                     self._set_deadline_at_end(grace_s), name="stream-watcher"
                 )
                 async with self._pump:
-                    reason = await self._run_pump()
+                    # In this task, each batch would resume all its callers too.
+                    reason = await group.create_task(self._run_pump(), name="pump")
                     self._set_deadline(grace_s)
                     if reason and not self._is_stopping and self._sink.troubles:
                         self._wind_down(grace_s)  # waiting events will not drain

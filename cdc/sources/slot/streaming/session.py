@@ -88,11 +88,11 @@ class _CheckedStream(ReplicationStream):
     the stream, but wal2json does not.
     """
 
-    before_rows: Callable[[list[Frame]], Awaitable[None]] | None = None
+    before_rows: Callable[[list[Frame]], Awaitable[None]]
 
     async def read(self) -> list[Frame]:
         frames = await super().read()
-        if self.before_rows is not None and any(
+        if any(
             isinstance(frame, bytes) and frame.startswith(b'{"action":"I"')
             for frame in frames
         ):
@@ -220,8 +220,9 @@ class Session(Attempt):
             else former.wal2json_options(info)
         )
         replication = await lease.hand_over()
+        stream_class = ReplicationStream if source.uses_publication else _CheckedStream
         async with (
-            _CheckedStream(
+            stream_class(
                 replication,
                 publication=source.publication if source.uses_publication else None,
                 status_interval_s=self._status_interval_s(info),
@@ -230,7 +231,7 @@ class Session(Attempt):
             AsyncExitStack() as cleanup,
         ):
             frames: FrameStream = stream
-            if not source.uses_publication:
+            if isinstance(stream, _CheckedStream):
                 stream.before_rows = partial(
                     require_same_tables, lease.connection, source, info
                 )

@@ -113,7 +113,10 @@ class WholeTransactions:
         # The committed transaction that is being handed on. The parts after it wait,
         # keepalives included, so that the position cannot pass it.
         self._due: Iterator[list[Frame]] | None = None
-        self.ended = stream.ended
+        # The rest of FrameStream needs no wrapping.
+        self.ended, self.interrupt = stream.ended, stream.interrupt
+        self.received, self.confirm = stream.received, stream.confirm
+        self.check_held, self.finish = stream.check_held, stream.finish
 
     async def read(self) -> list[Frame]:
         """Return the next frames, which may be none.
@@ -124,7 +127,12 @@ class WholeTransactions:
             await asyncio.sleep(0)  # let status updates and acknowledgements through
             frames = []
         else:
-            frames = await self._receive()
+            try:
+                frames = await self._stream.read()
+            except CdcError as exc:
+                if self._demultiplexer.is_in_block and not isinstance(exc, StreamLost):
+                    raise self._abandon(str(exc)) from exc
+                raise
         try:
             if frames:
                 self._parts += self._demultiplexer.split(frames)
@@ -135,14 +143,6 @@ class WholeTransactions:
             raise self._abandon(reason, _NEEDS_DISK) from exc
         except DecodeError as exc:
             raise self._abandon(str(exc)) from exc
-
-    async def _receive(self) -> list[Frame]:
-        try:
-            return await self._stream.read()
-        except CdcError as exc:
-            if self._demultiplexer.is_in_block and not isinstance(exc, StreamLost):
-                raise self._abandon(str(exc)) from exc
-            raise
 
     async def _take_parts(self) -> list[Frame]:
         """Return the next frames that are ready, and buffer uncommitted ones."""
@@ -235,23 +235,3 @@ class WholeTransactions:
     def confirmed(self) -> Lsn:
         """The highest position that was confirmed."""
         return self._stream.confirmed
-
-    def interrupt(self) -> None:
-        """Make a waiting :meth:`read` return."""
-        self._stream.interrupt()
-
-    def received(self, position: Lsn) -> None:
-        """Note the end of a transaction that was read."""
-        self._stream.received(position)
-
-    def confirm(self, position: Lsn) -> None:
-        """Let the server discard the WAL before a position."""
-        self._stream.confirm(position)
-
-    def check_held(self) -> None:
-        """Raise StreamLost if another relay may have acquired the slot."""
-        self._stream.check_held()
-
-    async def finish(self, *, limit_s: float) -> None:
-        """Send the final status and end the stream."""
-        await self._stream.finish(limit_s=limit_s)
