@@ -12,6 +12,7 @@ from walferry.errors import UsageError
 from walferry.event import raw_payload
 from walferry.outbox import (
     JSONB_PAYLOAD,
+    ONLY_BYTEA,
     TABLE,
     checked_row,
     columns_for,
@@ -149,7 +150,8 @@ def _with_payloads(
         if is_bytea and payload is not None:
             payload = _encoded(payload).hex()
         rows.append(row._replace(payload=payload))
-    return rows, "decode($5, 'hex')" if is_bytea else JSONB_PAYLOAD
+    as_bytea = ONLY_BYTEA.format(value="decode($5, 'hex')", table=quoted(table))
+    return rows, as_bytea if is_bytea else JSONB_PAYLOAD
 
 
 def _statement(table: str, columns: Mapping[str, str]) -> str:

@@ -36,7 +36,9 @@ _COLUMNS: Final = {
 # Cast through text, because a driver may be configured to encode jsonb itself.
 _JSONB: Final = "CAST(CAST(${} AS text) AS jsonb)"
 JSONB_PAYLOAD: Final = _JSONB.format(5)
-_BYTEA: Final = "CAST($5 AS bytea)"
+# Postgres would assign bytea to a column that has since become text, as hex digits.
+# This makes the statement fail instead, which clears the cached type.
+ONLY_BYTEA: Final = "COALESCE({value}, (CAST(NULL AS {table})).payload)"
 # No cast from text suits both jsonb and bytea. jsonb_populate_record() converts to the
 # type that the column has when the statement runs, which saves a query for each event.
 _COLUMN_TYPE: Final = """(
@@ -282,7 +284,8 @@ def insert_event(
     if raw is not None:
         is_bytea = yield from has_bytea_payload(table, is_cached=True)
         row = row._replace(payload=raw_payload(raw, is_bytea=is_bytea))
-        payload = _BYTEA if is_bytea else JSONB_PAYLOAD
+        as_bytea = ONLY_BYTEA.format(value="CAST($5 AS bytea)", table=name)
+        payload = as_bytea if is_bytea else JSONB_PAYLOAD
     else:
         payload = yield from json_payload_sql(table)
     return (

@@ -9,7 +9,7 @@ from django.db import connections, transaction
 from psycopg.types.string import StrDumper
 
 from tests.services.transactions import LIBRARIES, known_to_django, opened, result
-from walferry import emit
+from walferry import Event, emit, emit_many
 from walferry.connections import _forget_results
 from walferry.outbox import create_table
 
@@ -155,3 +155,23 @@ async def test_search_paths_do_not_share_their_columns(database):
         with psycopg.connect(database.dsn, options=f"-c search_path={schema}") as db:
             emit(db, *EVENT, table="outbox")
         assert await database.value(f"SELECT count(*) FROM {schema}.outbox") == 1
+
+
+@pytest.mark.parametrize("is_bulk", [False, True])
+async def test_bytes_are_not_stored_as_hex_after_a_migration_to_text(database, is_bulk):
+    def write():
+        event = *EVENT[:-1], b'{"total": 12}'
+        if is_bulk:
+            emit_many(db, [Event(*event), Event(*event)], autocommit=True)
+        else:
+            emit(db, *event, autocommit=True)
+
+    with psycopg.connect(database.dsn, autocommit=True, prepare_threshold=0) as db:
+        await migrate(database, "bytea")
+        write()
+        column = await migrate(database, "text")
+        with pytest.raises(psycopg.errors.DatatypeMismatch):
+            write()
+        write()
+
+    assert await payloads(database, column) == [EVENT[-1]] * (1 + is_bulk)
