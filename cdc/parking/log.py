@@ -87,7 +87,7 @@ REMOVED: Final = "="
 It distinguishes a store that was emptied on purpose from one that was lost.
 """
 
-CARRIED: Final = "it was waiting when the relay stopped, and is sent automatically"
+CARRIED: Final = "it was waiting at a stop; the relay sends it without a command"
 
 
 class Row(NamedTuple):

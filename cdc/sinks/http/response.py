@@ -70,7 +70,8 @@ def _remedy(status: int) -> str:
         case 401 | 403:
             return (
                 "check CDC_HTTP_SINK__AUTHORIZATION, CDC_HTTP_SINK__SIGNING_SECRETS,"
-                " CDC_HTTP_SINK__HEADERS, this host's clock and any firewall"
+                " CDC_HTTP_SINK__HEADERS, this host's clock and any firewall. Behind"
+                " a rate limiter, the relay slows down by itself"
             )
         case 404 | 405 | 410 | 415:
             return (

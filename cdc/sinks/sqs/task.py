@@ -1,7 +1,7 @@
 """Converts a Celery task row to the message of kombu's SQS transport. Does no I/O.
 
 The service resolves the queue and records it in the row's ``sqs`` object, so the relay
-needs no copy of the transport options. See :mod:`walferry.celery_sqs`.
+needs no copy of the transport options. See :mod:`walferry.tasks.celery_sqs`.
 """
 
 from __future__ import annotations
