@@ -340,3 +340,8 @@ def test_updating_one_field_keeps_all_other_stored_fields():
     old, new = (json.loads(one.document()) for one in (before, after))
     assert new == old | {"recounts": 3}
     assert old != new
+
+
+def test_position_is_copied_only_if_a_field_changes() -> None:
+    assert FULL.with_fields(term=FULL.term) is FULL
+    assert FULL.with_fields(term=FULL.term + 1).term == FULL.term + 1
