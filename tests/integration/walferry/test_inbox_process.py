@@ -1,6 +1,7 @@
 """When process() returns, the message is applied or parked, and that is committed."""
 
 import asyncio
+import threading
 from contextlib import AsyncExitStack, closing, suppress
 from functools import wraps
 from types import SimpleNamespace
@@ -72,11 +73,13 @@ DATABASES = {
 
 
 @pytest.fixture(params=[*DATABASES, "Django", "Django without autocommit"])
-async def any_db(request, database):
+async def any_db(request, database, monkeypatch):
     async with AsyncExitStack() as stack:
         if request.param in DATABASES:
             opened = await result(DATABASES[request.param](database.dsn))
         else:
+            # Older asgiref gives this fixture's task other connections than the test's.
+            monkeypatch.setattr(connections, "_connections", threading.local())
             opened = connections[stack.enter_context(known_to_django(database.dsn))]
             opened.set_autocommit(request.param == "Django")
         yield opened
