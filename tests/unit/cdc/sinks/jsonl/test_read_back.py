@@ -150,11 +150,13 @@ async def test_large_file_is_read_in_bounded_memory(path: Path) -> None:
     with path.open("wb") as file:
         file.write((line + b"\n") * 10_000)
 
+    async def count_events():
+        async with JsonlReadBack(str(path)) as read_back:
+            return sum([len(ids) async for ids in read_back.ids("orders", since_ms=0)])
+
+    await count_events()  # or the interpreter's one-time allocations would count too
     tracemalloc.start()
-    count = 0
-    async with JsonlReadBack(str(path)) as read_back:
-        async for ids in read_back.ids("orders", since_ms=0):
-            count += len(ids)
+    count = await count_events()
     _, peak = tracemalloc.get_traced_memory()
     tracemalloc.stop()
 
