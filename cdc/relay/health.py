@@ -298,7 +298,8 @@ def _undelivered(evidence: Evidence) -> Iterator[Finding]:
         yield Finding(Kind.ROWS_DELETED, Level.CRITICAL, rows.text, rows.remedy)
     if topics := evidence.losses.lost_topics:
         text = "; ".join(topic.text for topic in topics)
-        yield Finding(Kind.TOPIC_LOST, Level.CRITICAL, text, topics[0].remedy)
+        remedy = "; ".join(sorted({topic.remedy for topic in topics}))
+        yield Finding(Kind.TOPIC_LOST, Level.CRITICAL, text, remedy)
     if evidence.parked:
         events = counted(evidence.parked, "event is", "events are")
         text = f"{events} parked"

@@ -8,6 +8,8 @@ from slots.lsn import Lsn
 from slots.text import counted
 
 _ACCEPT: Final = "clear this alarm with `cdc recover --accept-losses`"
+_TASKS: Final = "amqp.message"
+"""The aggregate type of tasks, and so by default a part of their topic's name."""
 
 
 class DeletedRows(NamedTuple):
@@ -87,6 +89,12 @@ class LostTopic(NamedTuple):
             return (
                 "recreate it, then republish with `cdc replay --since TIME`, from the"
                 f" last event that was consumed; afterwards, {_ACCEPT}"
+            )
+        if _TASKS in self.topic:
+            return (
+                "to resend lost tasks: `cdc replay --since TIME`, from the oldest one"
+                " that has not run, which also repeats any later ones that have;"
+                f" afterwards, {_ACCEPT}"
             )
         return (
             "`cdc audit` lists those that are still in the outbox, and prints the"

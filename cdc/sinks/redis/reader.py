@@ -6,6 +6,7 @@ import math
 from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING, Any
 
+from cdc.outbox.headers_column import PREBUILT_HEADER
 from cdc.sinks.reader import Cleanup, PartitionStart, RecordReader, Retained
 from cdc.sinks.redis.connection import connect
 from cdc.sinks.redis.entry import FIRST_COUNT, EntryId, next_count, record_of
@@ -79,7 +80,8 @@ class StreamReader(RecordReader):
         tasks from their queue.
         """
         ask, settings = self._connection.ask, self._settings
-        if await ask("SISMEMBER", self._keys.tasks, topic):
+        # The name still identifies such a topic after Redis has lost the set.
+        if PREBUILT_HEADER in topic or await ask("SISMEMBER", self._keys.tasks, topic):
             return Cleanup([PartitionStart(is_truncated=True, first_ms=None)])
         floor_ms = (await self.retained(topic)).floor_ms
         # If the relay does not trim, someone else may, with an unknown policy.

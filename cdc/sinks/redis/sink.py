@@ -20,6 +20,7 @@ import structlog
 
 from cdc.check_result import Status
 from cdc.errors import RecordRefused, SettingsError, SinkUncertain
+from cdc.position.record import LostTopic
 from cdc.sinks.interface import Sink, TopicCount
 from cdc.sinks.redis.barrier import Barrier
 from cdc.sinks.redis.checks import check_durability, check_server
@@ -281,8 +282,7 @@ class RedisSink(Sink):
             _log.error(
                 "redis_lost_writes",
                 reason=f"Redis has lost acknowledged events of topic {topic}",
-                remedy="`cdc audit` lists them, and prints the command that publishes"
-                " them again",
+                remedy=LostTopic(topic, losses[topic]).remedy,
             )
 
     def _spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import re
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 
@@ -181,3 +182,32 @@ async def test_broadcast_is_refused_and_sent_event_is_published(shop):
                 relayed = await eventually(monitor.get_message, 60)
 
     assert relayed["channel"] == direct["channel"]
+
+
+async def test_remedy_for_an_emptied_redis_resends_only_the_lost_tasks(shop_on):
+    shop = await with_current_outbox(await shop_on("redis", {"appendonly": "no"}))
+    with make_redis_app(shop.server.url, {}) as app:
+        async with shop.process() as relay:
+            await relay.streaming()
+            send(shop, app, "done", 0)
+            await eventually(lambda: shop.client.rpop("celery"))  # as a worker does
+            last_run = await shop.source.value("SELECT clock_timestamp()")
+            send(shop, app, "queued", 0, task_id="lost")
+            await relay.shows("walferry_events_published_total", 2)
+            assert await relay.stop() == 0
+    await shop.client.flushall()
+
+    async with shop.process() as relay:
+        await relay.streaming()
+        query = "SELECT position -> 'lost_topics' FROM walferry_position"
+        await eventually(lambda: shop.source.value(query))
+        report = await shop.ask("audit")
+        remedy = re.search(
+            r"cdc (replay \S+) TIME", await shop.output("status", code=8)
+        )
+        await shop.output(*remedy[1].split(), last_run.isoformat(), "--yes")
+
+    assert report["losses"]
+    assert not report["replay"], "that command would repeat the task that has run"
+    queued = await shop.client.lrange("celery", 0, -1)
+    assert [json.loads(one)["headers"]["id"] for one in queued] == ["lost"]

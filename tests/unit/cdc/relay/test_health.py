@@ -136,6 +136,17 @@ def test_relays_own_findings_are_both_a_problem_and_an_alarm(kind, evidence):
     assert health.level is raised.level
 
 
+def test_lost_tasks_and_lost_events_each_get_their_remedy_once():
+    names = ("account", "amqp.message", "order")
+    lost = tuple(LostTopic(f"outbox.event.{name}", 1) for name in names)
+
+    health = health_of(Activity(state=STREAMING), losses=KnownLosses(lost_topics=lost))
+
+    (problem,) = health.problems
+    assert problem.remedy.count("cdc audit") == 1
+    assert problem.remedy.count("cdc replay --since") == 1
+
+
 def test_relays_own_alarms_and_server_advice_are_not_health_problems():
     alarms = [alarm(Kind.PARKED), alarm(Kind.NO_WAL_LIMIT)]
 
