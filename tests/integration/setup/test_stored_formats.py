@@ -227,6 +227,10 @@ async def test_polling_relay_works_with_the_tables_that_an_earlier_release_creat
     query = "SELECT * FROM walferry_poll WHERE name = 'polled'"
     with psycopg.connect(project.source.dsn) as connection:
         before = connection.execute(query).fetchall()
+        # A new server must first pass the stored rows' txid, as their own server had.
+        is_behind = "SELECT bool_or(txid >= pg_current_xact_id()) FROM outbox"
+        while connection.execute(is_behind).fetchone()[0]:
+            connection.commit()
     await project.cdc("init", "--yes")
     await project.sql("DELETE FROM outbox")
     with psycopg.connect(project.source.dsn) as connection:
