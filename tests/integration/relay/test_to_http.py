@@ -391,7 +391,7 @@ async def test_documented_request_is_what_arrives(shop, receiver):
 
 async def test_documented_receiver_applies_each_event_once(shop, receiver, monkeypatch):
     source = shop.source
-    await source.execute(Inbox.create_table() + "; CREATE TABLE invoices (total int)")
+    await source.execute(Inbox.create_table() + "; CREATE TABLE invoice (total int)")
     url = URL.create("postgresql+psycopg", query=conninfo_to_dict(source.dsn))
     monkeypatch.setenv("DATABASE_URL", url.render_as_string(hide_password=False))
     monkeypatch.setenv("SIGNING_SECRETS", NEW)
@@ -419,4 +419,4 @@ async def test_documented_receiver_applies_each_event_once(shop, receiver, monke
         await example["engine"].dispose()
 
     assert len(receiver.requests) == 2
-    assert await source.fetch("SELECT total FROM invoices") == [{"total": 7}]
+    assert await source.fetch("SELECT total FROM invoice") == [{"total": 7}]

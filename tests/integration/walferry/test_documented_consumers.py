@@ -37,7 +37,6 @@ PATIENCE_S = 90
 # takes a varying time, which lets a second instance overtake the first.
 TABLES = """
 CREATE TABLE invoice (total int, order_id text, billed_at timestamptz);
-CREATE VIEW invoices AS SELECT total FROM invoice;
 CREATE TABLE outage ();
 CREATE FUNCTION call_dependency() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN

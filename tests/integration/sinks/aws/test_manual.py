@@ -21,13 +21,13 @@ MANUAL = (Path(__file__).parents[4] / "docs" / "sqs.md").read_text()
 COMMANDS, CONSUMER, LAMBDA, _, POLICY = re.findall(r"(?s)```\w+\n(.*?)```", MANUAL)
 EMIT = """INSERT INTO outbox (aggregatetype, aggregateid, type, payload)
           VALUES (%s, '1', 'Placed', '{"total": 7}')"""
-INVOICED = "SELECT sum(total) FROM invoices"
+INVOICED = "SELECT sum(total) FROM invoice"
 
 
 @pytest.fixture
 async def shop(source_of, monkeypatch):
     source = await source_of()
-    await source.execute(f"CREATE TABLE invoices (total int); {Inbox.create_table()}")
+    await source.execute(f"CREATE TABLE invoice (total int); {Inbox.create_table()}")
     monkeypatch.setenv("DATABASE_URL", source.dsn)
     return source
 
