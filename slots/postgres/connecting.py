@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-from contextlib import ExitStack
 from dataclasses import replace
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any, Final, cast
@@ -23,12 +22,7 @@ from psycopg.types.string import TextLoader
 from slots.errors import ServerUnavailable
 from slots.postgres import read_only
 from slots.postgres.connect_errors import refusal, refusal_codes, ruled_out
-from slots.postgres.connection import (
-    LOCK_LIMIT_S,
-    STATEMENT_LIMIT_S,
-    Connection,
-    keeping_cancellation,
-)
+from slots.postgres.connection import LOCK_LIMIT_S, STATEMENT_LIMIT_S, Connection
 from slots.postgres.pooled import PooledConnection
 from slots.postgres.primaries import ANSWER_LIMIT_S, ATTRIBUTES, host_list
 from slots.postgres.system_roots import system_roots
@@ -340,13 +334,9 @@ async def _open(
     kind = PooledConnection if is_pooled else Connection
     threshold = None if replication or is_pooled else _PREPARED_AFTER
     try:
-        with ExitStack() as if_cancelled:
-            with keeping_cancellation():
-                connection = await kind.connect(
-                    conninfo, autocommit=True, prepare_threshold=threshold
-                )
-                if_cancelled.callback(connection.pgconn.finish)
-            if_cancelled.pop_all()
+        connection = await kind.connect(
+            conninfo, autocommit=True, prepare_threshold=threshold
+        )
     except psycopg.Error as exc:
         # An error raised here would have psycopg's, which may quote a secret, attached
         # as its context.

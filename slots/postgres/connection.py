@@ -12,9 +12,10 @@ import asyncio
 import contextlib
 import os
 import socket
+import traceback
 import weakref
-from contextlib import asynccontextmanager, contextmanager
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from contextlib import ExitStack, asynccontextmanager, contextmanager
+from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 
 import psycopg
 from psycopg.rows import TupleRow, class_row
@@ -90,6 +91,22 @@ class Connection(psycopg.AsyncConnection[TupleRow]):
     _used_at = 0.0
     _ping_timer: asyncio.TimerHandle | None = None
     _pinging: asyncio.Task[None] | None = None
+
+    @classmethod
+    async def connect(cls, conninfo: str = "", **options: Any) -> Self:
+        """Connect, leaving no socket open after a cancellation or a timeout."""
+        with ExitStack() as if_cancelled:
+            with keeping_cancellation():
+                try:
+                    connection = await super().connect(conninfo, **options)
+                except BaseException as exc:
+                    # psycopg closes an unfinished connection only when nothing refers
+                    # to it any more, and the frames of the traceback do.
+                    traceback.clear_frames(exc.__traceback__)
+                    raise
+                if_cancelled.callback(connection.pgconn.finish)
+            if_cancelled.pop_all()
+        return connection
 
     async def row(
         self,

@@ -173,6 +173,26 @@ async def test_cancellation_that_coincides_with_the_answer_is_not_lost(source_of
         assert asking.cancelled() == was_running
 
 
+@pytest.mark.parametrize("is_cancelled", [True, False], ids=["cancelled", "timed out"])
+async def test_abandoned_connection_attempt_is_closed(source_of, proxy, is_cancelled):
+    """A session that waits for the garbage collector would block DROP DATABASE."""
+    source = await source_of("18")
+    between = await proxy("127.0.0.1", source.server.port)
+    between.stall()
+    target = Target(dsn=SecretStr(source.dsn_through(between)))
+    connecting = asyncio.create_task(connect(target, timeout_s=2))
+    await eventually(lambda: between.open_connections == 1, what="it is connecting")
+
+    if is_cancelled:
+        connecting.cancel()
+    await asyncio.wait([connecting])
+    between.resume()
+
+    await eventually(lambda: between.open_connections == 0, what="it has disconnected")
+    with pytest.raises(asyncio.CancelledError if is_cancelled else ServerUnavailable):
+        await connecting
+
+
 async def test_cancellation_is_prompt_with_unresponsive_server(
     source_of: Callable[..., Awaitable[Source]], proxy: Callable[..., Any]
 ) -> None:
