@@ -26,6 +26,10 @@ TOO_LARGE = (
     "INSERT INTO outbox (aggregatetype, aggregateid, type, note)"
     " VALUES ('o', 'large', 't', repeat(E'\\x01', 200000000))"
 )
+COPIES = (
+    "SELECT count(*) FROM pg_replication_slots"
+    " WHERE temporary AND database = current_database()"
+)
 
 
 @pytest.mark.slow
@@ -47,6 +51,9 @@ async def test_oversized_row_is_reported_and_can_be_skipped(
             return []
         return [json.loads(line)["key"] for line in path.read_bytes().splitlines()]
 
+    async def has_no_copy() -> bool:
+        return await source.value(COPIES) == 0
+
     settings = environment(
         source, CDC_SINK="jsonl", CDC_JSONL__PATH=str(path), CDC_BACKOFF__MAX_S="1"
     )
@@ -67,10 +74,12 @@ async def test_oversized_row_is_reported_and_can_be_skipped(
         assert row is not None
         assert Lsn.parse(row["confirmed_flush_lsn"]) < place
         assert keys() == ["before"]
+        assert await source.value(COPIES) <= 1
         assert await relay.stop() == 0
 
-    # A walsender that is decoding such a row notices nothing until it fails.
+    # A backend that is decoding such a row notices nothing until it fails.
     await source.slot_at_rest(120.0)
+    await eventually(has_no_copy, 120.0)
     code, _out, err = await cdc(
         "adopt", "--yes", "--accept-gap", gap, settings=settings
     )

@@ -14,7 +14,7 @@ from cdc.errors import CdcError
 from cdc.wal import pgoutput, wal2json
 from cdc.wal.changes import Begin
 from slots.catalog import get_slot
-from slots.errors import SlotError
+from slots.errors import SlotBusy, SlotError
 from slots.lsn import Lsn
 from slots.postgres import connect
 
@@ -89,7 +89,7 @@ class UnreadEvents:
     def __init__(self, config: RelayConfig) -> None:
         self._config = config
         self._connection: Connection | None = None
-        self._copy = ""
+        self._copy = self._last_copy = ""
         self._since: tuple[Lsn | None, Lsn] | None = None
         self.oldest_at_s: float | None = None
         """When the oldest event was committed; None while none is known."""
@@ -126,8 +126,7 @@ class UnreadEvents:
         if slot is None or is_read or self.oldest_at_s is not None:
             return
         if not self._copy:
-            for (copy,) in await connection.rows(_COPY, [name], limit_s=_STEP_LIMIT_S):
-                self._copy = copy
+            await self._copy_slot(connection, name)
         if self._copy:
             self.oldest_at_s = await self._first_commit_s(connection, acknowledged)
         if self.oldest_at_s is not None:
@@ -150,6 +149,14 @@ class UnreadEvents:
         connection, self._connection, self._copy = self._connection, None, ""
         if connection is not None:
             await connection.close()
+
+    async def _copy_slot(self, connection: Connection, name: str) -> None:
+        # A backend that decodes a huge row outlives its connection. Each further search
+        # would add another, with its own slot and up to a gigabyte of memory.
+        if self._last_copy and await get_slot(connection, self._last_copy):
+            raise SlotBusy(f"an earlier search still reads slot {self._last_copy}")
+        for (copy,) in await connection.rows(_COPY, [name], limit_s=_STEP_LIMIT_S):
+            self._copy = self._last_copy = copy
 
     async def _drop_copy(self, connection: Connection) -> None:
         if self._copy:
