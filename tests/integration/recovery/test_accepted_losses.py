@@ -38,6 +38,11 @@ async def has_loss(shop):
     return json.loads(plan)["steps"] == ["accept_losses"]
 
 
+async def leader_and_standby(first, second):
+    leader = await one_leads(first, second, deadline_s=60)
+    return leader, first if leader is second else second
+
+
 async def depose(shop, leader, successor):
     """Make a leader the standby, without a restart of its process."""
     leader.signal(signal.SIGSTOP)
@@ -72,10 +77,10 @@ async def stays_accepted(shop, lose, *, resumes):
             await publishes(shop, second)
             await lose()
             await eventually(lambda: has_loss(shop), 90)
-            await depose(shop, second, first)
+            # A loss can end the leader's session, and then either relay may lead.
+            await depose(shop, *await leader_and_standby(first, second))
             await shop.succeeds("recover", "--accept-losses", "--yes")
-            leader = await one_leads(first, second, deadline_s=60)
-            other = first if leader is second else second
+            leader, other = await leader_and_standby(first, second)
             await publishes(shop, leader)
             await depose(shop, leader, other)
             await publishes(shop, other)
