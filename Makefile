@@ -23,7 +23,7 @@ setup: $(BIN)/.for-dev ## Create .venv with the development dependencies
 check: $(BIN)/.for-dev site types ## Check formatting, lint, types, import layers and branch coverage
 	$(BIN)/ruff format --check . && $(BIN)/ruff check . && $(BIN)/lint-imports
 	$(BIN)/python -m pytest -q -p xdist -n auto --cov --cov-report= -m "not slow" tests/unit
-	$(BIN)/coverage report --fail-under=100 --skip-covered --show-missing
+	$(BIN)/coverage report --fail-under=100 --skip-covered --show-missing --include="$$($(BIN)/python -m tests.contracts)"
 
 types: $(BIN)/.for-dev ## Check types for Linux and macOS, and the library's for Windows too
 	$(BIN)/mypy --platform linux

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import tomllib
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
@@ -21,6 +20,7 @@ from cdc.settings import Settings
 from cdc.testing import MemorySink
 from docs.lists import LISTS, MARKED, PAGES, ROOT, with_lists
 from slots.errors import SlotError
+from tests.contracts import contract_list
 from tests.unit.cdc.outbox.rows import OUTBOX, PLAIN, columns, make
 
 if TYPE_CHECKING:
@@ -214,10 +214,8 @@ def test_architecture_lists_packages_in_layer_order() -> None:
     text = (ROOT / "ARCHITECTURE.md").read_text("utf-8")
     cells = re.findall(r"^\| ((?:`[a-z_]+`(?:, )?)+) \|", text, re.MULTILINE)
     listed = re.findall(r"\w+", " ".join(cells))
-    contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]
-    floors = contracts["importlinter"]["contracts"][0]["layers"]
 
-    for floor in floors:
+    for floor in contract_list("layers", "layers"):
         names = set(re.findall(r"\w+", floor))
         assert set(listed[: len(names)]) == names
         del listed[: len(names)]

@@ -14,6 +14,8 @@ import pytest
 from packaging.requirements import Requirement
 from packaging.utils import NormalizedName, canonicalize_name
 
+from tests.contracts import pure_paths
+
 ROOT = Path(__file__).parents[2]
 PROJECT: dict[str, Any] = tomllib.loads((ROOT / "pyproject.toml").read_text())
 RULE = re.compile(r"^([a-z-]+):[^#\n]*(?:## (.+))?\n((?:\t.*\n)*)", re.MULTILINE)
@@ -71,18 +73,11 @@ def test_every_target_is_phony_short_and_documented() -> None:
         assert 1 <= body.count("\n") <= 3 or not body
 
 
-def test_pure_modules_require_full_branch_coverage() -> None:
-    """The purity contract and the coverage gate list the same modules."""
-    contracts = PROJECT["tool"]["importlinter"]["contracts"]
-    pure = next(
-        one["source_modules"] for one in contracts if "does no I/O" in one["name"]
-    )
-    patterns = PROJECT["tool"]["coverage"]["report"]["include"]
+def test_coverage_gate_finds_every_pure_module():
+    """Coverage ignores a pattern that matches no file."""
+    patterns = pure_paths()
 
-    for module in pure:
-        path = module.replace(".", "/")
-        is_package = (ROOT / path).is_dir()
-        assert (f"{path}/*" if is_package else f"{path}.py") in patterns
+    assert {"cdc/errors.py", "cdc/position/*"} <= set(patterns)
     for pattern in patterns:
         assert list(ROOT.glob(pattern)), f"{pattern} matches no file"
 
@@ -169,15 +164,3 @@ def test_ci_runs_the_readme_test_command_and_then_the_rest() -> None:
 
     assert commands == ["make check", "make test", "make test-rest", "make test-newest"]
     assert f"```\n{commands[1]}\n```" in tests
-
-
-def test_every_pure_module_has_both_the_coverage_gate_and_the_import_contract():
-    paths = PROJECT["tool"]["coverage"]["report"]["include"]
-    [contract] = [
-        contract
-        for contract in PROJECT["tool"]["importlinter"]["contracts"]
-        if "asyncio" in contract.get("forbidden_modules", ())
-    ]
-
-    modules = {re.sub(r"/\*$|\.py$", "", path).replace("/", ".") for path in paths}
-    assert set(contract["source_modules"]) == modules
