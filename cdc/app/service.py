@@ -55,8 +55,8 @@ if TYPE_CHECKING:
     from typing import NoReturn
 
     from cdc.fallbacks import Fallback
-    from cdc.relay.attempt import Attempt
     from cdc.relay.health import Health, Readiness
+    from cdc.relay.session import Session
     from cdc.settings import Settings
     from cdc.sinks import Sink
     from cdc.sources.kind import AutomaticRecovery
@@ -134,8 +134,7 @@ class Service:
     service. If the HTTP endpoint is configured, the service stays up and waits instead.
 
     Args:
-        parks: wait for the operator even without an HTTP endpoint. This has nothing to
-            do with parking undeliverable events.
+        waits_for_operator: stay up and wait even without an HTTP endpoint.
 
     """
 
@@ -145,7 +144,7 @@ class Service:
         sink: Sink,
         runtime: RuntimeState,
         *,
-        parks: bool = False,
+        waits_for_operator: bool = False,
     ) -> None:
         self._settings = settings
         self._sink = sink
@@ -154,7 +153,7 @@ class Service:
         self._config = self._source.config
         self._parking = Parking(self._config.parking, sink, runtime)
         self._standby = Standby(self._config, gives_way=True)
-        self._session: Attempt | None = None
+        self._session: Session | None = None
         self._recovery: AutomaticRecovery | None = None
         """The latest automatic recovery since ``_session`` ended, if any."""
         self._source_watch: SourceWatch | None = None
@@ -168,13 +167,14 @@ class Service:
         self._pruning = None if keep_s is None else self._new_pruning(keep_s)
         self._delayed = DelayedWatch(self._config, runtime, settings.alarms.interval_s)
         self.supervisor = Supervisor(
-            self._attempt,
+            self._new_session,
             RetryPolicy(
                 startup_timeout_s=settings.startup_timeout_s,
                 slot_wait_s=settings.slot.wait_s,
                 backoff_initial_s=settings.backoff.initial_s,
                 backoff_max_s=settings.backoff.max_s,
-                parks=parks or settings.http.listen is not None,
+                waits_for_operator=waits_for_operator
+                or settings.http.listen is not None,
             ),
             runtime,
             recovery=self._automatic_recovery,
@@ -549,7 +549,7 @@ class Service:
             self._recovery = recovery
         return recovery
 
-    def _attempt(self, on_state: Callable[[State, str], None]) -> Attempt:
+    def _new_session(self, on_state: Callable[[State, str], None]) -> Session:
         self._note_open_term()
         last, recovery, self._recovery = self._session, self._recovery, None
         self._session = self._source.session(

@@ -287,7 +287,9 @@ class _Run(threading.Thread):
     def _new_service(self) -> None:
         sink = sink_of(self._settings)
         self._runtime, self._began_at = RuntimeState(), time.monotonic()
-        self._service = Service(self._settings, sink, self._runtime, parks=True)
+        self._service = Service(
+            self._settings, sink, self._runtime, waits_for_operator=True
+        )
         self.metrics = self._service.metrics
 
     def _observe(self) -> Observation:

@@ -6,8 +6,8 @@ advisory lock; its hold on that lock is called a lease.
 
 Start at ``pump``, which moves batches from a source to a sink. ``assembler`` builds
 those batches, and ``checkpoint`` stores the position once they are acknowledged.
-``relay`` runs the pump and the checkpoints together, and ``config`` has the settings.
-``attempt`` is one session, and ``supervisor`` decides what follows when it ends.
+``pipeline`` runs the pump and the checkpoints together; ``config`` has the settings.
+``session`` is one session, and ``supervisor`` decides what follows when it ends.
 ``leadership`` and ``lock`` ensure that one relay of a name publishes at a time, and
 ``standby`` is how the others wait.
 """

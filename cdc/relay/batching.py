@@ -65,7 +65,7 @@ class RelationFinder(Protocol):
         """
 
 
-class ReplicationSource:
+class BatchSource:
     """Turns a stream of replication messages into batches of events.
 
     The messages come from a replication slot. A relay that polls the outbox table

@@ -19,8 +19,8 @@ class RetryPolicy:
         slot_wait_s: how long to wait for a slot that is in use; 0 means no limit.
         backoff_initial_s: the first delay after a failure.
         backoff_max_s: the longest delay.
-        parks: when an operator is needed, stay up and report "not ready" instead of
-            exiting.
+        waits_for_operator: when an operator is needed, stay up and report "not ready"
+            instead of exiting.
 
     """
 
@@ -28,7 +28,7 @@ class RetryPolicy:
     slot_wait_s: float = 0.0
     backoff_initial_s: float = 0.2
     backoff_max_s: float = 10.0
-    parks: bool = False
+    waits_for_operator: bool = False
 
 
 def delays(

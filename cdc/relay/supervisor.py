@@ -354,7 +354,7 @@ class Supervisor:
             self.reason = str(exc)
             return code
         self._enter(state_of(exc), str(exc))
-        if not self._policy.parks:
+        if not self._policy.waits_for_operator:
             return code
         is_final = isinstance(exc, OperatorNeeded) and not exc.is_rechecked
         await self._wait(None if is_final else RECHECK_INTERVAL_S)

@@ -15,8 +15,8 @@ if TYPE_CHECKING:
     from cdc.recovery.assessment import RecoveryAssessment
     from cdc.recovery.progress import Progress
     from cdc.recovery.publisher import RowPublisher
-    from cdc.relay.attempt import Attempt
     from cdc.relay.monitoring import Monitoring, SourceWatch
+    from cdc.relay.session import Session
     from cdc.relay.source_probe import SourceProbe
     from cdc.relay.source_setup import SourceSetup
     from cdc.relay.teardown import StoppedRelay, Teardown
@@ -63,7 +63,7 @@ class SourceKind(ABC):
         *,
         on_state: Callable[[State, str], None],
         parking: Parking,
-    ) -> Attempt:
+    ) -> Session:
         """Create one attempt to connect and publish; each retry gets a new one."""
 
     @abstractmethod

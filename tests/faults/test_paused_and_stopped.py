@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator
 
     from cdc.local import LocalPostgres
-    from cdc.sources.slot.streaming.session import Session
+    from cdc.sources.slot.streaming.session import SlotSession
     from tests.servers.postgres import Source
 
 pytestmark = [pytest.mark.postgres, pytest.mark.faults]
@@ -159,11 +159,11 @@ async def test_internal_error_ends_the_stream_without_hanging(
                 await stream.read()
 
 
-def window_is_full(session: Session) -> bool:
-    return session._relay is not None and session._relay._window.is_full
+def window_is_full(session: SlotSession) -> bool:
+    return session._pipeline is not None and session._pipeline._window.is_full
 
 
-def _stream_of(session: Session) -> ReplicationStream | None:
+def _stream_of(session: SlotSession) -> ReplicationStream | None:
     stream = session.stream
     assert stream is None or isinstance(stream, ReplicationStream)
     return stream

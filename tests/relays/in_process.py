@@ -12,7 +12,7 @@ from cdc.outbox import DEFAULT_TOPIC, Columns, EventMapping, TableName, Template
 from cdc.relay.config import RelayConfig
 from cdc.relay_states import State
 from cdc.runtime_state import RuntimeState
-from cdc.sources.slot.streaming.session import Session
+from cdc.sources.slot.streaming.session import SlotSession
 from cdc.sources.slot.streaming.whole_transactions import Streaming
 from cdc.table.catalog.source_config import SourceConfig
 from cdc.testing import MemoryPositions
@@ -69,7 +69,7 @@ async def running(
     store: PositionStore | None = None,
     *,
     streaming: bool = True,
-) -> AsyncIterator[Session]:
+) -> AsyncIterator[SlotSession]:
     """Run a session during the block, then stop it gracefully.
 
     An error that ends the session early is raised when the block exits.
@@ -81,7 +81,7 @@ async def running(
         if state is State.STREAMING:
             started.set()
 
-    session = Session(source, sink, runtime or RuntimeState(), on_state=on_state)
+    session = SlotSession(source, sink, runtime or RuntimeState(), on_state=on_state)
     session.streaming = Streaming(is_on=streaming)
     task = asyncio.create_task(session.run(), name="relay session")
     try:

@@ -25,8 +25,8 @@ if TYPE_CHECKING:
     from cdc.recovery.assessment import RecoveryAssessment
     from cdc.recovery.progress import Progress
     from cdc.recovery.publisher import RowPublisher
-    from cdc.relay.attempt import Attempt
     from cdc.relay.monitoring import Monitoring, SourceWatch
+    from cdc.relay.session import Session
     from cdc.relay.source_probe import SourceProbe
     from cdc.relay.source_setup import SourceSetup
     from cdc.relay.teardown import StoppedRelay, Teardown
@@ -47,7 +47,7 @@ class PollingSource(SourceKind):
         *,
         on_state: Callable[[State, str], None],
         parking: Parking,
-    ) -> Attempt:
+    ) -> Session:
         return PollSession(
             self.config, sink, runtime, on_state=on_state, parking=parking
         )

@@ -21,7 +21,7 @@ from cdc.sources.slot.recovery.replay import replay_unproven
 from cdc.sources.slot.recovery.resnapshot import Resnapshot
 from cdc.sources.slot.recovery.slot_trial import SlotTrial
 from cdc.sources.slot.setup.steps import ReplicationSetup
-from cdc.sources.slot.streaming.session import RefusalMemory, Session
+from cdc.sources.slot.streaming.session import SlotSession, TakenSlotMemory
 from cdc.sources.slot.streaming.whole_transactions import Streaming
 from cdc.sources.slot.verification.added_tables import additions_name
 from cdc.sources.slot.verification.lease import lead
@@ -34,8 +34,8 @@ if TYPE_CHECKING:
     from cdc.recovery.assessment import RecoveryAssessment
     from cdc.recovery.progress import Progress
     from cdc.recovery.publisher import RowPublisher
-    from cdc.relay.attempt import Attempt
     from cdc.relay.monitoring import Monitoring, SourceWatch
+    from cdc.relay.session import Session
     from cdc.relay.source_probe import SourceProbe
     from cdc.relay.source_setup import SourceSetup
     from cdc.relay.teardown import StoppedRelay, Teardown
@@ -50,8 +50,8 @@ class SlotSource(SourceKind):
     _has_run = False
 
     @cached_property
-    def _refusals(self) -> RefusalMemory:
-        return RefusalMemory()
+    def _refusals(self) -> TakenSlotMemory:
+        return TakenSlotMemory()
 
     @cached_property
     def _streaming(self) -> Streaming:
@@ -65,12 +65,14 @@ class SlotSource(SourceKind):
         *,
         on_state: Callable[[State, str], None],
         parking: Parking,
-    ) -> Attempt:
+    ) -> Session:
         def report(state: State, reason: str) -> None:
             self._has_run |= state in (State.STREAMING, State.STANDBY)
             on_state(state, reason)
 
-        session = Session(self.config, sink, runtime, on_state=report, parking=parking)
+        session = SlotSession(
+            self.config, sink, runtime, on_state=report, parking=parking
+        )
         session.refusals = self._refusals
         session.streaming = self._streaming
         return session

@@ -12,7 +12,7 @@ from cdc.sources.polling.streaming.session import PollSession
 
 if TYPE_CHECKING:
     from cdc.position import Position
-    from cdc.relay.relay import Relay
+    from cdc.relay.pipeline import Pipeline
     from cdc.sinks import Sink
     from cdc.sources.polling.queries.poll import Poll
     from cdc.sources.polling.verification.lease import PollLease
@@ -28,8 +28,8 @@ class _PollDrain(Draining, PollSession):
                 await self._publish(lease, self.position or position, last, None)
                 return self.position or position
 
-    def _is_done(self, relay: Relay) -> bool:
-        return relay.confirmed >= self._last.end
+    def _is_done(self, pipeline: Pipeline) -> bool:
+        return pipeline.confirmed >= self._last.end
 
 
 async def drain(lease: PollLease, sink: Sink) -> tuple[Position, Poll]:

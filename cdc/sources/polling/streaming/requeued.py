@@ -24,7 +24,7 @@ from cdc.table.snapshot.reader import open_snapshot
 
 if TYPE_CHECKING:
     from cdc.position import Position
-    from cdc.relay.attempt import StartRecovery
+    from cdc.relay.session import StartRecovery
     from cdc.sinks import Sink
     from cdc.sources.polling.queries.poll import Poll
     from cdc.sources.polling.verification.lease import PollLease

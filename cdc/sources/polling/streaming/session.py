@@ -17,9 +17,9 @@ from cdc.position import (
 )
 from cdc.relay.acknowledgements import delivered_before
 from cdc.relay.assembler import Assembler
-from cdc.relay.attempt import Attempt
-from cdc.relay.batching import ReplicationSource
+from cdc.relay.batching import BatchSource
 from cdc.relay.checkpoint import Checkpointer
+from cdc.relay.session import Session
 from cdc.relay_states import State
 from cdc.sinks import PositionStore, WriteInterval, remedies_of
 from cdc.sources.polling.streaming.first_snapshot import publish_existing_rows
@@ -47,7 +47,7 @@ horizon advances to a snapshot only when its events are acknowledged.
 """
 
 
-class PollSession(Attempt):
+class PollSession(Session):
     """Polls the outbox and publishes its events, until a shutdown or an error."""
 
     @property
@@ -57,7 +57,11 @@ class PollSession(Attempt):
         Polling numbers its events in sequence. The text names the first unacknowledged
         event, and is empty until publishing starts.
         """
-        return "" if self._relay is None else f"event number {self._relay.confirmed:d}"
+        return (
+            ""
+            if self._pipeline is None
+            else f"event number {self._pipeline.confirmed:d}"
+        )
 
     async def run(self) -> None:
         """Publish until :meth:`stop` is called or an error is raised."""
@@ -118,7 +122,7 @@ class PollSession(Attempt):
                 delivered=delivered,
                 batch_bytes=self._sink.preferred_batch_bytes,
             )
-            source = ReplicationSource(stream, assembler, relations, self._runtime)
+            source = BatchSource(stream, assembler, relations, self._runtime)
             checkpointer = _Checkpointer(
                 lease.positions,
                 position,
@@ -128,14 +132,14 @@ class PollSession(Attempt):
                 stream=stream,
             )
             self._wanted = lease.lock.wanted
-            relay = self._start(source, checkpointer)
+            pipeline = self._start(source, checkpointer)
             if self._is_stopping:
                 return
             async with self._recording_stop(checkpointer):
                 try:
-                    await self._run_with_monitors(relay, stream.run())
+                    await self._run_with_monitors(pipeline, stream.run())
                 except (MappingError, RecordRefused) as exc:
-                    await self._rejected(exc, relay.position)
+                    await self._rejected(exc, pipeline.position)
                     raise
 
     async def _rejected(

@@ -27,8 +27,8 @@ from slots.errors import PermissionDenied
 
 if TYPE_CHECKING:
     from cdc.position import Position
-    from cdc.relay.attempt import StartRecovery
     from cdc.relay.config import RelayConfig
+    from cdc.relay.session import StartRecovery
     from cdc.sinks import Sink
     from cdc.sources.slot.verification.lease import Lease
     from cdc.table.catalog.source_config import SourceInfo

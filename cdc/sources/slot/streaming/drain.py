@@ -11,13 +11,13 @@ from cdc.relay.draining import Draining
 from cdc.relay.leadership import LOCK_WAIT_S, STOP_ALL
 from cdc.relay_states import State
 from cdc.runtime_state import RuntimeState
-from cdc.sources.slot.streaming.session import Cutoff, Session
+from cdc.sources.slot.streaming.session import Cutoff, SlotSession
 from slots.errors import SlotBusy
 
 if TYPE_CHECKING:
     from cdc.position.resume import UntilFilter
     from cdc.relay.config import RelayConfig
-    from cdc.relay.relay import Relay
+    from cdc.relay.pipeline import Pipeline
     from cdc.sinks import Sink
 
 
@@ -29,7 +29,7 @@ class DrainCutoff(Cutoff, Protocol):
         """The transaction filter that tells when the stream has reached the cutoff."""
 
 
-class SlotDrain(Draining, Session):
+class SlotDrain(Draining, SlotSession):
     """A relay session that publishes a slot's events up to a cutoff, and then stops.
 
     Commands such as ``cdc switch`` use it to catch up. The session takes the leader
@@ -53,6 +53,6 @@ class SlotDrain(Draining, Session):
         if is_waiting and time.monotonic() > self._lock_deadline:
             raise SlotBusy(reason, hint=STOP_ALL)
 
-    def _is_done(self, relay: Relay) -> bool:
+    def _is_done(self, pipeline: Pipeline) -> bool:
         passed = self._cutoff.filter
-        return passed.is_reached and relay.confirmed > passed.last_commit
+        return passed.is_reached and pipeline.confirmed > passed.last_commit

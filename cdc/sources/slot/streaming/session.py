@@ -24,11 +24,11 @@ from cdc.outbox.event import commit_lsn_in
 from cdc.position import FailedTransaction, ResumeFilter, SourceMismatch
 from cdc.relay.acknowledgements import delivered_before
 from cdc.relay.assembler import Assembler
-from cdc.relay.attempt import Attempt
-from cdc.relay.batching import ReplicationSource
+from cdc.relay.batching import BatchSource
 from cdc.relay.checkpoint import Checkpointer
 from cdc.relay.leadership import PREPARED, QUERY_TIMEOUT_S, parse_stored
 from cdc.relay.ownership import NameTaken, reporting_copy
+from cdc.relay.session import Session
 from cdc.relay_states import State
 from cdc.sinks import remedies_of
 from cdc.sources.slot.queries.former_tables import (
@@ -56,7 +56,7 @@ if TYPE_CHECKING:
     from typing import Any
 
     from cdc.position import Position
-    from cdc.relay.relay import Relay
+    from cdc.relay.pipeline import Pipeline
     from cdc.relay.source import FrameStream
     from cdc.sources.slot.verification.lease import Lease
     from cdc.table.catalog.source_config import SourceInfo
@@ -101,7 +101,7 @@ class _CheckedStream(ReplicationStream):
         return frames
 
 
-class RefusalMemory:
+class TakenSlotMemory:
     """Keeps this relay from taking another relay's slot while that relay restarts.
 
     During the restart, the slot is inactive and looks free. This relay may be unable to
@@ -128,7 +128,7 @@ class RefusalMemory:
             raise NameTaken(str(self._refusal), hint=self._refusal.hint)
 
 
-class Session(Attempt):
+class SlotSession(Session):
     """Publishes events from the replication slot until a stop or an error.
 
     If ``cutoff`` is set, only the transactions before that point in the WAL are
@@ -136,7 +136,7 @@ class Session(Attempt):
     """
 
     cutoff: Cutoff | None = None
-    refusals: RefusalMemory | None = None
+    refusals: TakenSlotMemory | None = None
     streaming: Streaming | None = None
     stream: ReplicationStream | None = None
     _assembler: Assembler
@@ -144,12 +144,12 @@ class Session(Attempt):
     @property
     def place(self) -> str:
         """The current location in the WAL, for error messages."""
-        if self._relay is None:
+        if self._pipeline is None:
             return ""
         begun = self._assembler.transaction
         if begun is not None:
             return f"transaction {begun.xid} that commits at {begun.commit_lsn}"
-        return f"the WAL after {self._relay.confirmed}"
+        return f"the WAL after {self._pipeline.confirmed}"
 
     @property
     def trusted_position(self) -> Position | None:
@@ -159,9 +159,9 @@ class Session(Attempt):
         the WAL that the relay read earlier. A restore or a failover can break that
         continuity.
         """
-        if self._relay is None or not self._assembler.is_on_our_history:
+        if self._pipeline is None or not self._assembler.is_on_our_history:
             return None
-        return self._relay.position
+        return self._pipeline.position
 
     @property
     def server_notice(self) -> str:
@@ -177,7 +177,7 @@ class Session(Attempt):
         return self.stream.standby_notice if self.stream else ""
 
     async def run(self) -> None:
-        """Relay events until stopped, or raise the error that ends the attempt."""
+        """Pipeline events until stopped, or raise the error that ends the attempt."""
         self.stream = None  # a drain runs the same session again
         async with (
             remedies_of(self._sink),
@@ -283,7 +283,7 @@ class Session(Attempt):
                 batch_bytes=self._sink.preferred_batch_bytes,
                 on_foreign_insert=former.check_insert if former.left else None,
             )
-            batches = ReplicationSource(frames, assembler, relations, self._runtime)
+            batches = BatchSource(frames, assembler, relations, self._runtime)
             checkpointer = Checkpointer(
                 lease.positions, position, batches, self._runtime, delivered
             )
@@ -298,10 +298,10 @@ class Session(Attempt):
                 after_check=self._restore_streaming,
             )
             self._wanted = monitor.wanted
-            relay = self._start(batches, checkpointer)
+            pipeline = self._start(batches, checkpointer)
             if not self._is_stopping:
                 async with self._recording_stop(checkpointer):
-                    await self._carry(lease, relay, monitor.poll(stream, walsender))
+                    await self._carry(lease, pipeline, monitor.poll(stream, walsender))
 
     async def _restore_streaming(self, connection: Connection) -> None:
         """End the session if in-progress streaming is off for a job that is over.
@@ -322,7 +322,7 @@ class Session(Attempt):
             raise StreamingRestored
 
     async def _carry(
-        self, lease: Lease, relay: Relay, polling: Coroutine[Any, Any, None]
+        self, lease: Lease, pipeline: Pipeline, polling: Coroutine[Any, Any, None]
     ) -> None:
         """Run the relay, and save the details of a failure that will need recovery.
 
@@ -331,23 +331,23 @@ class Session(Attempt):
         watches for changes to the publication.
         """
         try:
-            await self._run_with_monitors(relay, polling)
+            await self._run_with_monitors(pipeline, polling)
         except (DecodeError, DecodingFailed, MappingError, RecordRefused) as exc:
             if isinstance(exc, RecordRefused) and self._parking.learn(exc):
                 raise EventRefused(str(exc)) from exc
             if isinstance(exc, DecodingFailed):
-                await _advance_slot(lease, relay.confirmed)
-            await self._name_transaction(exc, lease, relay)
+                await _advance_slot(lease, pipeline.confirmed)
+            await self._name_transaction(exc, lease, pipeline)
             raise
         except SourceMismatch as exc:
             if not exc.is_same_history:
                 # Only the stream shows this mismatch; store it for the next start.
-                doubted = relay.position.with_recovery(doubt=str(exc))
+                doubted = pipeline.position.with_recovery(doubt=str(exc))
                 await self._save(lease.unverified(doubted))
-            raise exc.at(relay.position) from exc
+            raise exc.at(pipeline.position) from exc
 
     async def _name_transaction(
-        self, exc: CdcError, lease: Lease, relay: Relay
+        self, exc: CdcError, lease: Lease, pipeline: Pipeline
     ) -> None:
         """Add a hint on how to skip the event or transaction that caused an error.
 
@@ -365,7 +365,9 @@ class Session(Attempt):
         if isinstance(exc, DecodingFailed):
             exc.commit_lsn = commit_lsn
         is_decodable = isinstance(exc, MappingError | RecordRefused)
-        if not is_decodable and (relay.unacknowledged or self._assembler.transactions):
+        if not is_decodable and (
+            pipeline.unacknowledged or self._assembler.transactions
+        ):
             # Skipping it advances the slot, which would skip unacknowledged events too.
             exc.hint = f"{exc.hint}; earlier events are not acknowledged yet"
             return
@@ -379,7 +381,7 @@ class Session(Attempt):
             return  # the slot has passed its transaction
         exc.hint = "; ".join(filter(None, (exc.hint, park, adopt)))
         failed = FailedTransaction(commit_lsn, is_decodable)
-        position = self.trusted_position or lease.unverified(relay.position)
+        position = self.trusted_position or lease.unverified(pipeline.position)
         await self._save(position.with_recovery(failed=failed))
 
     def _status_interval_s(self, info: SourceInfo) -> float:

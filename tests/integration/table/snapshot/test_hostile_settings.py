@@ -19,7 +19,7 @@ from tests.waiting import eventually
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from cdc.sources.slot.streaming.session import Session
+    from cdc.sources.slot.streaming.session import SlotSession
     from tests.servers.postgres import Source
 
 HOSTILE = {
@@ -44,7 +44,7 @@ ROW = (
 )
 
 
-async def outlives_its_timeouts(session: Session) -> None:
+async def outlives_its_timeouts(session: SlotSession) -> None:
     """Wait for longer than any timeout of the role; the stream must still run."""
     loop = asyncio.get_running_loop()
     began = loop.time()
@@ -128,7 +128,7 @@ async def test_unconvertible_encoding_is_rejected_and_latin1_works(
             await carry()
 
 
-async def ended(session: Session) -> None:
+async def ended(session: SlotSession) -> None:
     await eventually(
         lambda: session.stream is not None and session.stream.ended.is_set(), 15.0
     )

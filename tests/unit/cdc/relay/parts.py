@@ -9,9 +9,9 @@ from cdc.outbox import DEFAULT_TOPIC, Columns, EventMapping, TableName, Template
 from cdc.position import parse
 from cdc.position.delivery_note import Delivered
 from cdc.relay.assembler import BATCH_BYTES, Assembler
-from cdc.relay.batching import ReplicationSource
+from cdc.relay.batching import BatchSource
 from cdc.relay.checkpoint import Checkpointer
-from cdc.relay.relay import Relay
+from cdc.relay.pipeline import Pipeline
 from cdc.runtime_state import RuntimeState
 from cdc.sources.slot.streaming.relations import RelationCache
 from cdc.table.catalog.source_config import SourceInfo
@@ -107,7 +107,7 @@ def relay(
     resume_filter: ResumeFilter | None = None,
     parking: Parking | None = None,
     scope: str = "here",
-) -> Relay:
+) -> Pipeline:
     mapping = MAPPING
     runtime = runtime or RuntimeState()
     # pgoutput identifies tables by oid, so the catalog is never queried.
@@ -125,8 +125,8 @@ def relay(
         delivered=delivered,
         batch_bytes=batch_bytes,
     )
-    source = ReplicationSource(cast("Any", stream), assembler, relations, runtime)
-    return Relay(
+    source = BatchSource(cast("Any", stream), assembler, relations, runtime)
+    return Pipeline(
         source=source,
         sink=sink,
         checkpointer=Checkpointer(store, position, source, runtime, delivered),

@@ -34,13 +34,13 @@ from tests.waiting import eventually
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
-    from cdc.relay.relay import Relay
+    from cdc.relay.pipeline import Pipeline
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 
 
 @asynccontextmanager
-async def running(subject: Relay, grace_s: float = 5.0) -> AsyncIterator[None]:
+async def running(subject: Pipeline, grace_s: float = 5.0) -> AsyncIterator[None]:
     """Run a relay during the block, then stop it gracefully."""
     task = asyncio.create_task(subject.run(grace_s=grace_s))
     try:

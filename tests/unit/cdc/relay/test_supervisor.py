@@ -307,7 +307,7 @@ async def test_outage_does_not_count_as_waiting_for_the_slot() -> None:
 
 
 async def test_relay_with_an_endpoint_waits_for_an_operator() -> None:
-    patience = RetryPolicy(backoff_initial_s=0.001, parks=True)
+    patience = RetryPolicy(backoff_initial_s=0.001, waits_for_operator=True)
     subject = supervised(Script((False, SlotLost("slot s is lost"))), patience)
     run = asyncio.create_task(subject.run())
 

@@ -36,7 +36,10 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.usefixtures("virtual_time")
 
 PARKS = RetryPolicy(
-    backoff_initial_s=0.001, backoff_max_s=0.002, startup_timeout_s=5.0, parks=True
+    backoff_initial_s=0.001,
+    backoff_max_s=0.002,
+    startup_timeout_s=5.0,
+    waits_for_operator=True,
 )
 STREAMS: Entry = (True, None)
 

@@ -46,7 +46,7 @@ MIN_LAST_WRITE_S: Final = 0.5
 _log = structlog.get_logger("cdc.relay")
 
 
-class Relay:
+class Pipeline:
     """Publishes events from a source to a sink, and saves its progress.
 
     Args:

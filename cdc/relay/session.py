@@ -20,7 +20,7 @@ from cdc.parking.delivery import Parking
 from cdc.position.losses import with_lost_topics
 from cdc.relay.last_stop import claim_term, stop_of, summarized
 from cdc.relay.leadership import QUERY_TIMEOUT_S, store_position
-from cdc.relay.relay import Relay
+from cdc.relay.pipeline import Pipeline
 from cdc.relay.standby import Standby
 from cdc.relay.supervisor import is_transient, uncancelled
 from cdc.relay_states import State
@@ -49,7 +49,7 @@ _STOP_WRITE_S: Final = 1.0
 _log = structlog.get_logger("cdc.relay")
 
 
-class Attempt(ABC):
+class Session(ABC):
     """One session of a relay, which connects and publishes until it stops or fails.
 
     The session opens and closes the sink. Whenever its state changes, it calls
@@ -76,7 +76,7 @@ class Attempt(ABC):
         self._runtime = runtime
         self._on_state = on_state
         self._parking = parking or Parking(config.parking, sink, runtime)
-        self._relay: Relay | None = None
+        self._pipeline: Pipeline | None = None
         self._is_stopping = False
         self.standby = Standby(config)
         self.known_term: int | None = None
@@ -102,7 +102,7 @@ class Attempt(ABC):
         The value is None until the session is streaming and has verified that the
         position is valid on the connected Postgres server.
         """
-        return None if self._relay is None else self._relay.position
+        return None if self._pipeline is None else self._pipeline.position
 
     @property
     def term(self) -> int | None:
@@ -111,7 +111,11 @@ class Attempt(ABC):
         Each new leader stores a higher number with its position, which fences earlier
         leaders. The value is None until the session starts to recover or stream.
         """
-        return self._recovery_term if self._relay is None else self._relay.position.term
+        return (
+            self._recovery_term
+            if self._pipeline is None
+            else self._pipeline.position.term
+        )
 
     @property
     def server_notice(self) -> str:
@@ -136,13 +140,13 @@ class Attempt(ABC):
         A session that is not streaming yet ends immediately.
         """
         self._is_stopping = True
-        if self._relay is not None:
-            self._relay.stop(grace_s=self._config.grace_s)
+        if self._pipeline is not None:
+            self._pipeline.stop(grace_s=self._config.grace_s)
 
     def end(self, reason: Exception) -> None:
         """Let a streaming session drain, and then raise ``reason``."""
-        if self._relay is not None:
-            self._relay.stop(grace_s=self._config.grace_s, reason=reason)
+        if self._pipeline is not None:
+            self._pipeline.stop(grace_s=self._config.grace_s, reason=reason)
 
     async def _stand_by(
         self,
@@ -189,10 +193,10 @@ class Attempt(ABC):
         self._recovery_term = position.term
         self._on_state(State.RESNAPSHOT, reason)
 
-    def _start(self, source: LiveSource, checkpointer: Checkpointer) -> Relay:
+    def _start(self, source: LiveSource, checkpointer: Checkpointer) -> Pipeline:
         """Connect a source to the sink, and report that the session streams."""
         checkpointer.annotate = self._annotated
-        self._relay = Relay(
+        self._pipeline = Pipeline(
             source=source,
             sink=self._sink,
             checkpointer=checkpointer,
@@ -205,10 +209,10 @@ class Attempt(ABC):
             # previous session's events.
             gc.collect()
         self._on_state(State.STREAMING, "")
-        return self._relay
+        return self._pipeline
 
     async def _run_with_monitors(
-        self, relay: Relay, watching: Coroutine[Any, Any, None]
+        self, pipeline: Pipeline, watching: Coroutine[Any, Any, None]
     ) -> None:
         """Run the relay until it ends, stopping it gracefully if it cannot continue.
 
@@ -225,7 +229,7 @@ class Attempt(ABC):
                 await uncancelled(watcher, name)
             except Exception as exc:  # noqa: BLE001 - raised by the relay at its end
                 # Cancelling the relay would lose the acknowledged position.
-                relay.stop(grace_s=grace_s, reason=exc)
+                pipeline.stop(grace_s=grace_s, reason=exc)
 
         watched = {
             "the source's monitor": watching,
@@ -237,7 +241,7 @@ class Attempt(ABC):
             for name, watcher in watched.items()
         ]
         try:
-            await relay.run(grace_s=grace_s)
+            await pipeline.run(grace_s=grace_s)
         finally:
             for task in monitors:
                 task.cancel()
