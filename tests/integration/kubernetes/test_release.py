@@ -24,6 +24,7 @@ VALUES = {
     "dashboards": {"enabled": True},
 }
 RELEASED_CHART = CHART.parents[2] / "tests/released/0.6.0-91dac48/walferry-0.6.0.tgz"
+RELEASED_CHARTS = sorted(CHART.parents[2].glob("tests/released/*/walferry-*.tgz"))
 READY = json.dumps({"status": {"conditions": [{"type": "Ready", "status": "True"}]}})
 
 
@@ -152,7 +153,7 @@ async def restart_with(namespace, app, folder, *expected):
 
 
 @pytest.mark.parametrize("version", [HELM_3, HELM_4])
-@pytest.mark.parametrize("first", [CHART, RELEASED_CHART], ids=["current", "0.6.0"])
+@pytest.mark.parametrize("first", [CHART, *RELEASED_CHARTS], ids=lambda path: path.stem)
 async def test_stalled_upgrades_and_rollback_leave_old_pods_their_settings(
     cluster, version, first, tmp_path
 ):

@@ -10,6 +10,8 @@ from walferry import __main__ as program
 
 pytestmark = pytest.mark.postgres
 RECORDINGS = sorted(Path(__file__).parents[2].glob("released/*/inbox.sql"))
+RETRYING = sorted(Path(__file__).parents[2].glob("released/*/inbox_retrying.sql"))
+OTHER_HEADERS = ("type", b"Placed"), ("odd", b"\xfe"), ("empty", None)
 
 
 @pytest.mark.parametrize("recording", RECORDINGS, ids=lambda path: path.parent.name)
@@ -36,3 +38,35 @@ async def test_each_stored_state_is_retried_as_its_release_meant(source_of, reco
 
         redelivered = Message(headers=(("id", b"c1"),), ordered_by="orders c")
         assert inbox.failed(db, redelivered, "its second attempt")
+
+
+@pytest.mark.parametrize("recording", RETRYING, ids=lambda path: path.parent.name)
+async def test_retrying_events_are_whole_and_keep_their_attempts_and_their_order(
+    source_of, recording
+):
+    database, inbox, applied = await source_of(), Inbox("billing", attempts=2), []
+    await database.execute(recording.read_text("utf-8"))
+
+    def apply(_connection, event):
+        if event.id == "b1":
+            raise KeyError("total")
+        applied.append(event)
+
+    with psycopg.connect(database.dsn, autocommit=True) as db:
+        assert [one.id for one in inbox.parked(db)] == ["c1"]
+        headers = (("id", b"a3"),)
+        later = Message(topic="orders", headers=headers, ordered_by="orders a")
+        assert inbox.process(db, later, apply) != "applied"
+
+        db.execute("UPDATE walferry_inbox_failed SET failed_at = '2000-01-01'")
+        inbox.retry_due(db, apply)
+
+        parked = [(one.id, one.attempts) for one in inbox.parked(db)]
+    assert parked == [("b1", 2), ("b2", 0)]
+    assert [one.id for one in applied if one.id != "c1"] == ["a1", "a2", "a3"]
+    recorded = {one.id: one for one in applied if one.id != "a3"}
+    assert recorded.keys() == {"a1", "a2", "c1"}
+    for name, one in recorded.items():
+        raw = name.encode()
+        assert (one.topic, one.key, one.value) == ("orders", raw[:1], b"\xff" + raw)
+        assert one.headers == (("id", raw), *OTHER_HEADERS)
