@@ -5,6 +5,9 @@ gone, or it holds rows from a time when the publication did not exist.
 
 The trial streams a temporary copy of the slot, so that a relay can keep running, or the
 slot itself if there is no room for a copy. It confirms nothing, so no slot moves.
+
+Like the relay, it falls back from in-progress streaming at the first error. A change
+that has not been committed may yet be rolled back, and is no reason to replace a slot.
 """
 
 from __future__ import annotations
@@ -95,8 +98,7 @@ class SlotTrial:
         source = state.config.source
         tables = await require_tables(state.connection, source)
         if source.uses_publication:
-            options = pgoutput.options(source.publication)
-            return options | in_progress.OPTIONS if self._streaming else options
+            return pgoutput.options(source.publication)
         # wal2json filters by the names of partitions, not by that of their parent.
         if any(table.is_partitioned for table in tables):
             return wal2json.options([])
@@ -105,16 +107,18 @@ class SlotTrial:
     async def _attempts(self, state: SlotState, options: dict[str, str]) -> Verdict:
         failures: list[str] = []
         while True:
+            streams = self._streaming and state.config.source.uses_publication
             try:
-                await _read_to_end(state, options)
+                await _read_to_end(
+                    state, options | in_progress.OPTIONS if streams else options
+                )
             except SlotBusy:
                 self._obstacle = (
                     "it is in use and has not advanced, and max_replication_slots"
                     " leaves no room for a copy to try"
                 )
             except (DecodingFailed, RequirementMissing) as exc:
-                self._refusals.append(str(exc))
-                self._deadline = time.monotonic() + _PAUSE_S + self._limit_s
+                self._note_refusal(exc, was_streaming=streams)
             except (StreamLost, SlotError) as exc:
                 failures.append(str(exc))
             else:
@@ -124,6 +128,13 @@ class SlotTrial:
             if len(failures) == _ATTEMPTS:
                 return Verdict(unverified=failures[-1])
             await asyncio.sleep(_PAUSE_S)
+
+    def _note_refusal(self, exc: Exception, *, was_streaming: bool) -> None:
+        if was_streaming:
+            self._streaming = False
+        else:
+            self._refusals.append(str(exc))
+        self._deadline = time.monotonic() + _PAUSE_S + self._limit_s
 
 
 async def _read_to_end(state: SlotState, options: dict[str, str]) -> None:
