@@ -203,3 +203,18 @@ def ended_by_ms(position: Position, horizon: int) -> int:
         sample.at_ms for sample in position.coverage.samples if sample.xmin >= horizon
     ]
     return min(times, default=position.stored_at_ms)
+
+
+def read_until_ms(position: Position) -> int:
+    """Return a time before which every committed event had been read, in Unix ms.
+
+    That is the commit of the last published event, or a later snapshot whose LSN the
+    position has reached. The time at which the position was stored is only the last
+    resort: a relay that is stuck, or far behind, keeps storing old LSNs.
+    """
+    samples, last = position.coverage.samples, position.last_transaction
+    reached = [sample.at_ms for sample in samples if sample.lsn <= position.end_lsn]
+    if last is not None:
+        reached.append(last.committed_at_us // 1000)
+    oldest_ms = min([position.stored_at_ms, *(sample.at_ms for sample in samples)])
+    return max(reached, default=oldest_ms)

@@ -2,8 +2,10 @@
 
 import asyncio
 import json
+import re
 import subprocess
 from contextlib import AsyncExitStack
+from datetime import datetime
 from pathlib import Path
 
 import pytest
@@ -69,6 +71,9 @@ async def test_relay_without_a_wal_file_names_the_command_that_helps(
 ):
     shop = await shop_on("18", private_postgres("18"))
     published, missed = shop.ids(), await lose_a_wal_file(shop.source)
+    deleted = await shop.source.insert_event()
+    await shop.source.execute("DELETE FROM outbox WHERE id::text = %s", deleted)
+    stuck_at = await shop.source.value("SELECT now()")
 
     async def status_names_the_command():
         return "cdc recover" in (await shop.cdc("status"))[1]
@@ -76,10 +81,34 @@ async def test_relay_without_a_wal_file_names_the_command_that_helps(
     async with shop.process() as relay:
         stuck = await relay.logged(60, event="stuck")
         await eventually(status_names_the_command, 60)
-        await shop.follow(stuck["remedy"])
+        out = await shop.follow(stuck["remedy"])
         later = await shop.source.insert_event()
         await shop.has(later)
     assert shop.ids() == [*published, missed, later]
+    # Every retry has stored the position again, but the gap began before them.
+    (since,) = re.findall(r"between ([-\d]+ [:\d]+) UTC", out)
+    assert datetime.fromisoformat(since + "Z") <= stuck_at
+
+
+async def test_slot_is_kept_although_an_uncommitted_change_cannot_be_decoded(shop_on):
+    shop = await shop_on("18")
+    source = shop.source
+    await source.execute(
+        f"ALTER DATABASE {source.database} SET logical_decoding_work_mem = '64kB'"
+    )
+
+    async with await source.open() as job:
+        await job.execute(
+            f"BEGIN; DROP PUBLICATION {source.publication};"
+            " INSERT INTO outbox (aggregatetype, aggregateid, type, payload)"
+            " SELECT 'order', n, 'created', to_jsonb(repeat('x', 1000))"
+            " FROM generate_series(1, 200) n"
+        )
+        await source.insert_event()
+        plan = await plan_of(shop)
+        await job.execute("ROLLBACK")
+
+    assert (plan["steps"], plan["unknown"]) == ([], [])
 
 
 @pytest.mark.slow

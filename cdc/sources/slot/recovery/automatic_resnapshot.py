@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING, Final
 from cdc.errors import FirstStart
 from cdc.position import MismatchCause, SourceMismatch
 from cdc.position.diagnosis import needs_operator
-from cdc.sources.slot.recovery.resnapshot import IF_DELETED, ResnapshotRequest
+from cdc.sources.slot.recovery.outage import IF_DELETED
+from cdc.sources.slot.recovery.resnapshot import ResnapshotRequest
 from cdc.sources.slot.recovery.resnapshot_plan import FIRST
 from slots.text import counted
 
@@ -104,7 +105,7 @@ def outage_lines(report: Report) -> list[str]:
         return []
     if report.is_alarm:
         return [f"not proven complete: {outage.text}", outage.remedy]
-    return [f"there was no slot between {outage}; {IF_DELETED}"]
+    return [f"there was no slot to read from between {outage}; {IF_DELETED}"]
 
 
 def withheld_lines(progress: Progress) -> list[str]:

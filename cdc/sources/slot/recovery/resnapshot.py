@@ -15,10 +15,7 @@ from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 
-import structlog
-
 from cdc.position import (
-    Outage,
     PastResnapshot,
     Position,
     SourceMismatch,
@@ -36,13 +33,13 @@ from cdc.sources.slot.recovery.deleted_rows import (
     deletes_rows,
     first_concurrent_xid,
     is_foreign_deletion,
-    tables_in_doubt,
 )
 from cdc.sources.slot.recovery.new_slot import (
     create_new_slot,
     overlap_of,
     wait_for_transactions,
 )
+from cdc.sources.slot.recovery.outage import judge_outage, open_outage
 from cdc.sources.slot.recovery.resnapshot_plan import Plan, plan_resnapshot
 from cdc.sources.slot.verification.lease import lead
 from cdc.table.catalog.partition_trees import read_partition_trees
@@ -54,18 +51,19 @@ from slots.catalog import (
     get_slot,
 )
 from slots.errors import SlotBusy
-from slots.lsn import ZERO, Lsn
 from slots.postgres import connect
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
+    from cdc.position import Outage
     from cdc.recovery.progress import Progress
     from cdc.relay.config import RelayConfig
     from cdc.sinks import Sink
     from cdc.sources.slot.verification.lease import Lease
     from cdc.table.snapshot.reader import Snapshot
     from cdc.table.snapshot.survey import FullSurvey, Survey
+    from slots.lsn import Lsn
     from slots.state import Slot
 
 _ANSWER_LIMIT_S: Final = 60.0
@@ -75,12 +73,6 @@ _AUTOMATIC_WAIT_S: Final = 2.0
 _NS_PER_MS: Final = 1_000_000
 _MAX_PAST_RESNAPSHOTS: Final = 16
 """Limits the resnapshots that the position lists, because it is written often."""
-
-IF_DELETED: Final = (
-    "if your application deleted new outbox rows then, their events were not published"
-)
-
-_log = structlog.get_logger("cdc.recovery")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -122,7 +114,7 @@ class Report:
         plan: the plan that the run followed.
         begins_at: where the new slot begins; None for a dry run.
         seconds: how long publishing took.
-        outage: the period in which there was no slot. Rows inserted and deleted in that
+        outage: the period that the stream lacks. Rows inserted and deleted in that
             period were never published. None if such a loss is ruled out.
         is_alarm: whether there is evidence that rows were deleted during ``outage``.
 
@@ -306,30 +298,24 @@ class Resnapshot:
                 )
                 trees = await read_partition_trees(lease.connection, plan.tables)
                 past = await _with_this_run(run, plan, lease, snapshot, full)
-                left_out, doubts = full.left_out, list(full.tables)
-                if _can_prove_by_seq(lease, plan, position):
-                    doubts = await tables_in_doubt(lease.connection, full)
+                verdict = await judge_outage(
+                    lease,
+                    plan,
+                    position,
+                    full,
+                    until_lsn=begins_at,
+                    until_ms=snapshot.at_ms,
+                    is_foreign=is_foreign,
+                )
         shown_until = begins_at if overlap is None else overlap.until
         taken = TransactionSample(
             snapshot.xmin, snapshot.xmax, shown_until, snapshot.at_ms
         )
-        outage = position.losses.outage
-        horizon = position.coverage.horizon or 0
-        # Only a complete resnapshot can clear an outage, and only its own.
-        is_alarm = outage is not None and (
-            outage.until_ms != begun.began_at_ms
-            or any(gap.end > horizon for gap in left_out.values())
-            or (bool(doubts) and is_foreign)
-        )
-        if outage is not None and (is_alarm or doubts):
-            outage = outage._replace(until_lsn=begins_at, until_ms=taken.at_ms)
-        else:
-            outage = None
-        position = republished(position, left_out, next_xid=taken.xmax)
+        position = republished(position, full.left_out, next_xid=taken.xmax)
         position = (
             replace(with_attachments(position, trees), end_lsn=begins_at)
             .with_recovery(overlap=overlap, unfinished=None, doubt="")
-            .with_losses(outage=outage if is_alarm else None)
+            .with_losses(outage=verdict.to_store)
             .with_coverage(
                 horizon=taken.xmin,
                 samples=(*position.coverage.samples, taken),
@@ -338,17 +324,22 @@ class Resnapshot:
         )
         await lease.confirm()
         position = await lease.write(run.annotate(position))
-        # During publishing, the new slot may have been lost or a table removed from the
-        # publication. The stream would then miss later rows.
-        async with lease.connection.within(_ANSWER_LIMIT_S):
-            verify(
-                position,
-                await read_server_state(
-                    lease.connection, lease.replication, self._config.source
-                ),
-            )
-        _log_outage(outage, is_alarm=is_alarm)
+        await self._verify_unchanged(lease, position)
+        verdict.log()
+        outage, is_alarm = verdict
         return replace(report, begins_at=begins_at, outage=outage, is_alarm=is_alarm)
+
+    async def _verify_unchanged(self, lease: Lease, position: Position) -> None:
+        """Raise SourceMismatch if the stream would miss later rows.
+
+        During publishing, the new slot may have been lost, or a table removed from the
+        publication.
+        """
+        async with lease.connection.within(_ANSWER_LIMIT_S):
+            server = await read_server_state(
+                lease.connection, lease.replication, self._config.source
+            )
+        verify(position, server)
 
     def _slot_timeout_s(self, position: Position) -> float:
         """Return how long slot creation may wait for open transactions to end.
@@ -381,10 +372,7 @@ class Resnapshot:
         )
         begun = begun.resumed(plan.bounds_given)
         answered = dict.fromkeys((*known.recovery.recovered, request.answers))
-        outage = known.losses.outage
-        if outage is None and plan.left_at_ms:
-            left = plan.lost_from
-            outage = Outage(left, left or ZERO, plan.left_at_ms, begun.began_at_ms)
+        outage = open_outage(plan, begun.began_at_ms)
         position = known.with_losses(outage=outage).with_recovery(
             unfinished=begun,
             # A manual resnapshot resets the record of automatic ones.
@@ -422,13 +410,6 @@ class Resnapshot:
                 )
             await asyncio.sleep(_PAUSE_S)
         return None
-
-
-def _log_outage(outage: Outage | None, *, is_alarm: bool) -> None:
-    if outage is not None and is_alarm:
-        _log.warning("outage_left", window=str(outage), remedy=outage.remedy)
-    elif outage is not None:
-        _log.info("outage_covered", window=str(outage), reason=IF_DELETED)
 
 
 async def _publish(
@@ -475,23 +456,3 @@ async def _with_this_run(
     follows = await followed_by(lease.connection, snapshot, full, position, gaps=gaps)
     this = PastResnapshot(run.run_id, position.epoch, follows)
     return (*position.coverage.resnapshots, this)[-_MAX_PAST_RESNAPSHOTS:]
-
-
-def _can_prove_by_seq(lease: Lease, plan: Plan, position: Position) -> bool:
-    """Return whether the outbox's ``seq`` column can be used to rule out lost events.
-
-    An event is lost if its row was inserted and deleted while there was no slot.
-    ``seq`` is filled from a sequence, so a deleted row leaves a missing value. Looking
-    for missing values is reliable only under two conditions:
-
-    - The server's timeline is unchanged, because a failover may set the sequence back.
-    - This recovery starts at the LSN at which the slot was lost.
-    """
-    known, outage = lease.position(), position.losses.outage
-    return (
-        known is not None
-        and known.identity.timeline == position.identity.timeline
-        and outage is not None
-        and plan.lost_from is not None
-        and outage.since_lsn == plan.lost_from
-    )

@@ -9,6 +9,7 @@ import structlog
 
 from cdc.errors import OperatorNeeded, RequirementMissing
 from cdc.position import MismatchCause, Position, SourceMismatch, read_back_from_ms
+from cdc.position.horizon import read_until_ms
 from cdc.position.identity import Change
 from cdc.position.losses import inherit_losses
 from cdc.position.publication_changes import has_same_filters
@@ -59,8 +60,8 @@ class Plan:
         lost_from: the last LSN that the relay reached on the old slot. It is None if a
             table was replaced, or if the server's WAL may have diverged, as after a
             restore. None means that the resnapshot cannot rule out lost events.
-        left_at_ms: the Unix time at which the relay last saved its progress on the old
-            slot. It is 0 on a first start, and when an interrupted resnapshot resumes.
+        left_at_ms: the Unix time up to which the relay has read the old slot's events.
+            It is 0 on a first start, and when an interrupted resnapshot resumes.
         tables: the oids of the outbox tables.
         is_automatic: whether the relay started the resnapshot without an operator.
 
@@ -181,7 +182,7 @@ async def plan_resnapshot(
     return replace(
         _plan(position, bounds_given, missing),
         lost_from=None if doubt or is_replaced else known.end_lsn,
-        left_at_ms=0 if known.recovery.unfinished else known.stored_at_ms,
+        left_at_ms=0 if known.recovery.unfinished else read_until_ms(known),
         tables=tuple(table.oid or 0 for table in tables),
         is_automatic=is_automatic,
     )

@@ -9,6 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cdc.position import (
+    LastTransaction,
     Overlap,
     TransactionSample,
     acknowledged,
@@ -18,7 +19,13 @@ from cdc.position import (
     read_back_from_ms,
     sampled,
 )
-from cdc.position.horizon import MAX_SAMPLES, passed, passed_below, rewound
+from cdc.position.horizon import (
+    MAX_SAMPLES,
+    passed,
+    passed_below,
+    read_until_ms,
+    rewound,
+)
 from cdc.position.record import PollId, Savepoints
 from slots.lsn import Lsn
 from tests.unit.cdc.relay.parts import stored_position
@@ -222,3 +229,17 @@ def test_rewinding_forgets_the_samples_and_the_horizon_after_an_lsn():
 
     assert (coverage.horizon, coverage.samples) == (10, (early,))
     assert rewound(position, Lsn(30)) == position
+
+
+def test_events_are_read_until_the_last_proof_of_progress():
+    def until_ms(*, event_ms=None, samples=()):
+        last = event_ms and LastTransaction(Lsn(90), 7, event_ms * 1000, "e")
+        taken = tuple(TransactionSample(1, 1, Lsn(lsn), ms) for lsn, ms in samples)
+        return read_until_ms(
+            stored_position(100, last_transaction=last, samples=taken, stored_at_ms=900)
+        )
+
+    assert until_ms(event_ms=20, samples=[(80, 10), (101, 800)]) == 20
+    assert until_ms(event_ms=20, samples=[(100, 30), (101, 800)]) == 30
+    assert until_ms(samples=[(101, 800)]) == 800
+    assert until_ms() == 900
