@@ -39,7 +39,8 @@ STORAGE: Final = "storage of "
 """Prefix of the fingerprint's key for a table's storage; name and columns follow.
 
 SET UNLOGGED and SET LOGGED rewrite the table, and rows committed in between are never
-in the WAL.
+in the WAL. The version lists one or two things that such a rewrite replaces, separated
+by a space. The storage counts as changed only if all of them were replaced.
 """
 
 ROW_FILTER: Final = "row filter of "
@@ -94,6 +95,8 @@ def changed_parts(
 
     def is_kept(part: str) -> bool:
         version = now.parts.get(part, "")
+        if part.startswith(STORAGE):
+            return not set(version.split()).isdisjoint(before[part].split())
         return version == before.get(part) or _is_older(version, horizon)
 
     lists = {part for parts in now.tables.values() for part in parts}

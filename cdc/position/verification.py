@@ -72,6 +72,7 @@ class ServerState:
             It is looked up after a failover, and may be ahead of the stored position.
         slot_recreated: the reason to believe that the server was restored and the slot
             was then created anew, as text for an error message. Normally empty.
+        wal_limit_mb: ``max_slot_wal_keep_size``; negative if there is no limit.
 
     """
 
@@ -87,6 +88,7 @@ class ServerState:
     started_us: int = 0
     published: Lsn | None = None
     slot_recreated: str = ""
+    wal_limit_mb: int = -1
 
     def compared_with(self, position: Position) -> Comparison:
         """Compare this server's database and tables with those in a position."""
@@ -257,7 +259,7 @@ class SourceMismatch(OperatorNeeded):
 
     def _hint(self) -> str:
         if self.is_same_history and self.cause is MismatchCause.MOVED:
-            return f"{_IF_SHARED}: {on_own_slot(self.position)}; otherwise: cdc recover"
+            return f"cdc recover; but {_IF_SHARED}: {on_own_slot(self.position)}"
         if self.cause in (MismatchCause.CLUSTER, MismatchCause.DATABASE):
             return f"{OWN_NAME_REMEDY}; otherwise: cdc recover"
         if self.diagnosis.is_repeated:
@@ -495,6 +497,23 @@ def _published_after(switch: Lsn, position: Position, server: ServerState) -> st
     return ""
 
 
+def _raise_limit(wal_bytes: int) -> str:
+    """Suggest a limit of 1.5 times the WAL that the slot would have had to retain."""
+    return f"raise max_slot_wal_keep_size to at least {wal_bytes * 3 // 2 // _MB + 1}MB"
+
+
+def _why_ahead(gap_bytes: int, limit_mb: int) -> str:
+    if not 0 <= limit_mb * _MB < gap_bytes:
+        return "it was advanced, recreated, or read by another program"
+    # Patroni 4.1 replaces an invalidated permanent slot within seconds, so the relay
+    # seldom sees the invalidation itself.
+    return (
+        f"that is more WAL than max_slot_wal_keep_size allows ({limit_mb}MB), so it was"
+        " probably invalidated and then recreated, as Patroni does; if so,"
+        f" {_raise_limit(gap_bytes)}"
+    )
+
+
 def _verify_slot(position: Position, server: ServerState) -> None:
     slot, name, left_at = server.slot, position.identity.slot, position.end_lsn
     wal_bytes = server.wal_position - left_at
@@ -517,9 +536,7 @@ def _verify_slot(position: Position, server: ServerState) -> None:
         if server.timeline != position.identity.timeline:
             why += f" on the server that was promoted to timeline {server.timeline}"
         elif reason in (None, WAL_REMOVED):
-            # Suggest 1.5 times the WAL written since.
-            enough_mb = wal_bytes * 3 // 2 // _MB + 1
-            advice = f"; raise max_slot_wal_keep_size to at least {enough_mb}MB"
+            advice = f"; {_raise_limit(wal_bytes)}"
         raise SlotGone(
             f"slot {name} is lost{why}: the WAL after {left_at} is gone{advice}",
             cause=MismatchCause.INVALIDATED,
@@ -534,8 +551,8 @@ def _verify_slot(position: Position, server: ServerState) -> None:
             position,
             server,
             MismatchCause.MOVED,
-            f"slot {name} is at {at}, ahead of the relay's position {left_at}: it was"
-            " advanced, recreated, or read by another program",
+            f"slot {name} is at {at}, ahead of the relay's position {left_at}:"
+            f" {_why_ahead(at - left_at, server.wal_limit_mb)}",
         )
     if server.slot_recreated:
         raise _mismatch(

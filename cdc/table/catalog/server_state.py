@@ -106,18 +106,34 @@ UNION ALL
 # A table that a publication lists by name cannot be set UNLOGGED. For other tables,
 # watch the TOAST table: SET UNLOGGED and SET LOGGED replace it, while VACUUM FULL,
 # CLUSTER and TRUNCATE do not. ALTER TYPE also replaces it, so the key includes the
-# column types. So does pg_repack, so this check is skipped where that is installed.
+# column types.
+#
+# Online repacking replaces it too: pg_repack, pg_squeeze, and REPACK (CONCURRENTLY)
+# from Postgres 19. Where that is possible, the version also names the file of the
+# table's own sequence, which repacking leaves alone; without one, the check is skipped.
 _STORAGE: Final = """
 SELECT %(storage)s || w.shown || ' ' || (
        SELECT pg_catalog.md5(pg_catalog.string_agg(
                   a.attnum || ':' || a.atttypid || ':' || a.atttypmod, ' '
                   ORDER BY a.attnum))
-         FROM pg_catalog.pg_attribute a WHERE a.attrelid = w.oid AND a.attnum > 0),
-       w.reltoastrelid::text
-  FROM configured w
+         FROM pg_catalog.pg_attribute a WHERE a.attrelid = w.oid AND a.attnum > 0
+       ) || CASE WHEN server.may_repack THEN '+sequence' ELSE '' END,
+       pg_catalog.concat_ws(' ', w.reltoastrelid, own.sequence_file)
+  FROM configured w,
+       (SELECT pg_catalog.current_setting('server_version_num')::int >= 190000
+               OR EXISTS (SELECT FROM pg_catalog.pg_extension
+                           WHERE extname IN ('pg_repack', 'pg_squeeze'))
+       ) AS server (may_repack),
+       LATERAL (
+       SELECT pg_catalog.min((SELECT s.relfilenode FROM pg_catalog.pg_class s
+                               WHERE s.oid = d.objid AND s.relkind = 'S'))
+         FROM pg_catalog.pg_depend d
+        WHERE server.may_repack AND d.refobjid = w.oid AND d.deptype IN ('a', 'i')
+          AND d.refclassid = 'pg_catalog.pg_class'::pg_catalog.regclass
+          AND d.classid = d.refclassid
+       ) AS own (sequence_file)
  WHERE w.relkind = 'r' AND w.relpersistence = 'p' AND w.reltoastrelid <> 0
-   AND NOT EXISTS (SELECT FROM pg_catalog.pg_extension WHERE extname = 'pg_repack')
-   AND w.entry IS NULL
+   AND w.entry IS NULL AND (NOT server.may_repack OR own.sequence_file IS NOT NULL)
 UNION ALL
 SELECT w.shown, NULL FROM configured w
  WHERE (w.relkind = 'r' AND w.relpersistence <> 'p') OR w.entry ->> 'prexcept' = 'true'
@@ -125,7 +141,9 @@ SELECT w.shown, NULL FROM configured w
 
 _SERVER: Final = """
 SELECT pg_catalog.pg_is_in_recovery(),
-       (extract(epoch FROM pg_catalog.pg_postmaster_start_time()) * 1000000)::int8
+       (extract(epoch FROM pg_catalog.pg_postmaster_start_time()) * 1000000)::int8,
+       (SELECT setting::int8 FROM pg_catalog.pg_settings
+         WHERE name = 'max_slot_wal_keep_size')
 """
 
 _ROWS_LIMIT_S: Final = 3.0
@@ -205,7 +223,7 @@ async def read_server_state(
     ((system_id, timeline, position, database),) = await replication.rows(
         "IDENTIFY_SYSTEM"
     )
-    ((is_standby, started_us),) = await connection.rows(_SERVER)
+    ((is_standby, started_us, wal_limit_mb),) = await connection.rows(_SERVER)
     return ServerState(
         system_id=str(system_id),
         timeline=int(timeline),
@@ -219,12 +237,13 @@ async def read_server_state(
         ),
         is_standby=is_standby,
         started_us=started_us,
+        wal_limit_mb=wal_limit_mb,
     )
 
 
 async def server_started(connection: Connection) -> int:
     """Return the postmaster's start time, in Unix microseconds."""
-    ((_is_standby, started_us),) = await connection.rows(_SERVER)
+    ((_is_standby, started_us, _wal_limit_mb),) = await connection.rows(_SERVER)
     return int(started_us)
 
 

@@ -281,6 +281,30 @@ def test_temporarily_unlogged_table_is_reported() -> None:
     assert str(found).startswith("storage of public.outbox: rewritten")
 
 
+def test_repacked_table_is_not_taken_for_a_temporarily_unlogged_one() -> None:
+    part = "storage of public.outbox 1234+sequence"
+    stored = position(fingerprint={part: "7 8"})
+
+    verify_publication(stored, publication(**{part: "9 8"}), resumes_at=None)
+    verify_publication(stored, publication(**{part: "7 9"}), resumes_at=None)
+    assert "SET UNLOGGED" in str(changed(stored, publication(**{part: "9 10"})))
+
+
+@pytest.mark.parametrize(
+    ("limit_mb", "is_likely"), [(-1, False), (0, True), (32, True), (64, False)]
+)
+def test_wal_limit_is_named_if_the_slot_is_further_ahead(
+    limit_mb: int, *, is_likely: bool
+) -> None:
+    at = 1000 + (40 << 20)
+    server = seen(slot=slot(at), wal_position=Lsn(at), wal_limit_mb=limit_mb)
+
+    found = disagreement(position(), server)
+
+    assert ("max_slot_wal_keep_size to at least 61MB" in str(found)) is is_likely
+    assert found.hint.startswith("cdc recover;")
+
+
 def test_mismatch_remedy_uses_the_last_acknowledged_position() -> None:
     """Events in flight are acknowledged between raising and reporting it."""
     found = changed(position(), CHANGED)

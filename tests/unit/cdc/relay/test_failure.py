@@ -99,8 +99,8 @@ def test_mismatch_is_logged_with_its_position_and_choices() -> None:
     assert log_fields_of(MOVED) == {
         "kind": "position_mismatch",
         "reason": "slot walferry stands at 0/9",
-        "remedy": f"if another relay or program needs this slot: {on_own_slot};"
-        " otherwise: cdc recover",
+        "remedy": "cdc recover; but if another relay or program needs this slot:"
+        f" {on_own_slot}",
         "runbook": runbook("the-slot-or-the-server-is-not-as-the-relay-left-it"),
         "stored_lsn": "0/5",
         "choices": [
