@@ -7,6 +7,7 @@ import signal
 import time
 from contextlib import AsyncExitStack
 from dataclasses import asdict, replace
+from functools import partial
 from importlib.metadata import version
 from typing import TYPE_CHECKING, Final
 
@@ -26,7 +27,6 @@ from cdc.delayed.watch import DelayedWatch
 from cdc.errors import ExitCode, OperatorNeeded
 from cdc.metrics import RelayMetrics
 from cdc.outbox import IS_COMPILED
-from cdc.parking.delivery import Parking
 from cdc.parking.outcomes import Outcomes
 from cdc.position import SourceMismatch
 from cdc.position.losses import lost_topics
@@ -34,14 +34,12 @@ from cdc.relay.health import Activity, Evidence, Problem, assess, readiness
 from cdc.relay.last_stop import record_late_stop, stop_of
 from cdc.relay.monitoring import Monitoring, SourceWatch
 from cdc.relay.reconnect_backoff import RetryPolicy
-from cdc.relay.standby import Standby
 from cdc.relay.supervisor import Supervisor
 from cdc.relay_states import OPERATOR, State
 from cdc.retention import Pruning
 from cdc.runtime_state import RuntimeState
 from cdc.settings.redacted import secrets_of
 from cdc.sources.registry import source_of
-from cdc.sources.slot.streaming.stream_errors import standby_remedy
 from cdc.wiring import retention_of, sink_of
 from slots.endpoint import Endpoint
 from slots.errors import ServerRefused, ServerUnavailable
@@ -55,11 +53,11 @@ if TYPE_CHECKING:
     from typing import NoReturn
 
     from cdc.fallbacks import Fallback
+    from cdc.relay.context import SessionContext
     from cdc.relay.health import Health, Readiness
     from cdc.relay.session import Session
     from cdc.settings import Settings
     from cdc.sinks import Sink
-    from cdc.sources.kind import AutomaticRecovery
     from slots.page import Page
 
 _PROGRESS_S: Final = 10.0
@@ -151,15 +149,9 @@ class Service:
         self._runtime = runtime
         self._source = source_of(settings)
         self._config = self._source.config
-        self._parking = Parking(self._config.parking, sink, runtime)
-        self._standby = Standby(self._config, gives_way=True)
+        self._context: SessionContext = self._source.context(sink, runtime)
         self._session: Session | None = None
-        self._recovery: AutomaticRecovery | None = None
-        """The latest automatic recovery since ``_session`` ended, if any."""
         self._source_watch: SourceWatch | None = None
-        self._open_term: int | None = None
-        """The last leader term of this process; None once its stop is recorded."""
-        self._stop_signals: list[str] = []
         self._is_console = is_console(settings)
         self._recent = RecentProgress(runtime)
         self._primaries = PrimaryWatch(self._config.target, settings.alarms.interval_s)
@@ -177,7 +169,7 @@ class Service:
                 or settings.http.listen is not None,
             ),
             runtime,
-            recovery=self._automatic_recovery,
+            recovery=partial(self._source.automatic_recovery, self._context),
         )
         self.metrics = RelayMetrics(
             runtime,
@@ -188,14 +180,12 @@ class Service:
 
     @property
     def was_asked_to_stop(self) -> bool:
-        return bool(self._stop_signals)
+        return bool(self._context.stop_signals)
 
     def stop(self, signal_name: str = "") -> None:
         """Handle a signal: stop gracefully the first time, immediately the second."""
         streams = self.supervisor.state is State.STREAMING
-        self._stop_signals.append(signal_name)
-        if self._session is not None:
-            self._session.stop_signal = signal_name
+        self._context.stop_signals.append(signal_name)
         self.supervisor.stop()
         if not self._is_console:
             return
@@ -271,26 +261,20 @@ class Service:
 
         Skipped if a second signal has forced an immediate exit.
         """
-        self._note_open_term()
-        if self._open_term is None or len(self._stop_signals) > 1:
+        term = self._context.terms.open
+        if term is None or len(self._context.stop_signals) > 1:
             return
         supervisor = self.supervisor
         # Only an error has a runbook section.
         stop = stop_of(
             supervisor.failure,
-            self._open_term,
-            "".join(self._stop_signals),
+            term,
+            "".join(self._context.stop_signals),
             during=supervisor.reason if supervisor.runbook else "",
         )
         await record_late_stop(
             self._sink.positions, self._config.name, stop, self._sink.lost_topics
         )
-
-    def _note_open_term(self) -> None:
-        if self._recovery is not None:
-            self._open_term = self._recovery.term or self._open_term
-        elif (session := self._session) and session.term is not None:
-            self._open_term = None if session.has_recorded_stop else session.term
 
     async def _log_progress(self, progress: Progress) -> NoReturn:
         """Periodically log progress, or a stalled sink; stay quiet while idle."""
@@ -315,7 +299,7 @@ class Service:
         # Pruning pauses with the stream, so that an outage does not look like a stall.
         session = self._session if self.supervisor.state is State.STREAMING else None
         return Outcomes(
-            session.trusted_position if session else None, self._parking.log
+            session.trusted_position if session else None, self._context.parking.log
         )
 
     def _log_start(self) -> None:
@@ -403,9 +387,7 @@ class Service:
         return self._source.watch(monitoring)
 
     def _readiness(self) -> Readiness:
-        supervisor, standby_wait = self.supervisor, None
-        if self._session and (notice := self._session.standby_notice):
-            standby_wait = Problem(notice, standby_remedy(self._settings.slot.name))
+        supervisor, session = self.supervisor, self._session
         runtime = self._runtime
         is_idle = runtime.window is not None and runtime.window.oldest is None
         activity = Activity(
@@ -418,7 +400,7 @@ class Service:
             unacknowledged_s=runtime.silence_s(),
             unsent_s=runtime.oldest_event_age_s() if is_idle else 0.0,
             window_full_s=runtime.window_full_s(),
-            standby_wait=standby_wait,
+            standby_wait=session.standby_wait if session else None,
         )
         return readiness(activity)
 
@@ -521,7 +503,7 @@ class Service:
             taken=sink.taken,
             view=watch.latest,
             source=watch.sections(),
-            parked=self._parking.reasons(),
+            parked=self._context.parking.reasons(),
             now_s=time.time(),
         )
 
@@ -542,24 +524,6 @@ class Service:
             return []
         return screen(failure, now_ms=time.time_ns() // _NS_PER_MS)
 
-    def _automatic_recovery(self, failure: Exception) -> AutomaticRecovery | None:
-        recovery = self._source.automatic_recovery(self._sink, failure)
-        if recovery is not None:
-            self._note_open_term()
-            self._recovery = recovery
-        return recovery
-
     def _new_session(self, on_state: Callable[[State, str], None]) -> Session:
-        self._note_open_term()
-        last, recovery, self._recovery = self._session, self._recovery, None
-        self._session = self._source.session(
-            self._sink,
-            self._runtime,
-            on_state=on_state,
-            parking=self._parking,
-        )
-        self._session.standby = self._standby
-        if last is not None:
-            terms = last.known_term, last.term, recovery.term if recovery else None
-            self._session.known_term = max(filter(None, terms), default=None)
+        self._session = self._source.session(self._context, on_state)
         return self._session

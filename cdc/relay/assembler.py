@@ -68,6 +68,8 @@ class Assembler:
         batch_bytes: the size at which a batch is full.
         on_foreign_insert: a callback for each insert into a non-outbox table. It may
             raise an exception to stop the stream.
+        on_verified: called once the WAL is verified against the stored position, which
+            is at once if there is no ``resume_filter``.
 
     Attributes:
         transaction: the open transaction, whose commit has not been read yet.
@@ -91,12 +93,13 @@ class Assembler:
         delivered: Delivered | None = None,
         batch_bytes: int | None = None,
         on_foreign_insert: Callable[[Relation, Begin | None], None] | None = None,
+        on_verified: Callable[[], None] | None = None,
     ) -> None:
         self._on_foreign_insert = on_foreign_insert
         self._decode = decoder.decode
         self._relations = relations
         self._filter = resume_filter
-        self._on_verified: Callable[[], None] = lambda: None
+        self._on_verified = on_verified
         self._refusals = refusals or Refusals()
         self._delivered = delivered
         self._batch_bytes = batch_bytes or BATCH_BYTES
@@ -120,6 +123,8 @@ class Assembler:
         self.is_full = False
         self.skipped: Counter[SkipKind] = Counter()
         self.ignored: set[str] = set()
+        if resume_filter is None:
+            self._report_verified()
 
     @property
     def is_on_our_history(self) -> bool:
@@ -128,15 +133,6 @@ class Assembler:
         The WAL may not match if, for example, the server was restored from a backup.
         """
         return self._filter is None
-
-    def when_verified(self, callback: Callable[[], None]) -> None:
-        """Call ``callback`` once the WAL is verified against the stored position.
-
-        If the match is already verified, ``callback`` is called immediately.
-        """
-        self._on_verified = callback
-        if self.is_on_our_history:
-            callback()
 
     @property
     def has_output(self) -> bool:
@@ -383,6 +379,10 @@ class Assembler:
         if self._filter is not None and self._filter.is_open:
             self._filter = None
             self._forget_mappers()
+            self._report_verified()
+
+    def _report_verified(self) -> None:
+        if self._on_verified is not None:
             self._on_verified()
 
     def _is_redelivered(self) -> bool:

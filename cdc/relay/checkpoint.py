@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import time
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from cdc.position import acknowledged, sampled, with_attachments
 from cdc.position.horizon import passed_below
@@ -33,7 +33,6 @@ if TYPE_CHECKING:
     )
     from cdc.position.delivery_note import Delivered
     from cdc.position.window import SentBatch
-    from cdc.relay.source import LiveSource
     from cdc.runtime_state import RuntimeState
     from cdc.sinks import PositionStore, WriteInterval
     from slots.lsn import Lsn
@@ -41,6 +40,17 @@ if TYPE_CHECKING:
 _TABLES_PER_STEP: Final = 100
 _STEP_S: Final = 0.1
 _IDLE_FACTOR: Final = 5
+
+
+class Confirmable(Protocol):
+    """The side of a stream that is told which events need not be read again."""
+
+    @property
+    def confirmed(self) -> Lsn:
+        """The highest position that was confirmed."""
+
+    def confirm(self, position: Lsn) -> None:
+        """Declare that the events before ``position`` are delivered and stored."""
 
 
 class Checkpointer:
@@ -54,10 +64,11 @@ class Checkpointer:
         store: the position store, which must already be open.
         position: the last stored checkpoint. Its ``term`` must be this leader's fencing
             token.
-        source: the event source through which LSNs are confirmed to the slot.
+        stream: confirms the stored LSNs to the slot.
         runtime: the relay's status and metrics, which this class updates with the
             acknowledged events and the confirmed LSN.
-        delivered: what the stored delivery note covers; None to store no note.
+        delivered: what the stored delivery note covers.
+        annotate: adds what the session knows to each position before it is stored.
 
     """
 
@@ -65,13 +76,16 @@ class Checkpointer:
         self,
         store: PositionStore,
         position: Position,
-        source: LiveSource,
+        stream: Confirmable,
         runtime: RuntimeState,
-        delivered: Delivered | None = None,
+        *,
+        delivered: Delivered,
+        annotate: Callable[[Position], Position],
     ) -> None:
         self.delivered = delivered
         self._store = store
-        self._source = source
+        self._stream = stream
+        self._annotate = annotate
         self._runtime = runtime
         self._stored = position
         self._target = position.end_lsn
@@ -82,8 +96,6 @@ class Checkpointer:
         self._is_closed = self._has_proof = False
         self._sampled_at = 0
         self._trees: PartitionTrees | None = None
-        self.annotate: Callable[[Position], Position] = lambda position: position
-        """Adds what the session knows to each position before it is stored."""
 
     @property
     def is_up_to_date(self) -> bool:
@@ -262,7 +274,7 @@ class Checkpointer:
         restore or failover, that may be false. Heartbeats therefore wait until the
         stream has reached the checkpoint's LSN and confirmed it to the slot.
         """
-        return self._source.confirmed >= self._stored.end_lsn
+        return self._stream.confirmed >= self._stored.end_lsn
 
     def _completes_horizon(self) -> bool:
         """Return whether an extra checkpoint would mark the last event as published.
@@ -303,7 +315,7 @@ class Checkpointer:
             replace(self._stored, last_transaction=self._last_transaction, **changes),
             self._target,
         )
-        storing = store_position(self._store, self.annotate(position))
+        storing = store_position(self._store, self._annotate(position))
         position = await uncancelled(storing, "storing the position")
         self._written_at = time.monotonic()
         # Keep what was learned during the write.
@@ -316,6 +328,6 @@ class Checkpointer:
             self._confirm(position.end_lsn)
 
     def _confirm(self, end_lsn: Lsn) -> None:
-        if end_lsn > self._source.confirmed:
-            self._source.acknowledge(end_lsn)
+        if end_lsn > self._stream.confirmed:
+            self._stream.confirm(end_lsn)
             self._runtime.confirmed_lsn = end_lsn

@@ -1,58 +1,36 @@
-"""The base class for a session that publishes the backlog up to a point, then stops."""
+"""Stops a pipeline once its backlog is published, for commands that publish."""
 
 from __future__ import annotations
 
 import asyncio
-from abc import abstractmethod
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from cdc.errors import Undelivered
-from cdc.relay.lock import alongside
-from cdc.relay.session import Session
 
 if TYPE_CHECKING:
-    from collections.abc import Coroutine
+    from collections.abc import Callable
 
-    from cdc.position import Position
+    from cdc.relay.context import SessionContext
     from cdc.relay.pipeline import Pipeline
+    from slots.lsn import Lsn
 
 STALL_LIMIT_S: Final = 60.0
 _CHECK_S: Final = 0.05
 
 
-class Draining(Session):
-    """Runs the relay until its backlog is published, and then stops it.
+async def stop_when_drained(
+    pipeline: Pipeline, is_drained: Callable[[Lsn], bool], context: SessionContext
+) -> None:
+    """Stop ``pipeline`` once ``is_drained`` accepts its confirmed position.
 
-    Subclasses define the end of the backlog in :meth:`_is_done`. The run fails with
-    Undelivered if the sink makes no progress for ``STALL_LIMIT_S``.
+    Raises Undelivered if the sink makes no progress for ``STALL_LIMIT_S``.
     """
-
-    @abstractmethod
-    def _is_done(self, pipeline: Pipeline) -> bool:
-        """Return whether the backlog has been published, so that the relay can stop.
-
-        The sink must have acknowledged the events, and the relay must have saved its
-        progress.
-        """
-
-    @property
-    def position(self) -> Position | None:
-        """The last stored position; None before the session has started."""
-        return None if self._pipeline is None else self._pipeline.position
-
-    async def _run_with_monitors(
-        self, pipeline: Pipeline, watching: Coroutine[Any, Any, None]
-    ) -> None:
-        async with alongside(self._stop_when_done(pipeline)):
-            await super()._run_with_monitors(pipeline, watching)
-
-    async def _stop_when_done(self, pipeline: Pipeline) -> None:
-        while not self._is_done(pipeline):
-            if self._runtime.silence_s() > STALL_LIMIT_S:
-                why = next(iter(self._sink.troubles), "the sink does not answer")
-                raise Undelivered(
-                    f"the backlog cannot be published: {why}",
-                    hint="nothing is lost; fix that, then run the command again",
-                )
-            await asyncio.sleep(_CHECK_S)
-        pipeline.stop(grace_s=self._config.grace_s)
+    while not is_drained(pipeline.confirmed):
+        if context.runtime.silence_s() > STALL_LIMIT_S:
+            why = next(iter(context.sink.troubles), "the sink does not answer")
+            raise Undelivered(
+                f"the backlog cannot be published: {why}",
+                hint="nothing is lost; fix that, then run the command again",
+            )
+        await asyncio.sleep(_CHECK_S)
+    pipeline.stop(grace_s=context.config.grace_s)

@@ -1,4 +1,4 @@
-"""Runs the pump and the checkpoints of one session, and shuts them down in order.
+"""Builds the pipeline of one session, runs it, and shuts it down in order.
 
 A position is stored only when every event before it is acknowledged, and the slot is
 confirmed only up to the stored position. An error moves neither.
@@ -7,7 +7,8 @@ confirmed only up to the stored position. An error moves neither.
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Final
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final, Protocol
 
 import structlog
 
@@ -21,17 +22,23 @@ from cdc.errors import (
     Undelivered,
 )
 from cdc.position.window import Window
+from cdc.relay.assembler import Assembler, Relations
+from cdc.relay.batching import BatchSource, RelationFinder
 from cdc.relay.pump import Pump
 from slots.errors import SlotError
 from slots.text import counted
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from cdc.parking.delivery import Parking
-    from cdc.position import Position
+    from cdc.position import Position, ResumeFilter
+    from cdc.relay.assembler import Decoder
     from cdc.relay.checkpoint import Checkpointer
-    from cdc.relay.source import LiveSource
+    from cdc.relay.source import FrameStream, LiveSource
     from cdc.runtime_state import RuntimeState
     from cdc.sinks import Sink
+    from cdc.wal.changes import Begin, Relation
     from slots.lsn import Lsn
 
 LOST_GRACE_S: Final = 1.0
@@ -46,43 +53,106 @@ MIN_LAST_WRITE_S: Final = 0.5
 _log = structlog.get_logger("cdc.relay")
 
 
-class Pipeline:
-    """Publishes events from a source to a sink, and saves its progress.
+class OutboxRelations(Relations, RelationFinder, Protocol):
+    """Looks up and caches how to turn each table's rows into events."""
 
-    Args:
-        source: provides batches of events from Postgres.
-        sink: the destination, which must already be connected.
-        checkpointer: saves the relay's position, and then confirms it to the source.
-        runtime: the relay's live status, which shows how much data is unacknowledged.
-        window_bytes: the limit on unacknowledged data. A single batch may be larger.
-        parking: sets aside (parks) undeliverable events.
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SourceParts:
+    """The parts of a pipeline that differ between sources.
+
+    Attributes:
+        stream: the messages, from the stream's confirmed position on.
+        decoder: decodes those messages.
+        relations: knows how to turn each table's rows into events.
+        resume_filter: drops the transactions that were published before a reconnect.
+        on_foreign_insert: checks each insert into a table that is not an outbox.
+        on_verified: called once the WAL is verified against the stored position.
+        checkpointer: stores the position, and then confirms it to ``stream``. A source
+            creates it first, because its other parts report to it.
+
+    """
+
+    stream: FrameStream
+    decoder: Decoder
+    relations: OutboxRelations
+    resume_filter: ResumeFilter | None
+    on_foreign_insert: Callable[[Relation, Begin | None], None] | None
+    on_verified: Callable[[], None] | None
+    checkpointer: Checkpointer
+
+
+def build_pipeline(
+    source: SourceParts,
+    sink: Sink,
+    *,
+    parking: Parking,
+    runtime: RuntimeState,
+    window_bytes: int,
+) -> Pipeline:
+    """Connect a source to an open sink, in the order in which a row passes through.
+
+    ``window_bytes`` limits the unacknowledged data; a single batch may be larger.
+    """
+    start, checkpointer = source.stream.confirmed, source.checkpointer
+    assembler = Assembler(
+        source.decoder,
+        source.relations,
+        source.resume_filter,
+        refusals=parking.refusals(start, checkpointer.position),
+        delivered=checkpointer.delivered,
+        batch_bytes=sink.preferred_batch_bytes,
+        on_foreign_insert=source.on_foreign_insert,
+        on_verified=source.on_verified,
+    )
+    batches = BatchSource(source.stream, assembler, source.relations, runtime)
+    window = runtime.window = Window(window_bytes, start)
+    # Parking wraps both ends of the pump: it adds retries, and sets events aside.
+    wrapper = parking.carry(batches) if parking.is_needed else None
+    pump = Pump(
+        wrapper or batches,
+        wrapper or sink,
+        window,
+        checkpointer.acknowledge,
+        check_lock=batches.check_held,
+        orders_across_topics=sink.orders_across_topics,
+    )
+    return Pipeline(
+        source=batches,
+        parking=parking,
+        pump=pump,
+        sink=sink,
+        window=window,
+        checkpointer=checkpointer,
+    )
+
+
+class Pipeline:
+    """Runs the pump and the checkpointer that :func:`build_pipeline` has connected.
+
+    Attributes:
+        assembler: knows which transaction is being read.
+        checkpointer: knows which position is stored.
 
     """
 
     def __init__(
         self,
         *,
-        source: LiveSource,
+        source: BatchSource,
+        parking: Parking,
+        pump: Pump,
         sink: Sink,
+        window: Window,
         checkpointer: Checkpointer,
-        runtime: RuntimeState,
-        window_bytes: int,
-        parking: Parking | None = None,
     ) -> None:
-        self._source = source
-        self._sink = sink
-        self._checkpointer = checkpointer
-        self._window = runtime.window = Window(window_bytes, source.confirmed)
+        self.assembler = source.assembler
+        self._source: LiveSource = source
         self._parking = parking
-        wrapper = parking.carry(source) if parking and parking.is_needed else None
-        self._pump = Pump(
-            wrapper or source,
-            wrapper or sink,
-            self._window,
-            checkpointer.acknowledge,
-            check_lock=source.check_held,
-            orders_across_topics=sink.orders_across_topics,
-        )
+        self._pump = pump
+        self._sink = sink
+        self._window = window
+        self.checkpointer = checkpointer
         self._limit: asyncio.Timeout | None = None
         self._is_stopping = False
         self._reason: Exception | None = None
@@ -98,7 +168,7 @@ class Pipeline:
     @property
     def position(self) -> Position:
         """The stored position."""
-        return self._checkpointer.position
+        return self.checkpointer.position
 
     @property
     def unacknowledged(self) -> int:
@@ -146,7 +216,7 @@ class Pipeline:
                 asyncio.timeout(None) as self._limit,
                 asyncio.TaskGroup() as group,
             ):
-                group.create_task(self._checkpointer.run(), name="checkpointer")
+                group.create_task(self.checkpointer.run(), name="checkpointer")
                 watcher = group.create_task(
                     self._set_deadline_at_end(grace_s), name="stream-watcher"
                 )
@@ -159,7 +229,7 @@ class Pipeline:
                 has_drained = True
                 watcher.cancel()
                 self._leave_time_for_write()
-                self._checkpointer.close()
+                self.checkpointer.close()
         except TimeoutError:
             reason = reason or self._reason or self._source.failure
             reason = reason or self._deadline_error(grace_s)
@@ -173,7 +243,7 @@ class Pipeline:
         if reason is None and not is_noted and self._is_stuck():
             reason = self._undelivered()
         await self._source.finish(limit_s=max(1.0, grace_s / 2))
-        is_saved = not self.unacknowledged and self._checkpointer.is_up_to_date
+        is_saved = not self.unacknowledged and self.checkpointer.is_up_to_date
         if isinstance(reason, TableAltered | Paused) and not (is_saved or is_noted):
             raise StreamLost(str(reason))
         if reason is not None:
@@ -184,17 +254,14 @@ class Pipeline:
 
         Returns whether the stored position has such a note.
         """
-        delivered = self._checkpointer.delivered
-        is_needed = self._checkpointer.is_up_to_date and not self._sink.appends_once
-        if delivered is None or not is_needed:
+        if not self.checkpointer.is_up_to_date or self._sink.appends_once:
             return False
-        delivered = self._pump.acknowledgements.added_to(delivered)
+        delivered = self._pump.acknowledgements.added_to(self.checkpointer.delivered)
         try:
             async with asyncio.timeout(limit_s):
-                if self._parking is not None:
-                    # A sink does not list the events that it has rejected as waiting.
-                    await self._parking.flush()
-                is_noted = await self._checkpointer.store_note(delivered)
+                # A sink does not list the events that it has rejected as waiting.
+                await self._parking.flush()
+                is_noted = await self.checkpointer.store_note(delivered)
         except (TimeoutError, CdcError, SlotError) as exc:
             _log.warning(
                 "events_not_carried_over",
@@ -218,7 +285,7 @@ class Pipeline:
         """Extend the shutdown deadline if too little time is left to save progress."""
         limit = self._limit
         if self._is_stopping and limit is not None and not limit.expired():
-            due_at = asyncio.get_running_loop().time() + self._checkpointer.write_s
+            due_at = asyncio.get_running_loop().time() + self.checkpointer.write_s
             limit.reschedule(max(due_at, limit.when() or due_at))
 
     def _last_write_by(self) -> float:
@@ -231,7 +298,7 @@ class Pipeline:
     def _write_limit_s(self, deadline: float) -> float:
         """Return the time until ``deadline``, but at least enough for one write."""
         left_s = deadline - asyncio.get_running_loop().time()
-        return max(MIN_LAST_WRITE_S, self._checkpointer.write_s, left_s)
+        return max(MIN_LAST_WRITE_S, self.checkpointer.write_s, left_s)
 
     async def _store_last(
         self, reason: Exception | None, limit_s: float
@@ -244,7 +311,7 @@ class Pipeline:
         """
         try:
             async with asyncio.timeout(limit_s):
-                await self._checkpointer.finish()
+                await self.checkpointer.finish()
         except TimeoutError:
             late = f"the position was not stored within {limit_s:.1f} s"
             return reason or SinkUncertain(late)

@@ -1,4 +1,4 @@
-"""The base class for one attempt to connect and publish, which is called a session."""
+"""What the sessions of all sources have in common."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import asyncio
 import gc
 from abc import ABC, abstractmethod
 from collections.abc import MutableMapping
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, nullcontext, suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final, TypeAlias
 
@@ -14,30 +14,33 @@ import structlog
 
 from cdc.errors import (
     CdcError,
+    EventRefused,
     Paused,
+    RecordRefused,
 )
-from cdc.parking.delivery import Parking
 from cdc.position.losses import with_lost_topics
+from cdc.relay.draining import stop_when_drained
 from cdc.relay.last_stop import claim_term, stop_of, summarized
 from cdc.relay.leadership import QUERY_TIMEOUT_S, store_position
-from cdc.relay.pipeline import Pipeline
-from cdc.relay.standby import Standby
+from cdc.relay.lock import alongside
+from cdc.relay.pipeline import build_pipeline
 from cdc.relay.supervisor import is_transient, uncancelled
 from cdc.relay_states import State
 from slots.errors import SlotError
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+    from contextlib import AbstractAsyncContextManager
     from typing import Any
 
     from cdc.position import Position
     from cdc.relay.checkpoint import Checkpointer
-    from cdc.relay.config import RelayConfig
+    from cdc.relay.context import SessionContext
+    from cdc.relay.health import Problem
     from cdc.relay.leadership import TakeLock
     from cdc.relay.lease import LeaderLease
-    from cdc.relay.source import LiveSource
-    from cdc.runtime_state import RuntimeState
-    from cdc.sinks import Sink
+    from cdc.relay.pipeline import Pipeline, SourceParts
+    from slots.lsn import Lsn
     from slots.postgres import Connection
 
 StartRecovery: TypeAlias = "Callable[[LeaderLease, Position, str], Awaitable[None]]"
@@ -50,42 +53,37 @@ _log = structlog.get_logger("cdc.relay")
 
 
 class Session(ABC):
-    """One session of a relay, which connects and publishes until it stops or fails.
+    """One attempt to connect, become the leader and publish, until a stop or an error.
 
-    The session opens and closes the sink. Whenever its state changes, it calls
-    ``on_state`` with the new state and a reason. The reason is empty for streaming.
+    A source's :meth:`run` takes the leader lock, opens the sink, and then opens its
+    stream. It passes its parts to :meth:`_start`, and runs the resulting pipeline with
+    :meth:`_run_with_monitors`. A session runs only once.
 
-    When the relay reconnects, the new session inherits these:
+    Args:
+        context: everything that survives a reconnect.
+        on_state: called with each new state and a reason, which is empty for streaming.
+        is_drained: says whether a confirmed position is the end of the backlog, where
+            the session then stops. With None, it publishes until it is stopped.
 
-    - ``parking`` tracks the events that were rejected.
-    - ``standby`` tracks what this process knows about the current leader.
-    - ``known_term`` is the newest term that this process has stored or checked.
     """
 
     def __init__(
         self,
-        config: RelayConfig,
-        sink: Sink,
-        runtime: RuntimeState,
+        context: SessionContext,
         *,
         on_state: Callable[[State, str], None],
-        parking: Parking | None = None,
+        is_drained: Callable[[Lsn], bool] | None,
     ) -> None:
-        self._config = config
-        self._sink = sink
-        self._runtime = runtime
+        self._context = context
+        self._config = context.config
+        self._sink = context.sink
+        self._runtime = context.runtime
+        self._parking = context.parking
         self._on_state = on_state
-        self._parking = parking or Parking(config.parking, sink, runtime)
+        self._is_drained = is_drained
         self._pipeline: Pipeline | None = None
         self._is_stopping = False
-        self.standby = Standby(config)
-        self.known_term: int | None = None
-        self.stop_signal = ""
-        self._wanted = asyncio.Event()
-        """Set by the source once a command asks for the leader lock."""
-        self.has_recorded_stop = False
         self._saved: Position | None = None
-        self._recovery_term: int | None = None
 
     @property
     @abstractmethod
@@ -96,26 +94,18 @@ class Session(ABC):
         """
 
     @property
+    def position(self) -> Position | None:
+        """The last stored position; None until the session streams."""
+        return None if self._pipeline is None else self._pipeline.position
+
+    @property
     def trusted_position(self) -> Position | None:
         """The relay's position, for deciding which outbox rows are safe to delete.
 
         The value is None until the session is streaming and has verified that the
         position is valid on the connected Postgres server.
         """
-        return None if self._pipeline is None else self._pipeline.position
-
-    @property
-    def term(self) -> int | None:
-        """The number that identifies this session as the leader.
-
-        Each new leader stores a higher number with its position, which fences earlier
-        leaders. The value is None until the session starts to recover or stream.
-        """
-        return (
-            self._recovery_term
-            if self._pipeline is None
-            else self._pipeline.position.term
-        )
+        return self.position
 
     @property
     def server_notice(self) -> str:
@@ -123,12 +113,9 @@ class Session(ABC):
         return ""
 
     @property
-    def standby_notice(self) -> str:
-        """The notice that Postgres sends while it holds back events for a standby.
-
-        The text is empty unless Postgres is waiting for a standby to catch up.
-        """
-        return ""
+    def standby_wait(self) -> Problem | None:
+        """The problem, while Postgres holds back events until a standby catches up."""
+        return None
 
     @abstractmethod
     async def run(self) -> None:
@@ -155,7 +142,7 @@ class Session(ABC):
         require: Callable[[], Awaitable[object]],
     ) -> None:
         """Wait for the leader lock; see :meth:`Standby.wait`."""
-        await self.standby.wait(
+        await self._context.standby.wait(
             take, connection, require, sink=self._sink, on_state=self._on_state
         )
         await self._forget_outdated_losses()
@@ -171,10 +158,8 @@ class Session(ABC):
             return
         async with positions:
             stored = await positions.read(self._config.name)
-        if stored is not None:
-            if self.known_term is not None and stored.term > self.known_term:
-                lost.clear()
-            self.known_term = stored.term
+        if stored is not None and self._context.terms.catch_up(stored.term):
+            lost.clear()
 
     async def _start_recovery(
         self, lease: LeaderLease, position: Position, reason: str
@@ -190,20 +175,21 @@ class Session(ABC):
         """
         await lease.confirm()
         await claim_term(self._sink.positions, position)
-        self._recovery_term = position.term
+        self._context.terms.begin(position.term)
         self._on_state(State.RESNAPSHOT, reason)
 
-    def _start(self, source: LiveSource, checkpointer: Checkpointer) -> Pipeline:
-        """Connect a source to the sink, and report that the session streams."""
-        checkpointer.annotate = self._annotated
-        self._pipeline = Pipeline(
-            source=source,
-            sink=self._sink,
-            checkpointer=checkpointer,
+    def _start(self, source: SourceParts) -> Pipeline:
+        """Build the pipeline, and report that the session streams."""
+        self._runtime.totals.sessions += 1
+        self._runtime.confirmed_lsn = source.stream.confirmed
+        self._pipeline = build_pipeline(
+            source,
+            self._sink,
+            parking=self._parking,
             runtime=self._runtime,
             window_bytes=self._config.window_bytes,
-            parking=self._parking,
         )
+        self._context.terms.begin(self._pipeline.position.term)
         if gc.get_freeze_count():
             # `cdc run` rarely collects garbage, and tracebacks still reference the
             # previous session's events.
@@ -212,44 +198,62 @@ class Session(ABC):
         return self._pipeline
 
     async def _run_with_monitors(
-        self, pipeline: Pipeline, watching: Coroutine[Any, Any, None]
+        self,
+        pipeline: Pipeline,
+        watching: Coroutine[Any, Any, None],
+        lock_wanted: asyncio.Event,
     ) -> None:
-        """Run the relay until it ends, stopping it gracefully if it cannot continue.
+        """Run the pipeline until it ends, stopping it gracefully if it cannot continue.
 
-        The relay is stopped when:
+        The pipeline is stopped when:
 
         - ``watching``, the coroutine that monitors the source, raises an error;
         - the connection to the sink is lost;
-        - the relay hands its leader lock to a ``cdc`` command.
+        - ``lock_wanted`` says that a ``cdc`` command asks for the leader lock;
+        - the session drains a backlog, and has reached its end.
+
+        Raises EventRefused if the sink has rejected an event that the next session will
+        park or skip.
         """
         grace_s = self._config.grace_s
 
         async def monitor(watcher: Coroutine[Any, Any, None], name: str) -> None:
             try:
                 await uncancelled(watcher, name)
-            except Exception as exc:  # noqa: BLE001 - raised by the relay at its end
-                # Cancelling the relay would lose the acknowledged position.
+            except Exception as exc:  # noqa: BLE001 - the pipeline raises it at its end
+                # Cancelling the pipeline would lose the acknowledged position.
                 pipeline.stop(grace_s=grace_s, reason=exc)
 
         watched = {
             "the source's monitor": watching,
             "the sink's connection": self._sink.until_lost(),
-            "the wait for a command": self._give_way(),
+            "the wait for a command": self._give_way(lock_wanted),
         }
-        monitors = [
-            asyncio.create_task(monitor(watcher, name), name=name)
-            for name, watcher in watched.items()
-        ]
         try:
-            await pipeline.run(grace_s=grace_s)
-        finally:
-            for task in monitors:
-                task.cancel()
-            await asyncio.gather(*monitors, return_exceptions=True)
+            async with self._draining(pipeline):
+                monitors = [
+                    asyncio.create_task(monitor(watcher, name), name=name)
+                    for name, watcher in watched.items()
+                ]
+                try:
+                    await pipeline.run(grace_s=grace_s)
+                finally:
+                    for task in monitors:
+                        task.cancel()
+                    await asyncio.gather(*monitors, return_exceptions=True)
+        except RecordRefused as exc:
+            if self._parking.learn(exc):
+                raise EventRefused(str(exc)) from exc
+            raise
 
-    async def _give_way(self) -> None:
-        if self.standby.gives_way:
-            await self._wanted.wait()
+    def _draining(self, pipeline: Pipeline) -> AbstractAsyncContextManager[object]:
+        if self._is_drained is None:
+            return nullcontext()
+        return alongside(stop_when_drained(pipeline, self._is_drained, self._context))
+
+    async def _give_way(self, lock_wanted: asyncio.Event) -> None:
+        if self._context.standby.gives_way:
+            await lock_wanted.wait()
             raise Paused
 
     def _with_sink(self, position: Position) -> Position:
@@ -305,9 +309,10 @@ class Session(ABC):
         position = self._saved or self.trusted_position
         if position is None or not checkpointer.is_up_to_date:
             return
-        stop = stop_of(exc, position.term, self.stop_signal)
+        signals = self._context.stop_signals
+        stop = stop_of(exc, position.term, signals[-1] if signals else "")
         position = with_lost_topics(position, self._sink.lost_topics)
-        self.has_recorded_stop = True
+        self._context.terms.close()
         with suppress(TimeoutError):
             async with asyncio.timeout(_STOP_WRITE_S):
                 await self._save(replace(position, last_stop=stop))

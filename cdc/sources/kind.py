@@ -3,22 +3,24 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Any, Generic
 
-from cdc.relay.supervisor import Recovery
+from typing_extensions import TypeVar
+
 from cdc.wiring import relay_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from cdc.parking.delivery import Parking
     from cdc.recovery.assessment import RecoveryAssessment
     from cdc.recovery.progress import Progress
     from cdc.recovery.publisher import RowPublisher
+    from cdc.relay.context import SessionContext
     from cdc.relay.monitoring import Monitoring, SourceWatch
     from cdc.relay.session import Session
     from cdc.relay.source_probe import SourceProbe
     from cdc.relay.source_setup import SourceSetup
+    from cdc.relay.supervisor import Recovery
     from cdc.relay.teardown import StoppedRelay, Teardown
     from cdc.relay_states import State
     from cdc.runtime_state import RuntimeState
@@ -27,24 +29,10 @@ if TYPE_CHECKING:
     from slots.lsn import Lsn
 
 
-class AutomaticRecovery(Recovery, Protocol):
-    """A repair that the relay makes without an operator before it reconnects.
-
-    For example, the relay replaces a lost slot and publishes the missed rows from the
-    outbox table. The repair takes the leader lock, and updates the stored position.
-    """
-
-    @property
-    def term(self) -> int | None:
-        """The leader epoch under which this recovery stores the relay's position.
-
-        Each new leader uses a higher epoch, so that late writes by a former leader have
-        no effect. The value is None until the recovery has stored a position.
-        """
-        ...
+ContextT = TypeVar("ContextT", bound="SessionContext", default=Any)
 
 
-class SourceKind(ABC):
+class SourceKind(ABC, Generic[ContextT]):
     """The base class for a way to read the outbox, such as a slot or polling.
 
     The relay and the ``cdc`` commands call these methods for all work that differs
@@ -56,15 +44,14 @@ class SourceKind(ABC):
         self.config = relay_of(settings)
 
     @abstractmethod
+    def context(self, sink: Sink, runtime: RuntimeState) -> ContextT:
+        """Create what the sessions of one ``cdc run`` share."""
+
+    @abstractmethod
     def session(
-        self,
-        sink: Sink,
-        runtime: RuntimeState,
-        *,
-        on_state: Callable[[State, str], None],
-        parking: Parking,
+        self, context: ContextT, on_state: Callable[[State, str], None]
     ) -> Session:
-        """Create one attempt to connect and publish; each retry gets a new one."""
+        """Create a session; each reconnect gets a new one."""
 
     @abstractmethod
     def watch(self, monitoring: Monitoring) -> SourceWatch:
@@ -139,8 +126,13 @@ class SourceKind(ABC):
         return {}
 
     def automatic_recovery(
-        self, sink: Sink, failure: Exception
-    ) -> AutomaticRecovery | None:
-        """Return the recovery that may run without an operator, if there is one."""
-        del sink, failure
+        self, context: ContextT, failure: Exception
+    ) -> Recovery | None:
+        """Return the recovery that may run without an operator, if there is one.
+
+        For example, the relay replaces a lost slot and publishes the missed rows from
+        the outbox table. A recovery takes the leader lock and stores a position, so it
+        must note its term in ``context``.
+        """
+        del context, failure
         return None

@@ -34,7 +34,7 @@ from cdc.sources.polling.verification.restored_rows import refuse_restored_rows
 from cdc.sources.polling.verification.state import load_state, read_state
 from cdc.sources.registry import source_named
 from cdc.sources.slot.setup.init import init
-from cdc.sources.slot.streaming.drain import SlotDrain
+from cdc.sources.slot.streaming.drain import drain_slot
 from cdc.sources.slot.verification.ownership import require_unclaimed_slot
 from cdc.sources.slot.verification.requirements import require
 from cdc.sources.slot.verification.state import slot_in_use
@@ -102,16 +102,11 @@ async def _to_polling(
         done = await prepare_tables(connection, polling)
         await refuse_restored_rows(connection, polling.source.tables)
     present = _CutoffAtLock()
-    session = SlotDrain(slot, sink, present)
-    await session.drain()
+    drained = await drain_slot(slot, sink, present)
     async with locked(polling, sink.positions) as (connection, lock):
         # The lock was released when the stream's connection closed, so check again.
         stored = await stored_position(sink.positions, polling.name)
-        if (
-            stored is None
-            or session.position is None
-            or stored.term != session.position.term
-        ):
+        if stored is None or drained is None or stored.term != drained.term:
             raise SlotBusy(f"relay {slot.name} was started meanwhile", hint=STOP_ALL)
         if not force:
             await _refuse_deleting_writers(connection, slot, stored)

@@ -12,8 +12,8 @@ from cdc.outbox import DEFAULT_TOPIC, Columns, EventMapping, TableName, Template
 from cdc.relay.config import RelayConfig
 from cdc.relay_states import State
 from cdc.runtime_state import RuntimeState
+from cdc.sources.slot.streaming.context import SlotContext
 from cdc.sources.slot.streaming.session import SlotSession
-from cdc.sources.slot.streaming.whole_transactions import Streaming
 from cdc.table.catalog.source_config import SourceConfig
 from cdc.testing import MemoryPositions
 from slots.postgres import Target
@@ -81,8 +81,10 @@ async def running(
         if state is State.STREAMING:
             started.set()
 
-    session = SlotSession(source, sink, runtime or RuntimeState(), on_state=on_state)
-    session.streaming = Streaming(is_on=streaming)
+    context = SlotContext(
+        source, sink, runtime or RuntimeState(), gives_way=False, streaming=streaming
+    )
+    session = SlotSession(context, on_state=on_state, cutoff=None)
     task = asyncio.create_task(session.run(), name="relay session")
     try:
         await eventually(

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 from typing_extensions import override
 
 from cdc.relay.accept_losses import accept_losses
+from cdc.relay.context import SessionContext
 from cdc.sources.kind import SourceKind
 from cdc.sources.polling.destroy import plan_removal
 from cdc.sources.polling.probe import PollingProbe
@@ -21,7 +22,6 @@ from cdc.sources.polling.watch import BacklogWatch
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from cdc.parking.delivery import Parking
     from cdc.recovery.assessment import RecoveryAssessment
     from cdc.recovery.progress import Progress
     from cdc.recovery.publisher import RowPublisher
@@ -36,21 +36,18 @@ if TYPE_CHECKING:
     from slots.lsn import Lsn
 
 
-class PollingSource(SourceKind):
+class PollingSource(SourceKind[SessionContext]):
     """The source that queries the outbox periodically: ``CDC_SOURCE=polling``."""
 
     @override
+    def context(self, sink: Sink, runtime: RuntimeState) -> SessionContext:
+        return SessionContext(self.config, sink, runtime, gives_way=True)
+
+    @override
     def session(
-        self,
-        sink: Sink,
-        runtime: RuntimeState,
-        *,
-        on_state: Callable[[State, str], None],
-        parking: Parking,
+        self, context: SessionContext, on_state: Callable[[State, str], None]
     ) -> Session:
-        return PollSession(
-            self.config, sink, runtime, on_state=on_state, parking=parking
-        )
+        return PollSession(context, on_state=on_state, last_poll=None)
 
     @override
     def watch(self, monitoring: Monitoring) -> SourceWatch:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from functools import cached_property
 from typing import TYPE_CHECKING, Final
 
 from typing_extensions import override
@@ -21,8 +20,8 @@ from cdc.sources.slot.recovery.replay import replay_unproven
 from cdc.sources.slot.recovery.resnapshot import Resnapshot
 from cdc.sources.slot.recovery.slot_trial import SlotTrial
 from cdc.sources.slot.setup.steps import ReplicationSetup
-from cdc.sources.slot.streaming.session import SlotSession, TakenSlotMemory
-from cdc.sources.slot.streaming.whole_transactions import Streaming
+from cdc.sources.slot.streaming.context import SlotContext
+from cdc.sources.slot.streaming.session import SlotSession
 from cdc.sources.slot.verification.added_tables import additions_name
 from cdc.sources.slot.verification.lease import lead
 from cdc.sources.slot.watch import SlotWatch
@@ -30,52 +29,40 @@ from cdc.sources.slot.watch import SlotWatch
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from cdc.parking.delivery import Parking
     from cdc.recovery.assessment import RecoveryAssessment
     from cdc.recovery.progress import Progress
     from cdc.recovery.publisher import RowPublisher
+    from cdc.relay.context import Terms
     from cdc.relay.monitoring import Monitoring, SourceWatch
     from cdc.relay.session import Session
     from cdc.relay.source_probe import SourceProbe
     from cdc.relay.source_setup import SourceSetup
+    from cdc.relay.supervisor import Recovery
     from cdc.relay.teardown import StoppedRelay, Teardown
     from cdc.runtime_state import RuntimeState
     from cdc.sinks import PositionStore, Sink
     from slots.lsn import Lsn
 
 
-class SlotSource(SourceKind):
+class SlotSource(SourceKind[SlotContext]):
     """The source that reads the outbox from a replication slot: ``CDC_SOURCE=slot``."""
 
-    _has_run = False
-
-    @cached_property
-    def _refusals(self) -> TakenSlotMemory:
-        return TakenSlotMemory()
-
-    @cached_property
-    def _streaming(self) -> Streaming:
-        return Streaming(is_on=self.settings.slot.streaming)
+    @override
+    def context(self, sink: Sink, runtime: RuntimeState) -> SlotContext:
+        streaming = self.settings.slot.streaming
+        return SlotContext(
+            self.config, sink, runtime, gives_way=True, streaming=streaming
+        )
 
     @override
     def session(
-        self,
-        sink: Sink,
-        runtime: RuntimeState,
-        *,
-        on_state: Callable[[State, str], None],
-        parking: Parking,
+        self, context: SlotContext, on_state: Callable[[State, str], None]
     ) -> Session:
         def report(state: State, reason: str) -> None:
-            self._has_run |= state in (State.STREAMING, State.STANDBY)
+            context.has_run |= state in (State.STREAMING, State.STANDBY)
             on_state(state, reason)
 
-        session = SlotSession(
-            self.config, sink, runtime, on_state=report, parking=parking
-        )
-        session.refusals = self._refusals
-        session.streaming = self._streaming
-        return session
+        return SlotSession(context, on_state=report, cutoff=None)
 
     @override
     def watch(self, monitoring: Monitoring) -> SourceWatch:
@@ -127,12 +114,30 @@ class SlotSource(SourceKind):
         return {additions_name(self.config.name): "its record of added tables"}
 
     @override
-    def automatic_recovery(self, sink: Sink, failure: Exception) -> Resnapshot | None:
+    def automatic_recovery(
+        self, context: SlotContext, failure: Exception
+    ) -> Recovery | None:
         request = automatic_request(self.settings, failure)
         if request is None:
             return None
-        request = replace(request, has_run=self._has_run)
-        return Resnapshot(self.config, sink, request, ProgressLog())
+        request = replace(request, has_run=context.has_run)
+        resnapshot = Resnapshot(self.config, context.sink, request, ProgressLog())
+        return _AutomaticResnapshot(resnapshot, context.terms)
+
+
+class _AutomaticResnapshot:
+    """A resnapshot between two sessions, whose term counts as one of the relay's."""
+
+    def __init__(self, resnapshot: Resnapshot, terms: Terms) -> None:
+        self._resnapshot = resnapshot
+        self._terms = terms
+
+    async def run(self) -> None:
+        try:
+            await self._resnapshot.run()
+        finally:
+            if term := self._resnapshot.term:
+                self._terms.begin(term)
 
 
 KIND: Final = SlotSource

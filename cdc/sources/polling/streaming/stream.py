@@ -36,11 +36,11 @@ from slots.postgres.short_transactions import SHORT_TRANSACTIONS, is_timeout
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Sequence
 
-    from cdc.position import PartitionTrees
     from cdc.position.record import WriteCounters
     from cdc.sources.polling.queries.outbox import PolledTable
     from cdc.sources.polling.queries.poll import Poll
-    from cdc.sources.polling.streaming.missed_rows import MissedRows
+    from cdc.sources.polling.streaming.checkpoint import PollCheckpointer
+    from cdc.sources.polling.streaming.progress import PollProgress
     from cdc.sources.polling.verification.lease import PollLease
     from slots.lsn import Lsn
 
@@ -72,42 +72,36 @@ class PollStream:
 
     Args:
         lease: gives access to the database while this relay is the leader.
-        start: the number of the first event to emit. Earlier events are acknowledged
-            and checkpointed.
-        newest: the latest entry in ``walferry_poll``, where the relay logs its polls.
-        missed: the detector of rows that polling never saw. It is told of every poll.
-        interval_s: the time between polls. With None, the stream only emits the rows of
-            the polls that are already logged.
-
-    Attributes:
-        on_finding: called to make the relay store its position, for example so that a
-            loss that ``missed`` has detected is saved too.
-        on_partitions: called with the outbox's partitions each time they are listed.
+        progress: where the stream starts, and how far it has come.
+        checkpointer: told of the outbox's partitions each time they are listed, and of
+            a loss of rows that must be stored.
         is_delivered: whether an earlier session has delivered all events of a stored
             poll. Its rows are then not read again, which would cost a query per poll.
+        interval_s: the time between polls. With None, the stream only emits the rows of
+            the polls that are already logged.
 
     """
 
     def __init__(
         self,
         lease: PollLease,
-        start: Lsn,
-        newest: Poll,
-        missed: MissedRows,
+        progress: PollProgress,
+        checkpointer: PollCheckpointer,
+        *,
+        is_delivered: Callable[[Poll], bool],
         interval_s: float | None,
     ) -> None:
-        self.missed = missed
-        self.on_finding: Callable[[], None] = lambda: None
-        self.on_partitions: Callable[[PartitionTrees | None], None] = lambda _: None
-        self.is_delivered: Callable[[Poll], bool] = lambda _: False
+        self._progress = progress
+        self._missed = progress.missed
+        self._checkpointer = checkpointer
+        self._is_delivered = is_delivered
         self._must_store = False
         self._lease = lease
         self._state = state = lease.state
         self._reader = PollReader(state.config.target, state.receipts)
         self._order = Order(state.connection)
         self._interval_s = interval_s
-        self.newest = newest
-        self.confirmed = self._recorded = start
+        self._recorded = progress.confirmed
         self._recorded_at = self._read_at = time.monotonic()
         self._probe = b""
         self._scan_pause_s = _SCAN_PAUSE_S * (len(state.outbox.tables) - 1)
@@ -139,12 +133,14 @@ class PollStream:
     def received(self, position: Lsn) -> None:
         """Do nothing: this stream assigns its own positions."""
 
-    def confirm(self, position: Lsn) -> None:
-        """Note that the events before ``position`` are acknowledged and checkpointed.
+    @property
+    def confirmed(self) -> Lsn:
+        """The highest position that was confirmed."""
+        return self._progress.confirmed
 
-        Their entries in the poll table are deleted later.
-        """
-        self.confirmed = max(self.confirmed, position)
+    def confirm(self, position: Lsn) -> None:
+        """Note that the events before ``position`` need not be read again."""
+        self._progress.confirm(position)
 
     def check_held(self) -> None:
         """Raise StreamLost if another relay may have taken over."""
@@ -171,7 +167,7 @@ class PollStream:
                     self._state.polls.after(self.confirmed)
                 ) as recorded:
                     async for poll in recorded:
-                        if self.is_delivered(poll):
+                        if self._is_delivered(poll):
                             self._pass(poll)
                         else:
                             await self._emit(poll)
@@ -236,32 +232,33 @@ class PollStream:
 
         Returns the poll, if one was recorded, and the statistics, if they were read.
         """
-        reading = await self.missed.statistics.read_if_due()
+        reading = await self._missed.statistics.read_if_due()
         if reading is not None:
             await self._read_partitions()
         poll = await self._poll()
         if poll is not None:
-            self.newest, self._must_store = poll, False
-            self.missed.deleted.note_poll(poll)
+            self._progress.newest, self._must_store = poll, False
+            self._missed.deleted.note_poll(poll)
         return poll, reading
 
     async def _check_for_missed_rows(self, reading: WriteCounters) -> None:
         try:
-            has_loss = await self.missed.compare(reading, self.newest)
+            has_loss = await self._missed.compare(reading, self._progress.newest)
         except SlotError as exc:
             raise_unless_locked(exc)
             return
-        if await self.missed.maintain(reading) or has_loss:
+        if await self._missed.maintain(reading) or has_loss:
             # An idle relay stores no position, so force an empty poll.
             self._must_store = True
-            self.on_finding()
+            self._checkpointer.note_finding()
 
     async def _read_partitions(self) -> None:
         state = self._state
         if roots := [
             table.oid for table in state.outbox.tables if table.is_partitioned
         ]:
-            self.on_partitions(await read_partition_trees(state.connection, roots))
+            trees = await read_partition_trees(state.connection, roots)
+            self._checkpointer.note_partitions(trees)
 
     async def _poll(self) -> Poll | None:
         """Look for newly committed rows, and log this poll in ``walferry_poll``.
@@ -271,7 +268,7 @@ class PollStream:
 
         An idle relay checks for rows with a read-only query first.
         """
-        state, last, settles = self._state, self.newest, self._must_store
+        state, last, settles = self._state, self._progress.newest, self._must_store
         if self._probe and not settles:
             has_rows, have_ended = await self._probed()
             # Events that overlapped with other transactions are not below their poll's

@@ -15,7 +15,7 @@ from cdc.position import verify
 from cdc.recovery.unproven import publish_unproven
 from cdc.sources.slot.queries.backlog import read_backlog
 from cdc.sources.slot.recovery.replay_order import CutoffAfter, last_older_commit
-from cdc.sources.slot.streaming.drain import SlotDrain
+from cdc.sources.slot.streaming.drain import drain_slot
 from cdc.sources.slot.verification.history_check import START_TO_VERIFY, check_history
 from cdc.sources.slot.verification.lease import lead
 from cdc.sources.slot.verification.requirements import require
@@ -46,7 +46,7 @@ async def replay_unproven(run: RowPublisher) -> Progress:
             reason=f"pending events up to {commit_lsn} are older than unproven rows of"
             " their keys, and are published first",
         )
-        await SlotDrain(run.config, run.sink, CutoffAfter(commit_lsn)).drain()
+        await drain_slot(run.config, run.sink, CutoffAfter(commit_lsn))
     async with _leading(run) as (lease, info, position):
         connection = lease.connection
         backlog = partial(read_backlog, connection, run.config, info, position)

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 
 class CutoffAfter:
-    """Makes ``SlotDrain`` stop after the transaction that commits at ``commit_lsn``."""
+    """Ends ``drain_slot()`` after the transaction that commits at ``commit_lsn``."""
 
     filter: UntilFilter
 

@@ -4,55 +4,43 @@ from __future__ import annotations
 
 import time
 from contextlib import suppress
-from typing import TYPE_CHECKING, Protocol
+from functools import partial
+from typing import TYPE_CHECKING
 
 from cdc.errors import EventRefused
-from cdc.relay.draining import Draining
 from cdc.relay.leadership import LOCK_WAIT_S, STOP_ALL
 from cdc.relay_states import State
 from cdc.runtime_state import RuntimeState
-from cdc.sources.slot.streaming.session import Cutoff, SlotSession
+from cdc.sources.slot.streaming.context import SlotContext
+from cdc.sources.slot.streaming.session import SlotSession
 from slots.errors import SlotBusy
 
 if TYPE_CHECKING:
-    from cdc.position.resume import UntilFilter
+    from cdc.position import Position
     from cdc.relay.config import RelayConfig
-    from cdc.relay.pipeline import Pipeline
     from cdc.sinks import Sink
+    from cdc.sources.slot.streaming.session import Cutoff
 
 
-class DrainCutoff(Cutoff, Protocol):
-    """Tells :class:`SlotDrain` at which point in the WAL to stop publishing."""
+async def drain_slot(
+    config: RelayConfig, sink: Sink, cutoff: Cutoff
+) -> Position | None:
+    """Publish, park or skip all events before the cutoff; return the stored position.
 
-    @property
-    def filter(self) -> UntilFilter:
-        """The transaction filter that tells when the stream has reached the cutoff."""
-
-
-class SlotDrain(Draining, SlotSession):
-    """A relay session that publishes a slot's events up to a cutoff, and then stops.
-
-    Commands such as ``cdc switch`` use it to catch up. The session takes the leader
-    lock, so the relay itself must not be running.
+    Commands such as ``cdc switch`` use this to catch up. It takes the leader lock, so
+    the relay itself must not be running.
     """
+    context = SlotContext(
+        config, sink, RuntimeState(), gives_way=False, streaming=False
+    )
+    while True:
+        on_state = partial(_refuse_standby, time.monotonic() + LOCK_WAIT_S)
+        session = SlotSession(context, on_state=on_state, cutoff=cutoff)
+        with suppress(EventRefused):  # the next session parks or skips that event
+            await session.run()
+            return session.position
 
-    def __init__(self, config: RelayConfig, sink: Sink, cutoff: DrainCutoff) -> None:
-        super().__init__(config, sink, RuntimeState(), on_state=self._refuse_standby)
-        self._lock_deadline = 0.0
-        self.cutoff = self._cutoff = cutoff
 
-    async def drain(self) -> None:
-        """Return once all events before the cutoff are published, parked or skipped."""
-        while True:
-            self._lock_deadline = time.monotonic() + LOCK_WAIT_S
-            with suppress(EventRefused):  # the next round parks or skips that event
-                return await self.run()
-
-    def _refuse_standby(self, state: State, reason: str) -> None:
-        is_waiting = state in (State.WAITING, State.STANDBY)
-        if is_waiting and time.monotonic() > self._lock_deadline:
-            raise SlotBusy(reason, hint=STOP_ALL)
-
-    def _is_done(self, pipeline: Pipeline) -> bool:
-        passed = self._cutoff.filter
-        return passed.is_reached and pipeline.confirmed > passed.last_commit
+def _refuse_standby(deadline: float, state: State, reason: str) -> None:
+    if state in (State.WAITING, State.STANDBY) and time.monotonic() > deadline:
+        raise SlotBusy(reason, hint=STOP_ALL)

@@ -72,7 +72,7 @@ class PublicationMonitor:
         checkpointer: Checkpointer,
         *,
         interval_s: float,
-        after_check: Callable[[Connection], Awaitable[None]] | None = None,
+        after_check: Callable[[Connection], Awaitable[None]],
     ) -> None:
         self._target = target
         self._source = source
@@ -165,8 +165,7 @@ class PublicationMonitor:
         if time.monotonic() - self._polled_at >= self._interval_s:
             async with connection.within(_ANSWER_LIMIT_S):
                 await still_covered(connection, self._source, self._info)
-                if self._after_check is not None:
-                    await self._after_check(connection)
+                await self._after_check(connection)
             self._polled_at = time.monotonic()
 
     async def _sample(self, connection: Connection) -> None:

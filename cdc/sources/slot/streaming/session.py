@@ -1,8 +1,8 @@
-"""One attempt to stream a slot: acquire the lock, verify, stream, and shut down."""
+"""One session of the slot source: acquire the lock, verify, stream, and shut down."""
 
 from __future__ import annotations
 
-from contextlib import AsyncExitStack
+from contextlib import asynccontextmanager, closing, nullcontext
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol
@@ -14,20 +14,20 @@ from cdc.errors import (
     ColumnMissing,
     DecodeError,
     DecodingFailed,
-    EventRefused,
     MappingError,
     RecordRefused,
     StreamingRestored,
 )
+from cdc.fallbacks import Fallback
 from cdc.outbox import TableName
 from cdc.outbox.event import commit_lsn_in
 from cdc.position import FailedTransaction, ResumeFilter, SourceMismatch
 from cdc.relay.acknowledgements import delivered_before
-from cdc.relay.assembler import Assembler
-from cdc.relay.batching import BatchSource
 from cdc.relay.checkpoint import Checkpointer
+from cdc.relay.health import Problem
 from cdc.relay.leadership import PREPARED, QUERY_TIMEOUT_S, parse_stored
-from cdc.relay.ownership import NameTaken, reporting_copy
+from cdc.relay.ownership import reporting_copy
+from cdc.relay.pipeline import SourceParts
 from cdc.relay.session import Session
 from cdc.relay_states import State
 from cdc.sinks import remedies_of
@@ -37,12 +37,13 @@ from cdc.sources.slot.queries.former_tables import (
 )
 from cdc.sources.slot.queries.recent_ddl import has_passed, recently_altered
 from cdc.sources.slot.streaming.backfill import Backfill
+from cdc.sources.slot.streaming.checked_stream import CheckedStream
 from cdc.sources.slot.streaming.publication_monitor import PublicationMonitor
 from cdc.sources.slot.streaming.relations import RelationCache
 from cdc.sources.slot.streaming.stream import ReplicationStream
-from cdc.sources.slot.streaming.whole_transactions import Streaming, WholeTransactions
+from cdc.sources.slot.streaming.stream_errors import standby_remedy
+from cdc.sources.slot.streaming.whole_transactions import WholeTransactions
 from cdc.sources.slot.verification.lease import hold_leadership
-from cdc.sources.slot.verification.ownership import SlotTaken
 from cdc.sources.slot.verification.requirements import require
 from cdc.sources.slot.verification.state import slot_in_use
 from cdc.table.catalog.server import own_walsender
@@ -52,15 +53,18 @@ from slots.errors import ServerUnavailable, SlotError
 from slots.lsn import Lsn
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Coroutine
-    from typing import Any
+    from collections.abc import AsyncIterator, Callable
+    from contextlib import AbstractContextManager
 
     from cdc.position import Position
+    from cdc.position.resume import UntilFilter
     from cdc.relay.pipeline import Pipeline
     from cdc.relay.source import FrameStream
+    from cdc.sources.slot.queries.former_tables import FormerTables
+    from cdc.sources.slot.streaming.context import SlotContext
     from cdc.sources.slot.verification.lease import Lease
+    from cdc.table.catalog.server import Walsender
     from cdc.table.catalog.source_config import SourceInfo
-    from cdc.wal.frames import Frame
     from slots.postgres import Connection
 
 _MIN_UPDATES_PER_TIMEOUT: Final = 3
@@ -70,7 +74,11 @@ _log = structlog.get_logger("cdc.relay")
 
 
 class Cutoff(Protocol):
-    """The point in the WAL at which the relay stops publishing."""
+    """The point in the WAL at which a session that drains the slot stops publishing."""
+
+    @property
+    def filter(self) -> UntilFilter:
+        """The filter that :meth:`filter_for` has returned."""
 
     async def choose(self, lease: Lease) -> None:
         """Decide at which LSN to stop; called once the relay has the leader lock."""
@@ -81,72 +89,37 @@ class Cutoff(Protocol):
         """Return the filter that passes only the transactions before the cutoff."""
 
 
-class _CheckedStream(ReplicationStream):
-    """A replication stream that runs a check before it returns inserts from wal2json.
-
-    The check is the callback ``before_rows``. It detects an outbox table that was
-    replaced by a new table with the same name. pgoutput reveals such a replacement in
-    the stream, but wal2json does not.
-    """
-
-    before_rows: Callable[[list[Frame]], Awaitable[None]]
-
-    async def read(self) -> list[Frame]:
-        frames = await super().read()
-        if any(
-            isinstance(frame, bytes) and frame.startswith(b'{"action":"I"')
-            for frame in frames
-        ):
-            await self.before_rows(frames)
-        return frames
-
-
-class TakenSlotMemory:
-    """Keeps this relay from taking another relay's slot while that relay restarts.
-
-    During the restart, the slot is inactive and looks free. This relay may be unable to
-    look up the slot's owner in the position store. So this object remembers, across
-    reconnects, that another relay was seen using the slot.
-    """
-
-    _refusal: SlotTaken | None = None
-
-    def check(self, lease: Lease) -> None:
-        """Raise NameTaken if the slot looks free, but another relay used it earlier.
-
-        The earlier use is forgotten in any of these cases:
-
-        - The slot has been dropped.
-        - This relay has a stored position.
-        - The position store names the slot's owner, so nothing needs remembering.
-        """
-        if isinstance(lease.refusal, SlotTaken):
-            self._refusal = None if lease.refusal.owner else lease.refusal
-        elif lease.position() is not None or lease.server.slot is None:
-            self._refusal = None
-        elif self._refusal is not None:
-            raise NameTaken(str(self._refusal), hint=self._refusal.hint)
-
-
 class SlotSession(Session):
     """Publishes events from the replication slot until a stop or an error.
 
-    If ``cutoff`` is set, only the transactions before that point in the WAL are
-    published.
+    With a ``cutoff``, it publishes only the transactions before that point in the WAL,
+    and then stops.
+
+    Attributes:
+        stream: the replication stream; None until the session streams.
+
     """
 
-    cutoff: Cutoff | None = None
-    refusals: TakenSlotMemory | None = None
-    streaming: Streaming | None = None
-    stream: ReplicationStream | None = None
-    _assembler: Assembler
+    _context: SlotContext
+
+    def __init__(
+        self,
+        context: SlotContext,
+        *,
+        on_state: Callable[[State, str], None],
+        cutoff: Cutoff | None,
+    ) -> None:
+        is_drained = None if cutoff is None else partial(_is_past, cutoff)
+        super().__init__(context, on_state=on_state, is_drained=is_drained)
+        self._cutoff = cutoff
+        self.stream: ReplicationStream | None = None
 
     @property
     def place(self) -> str:
         """The current location in the WAL, for error messages."""
         if self._pipeline is None:
             return ""
-        begun = self._assembler.transaction
+        begun = self._pipeline.assembler.transaction
         if begun is not None:
             return f"transaction {begun.xid} that commits at {begun.commit_lsn}"
         return f"the WAL after {self._pipeline.confirmed}"
@@ -159,7 +132,7 @@ class SlotSession(Session):
         the WAL that the relay read earlier. A restore or a failover can break that
         continuity.
         """
-        if self._pipeline is None or not self._assembler.is_on_our_history:
+        if self._pipeline is None or not self._pipeline.assembler.is_on_our_history:
             return None
         return self._pipeline.position
 
@@ -169,16 +142,14 @@ class SlotSession(Session):
         return self.stream.server_notice if self.stream else ""
 
     @property
-    def standby_notice(self) -> str:
-        """The notice in which Postgres says that replication is waiting for a standby.
-
-        The string is empty if replication is not waiting.
-        """
-        return self.stream.standby_notice if self.stream else ""
+    def standby_wait(self) -> Problem | None:
+        """The notice in which Postgres says that it is waiting for a standby."""
+        notice = self.stream.standby_notice if self.stream else ""
+        slot = self._config.source.slot
+        return Problem(notice, standby_remedy(slot)) if notice else None
 
     async def run(self) -> None:
-        """Pipeline events until stopped, or raise the error that ends the attempt."""
-        self.stream = None  # a drain runs the same session again
+        """Pipeline events until stopped, or raise the error that ends the session."""
         async with (
             remedies_of(self._sink),
             reporting_copy(self._sink),
@@ -187,8 +158,7 @@ class SlotSession(Session):
             ) as lease,
         ):
             connection, source = lease.connection, self._config.source
-            if self.refusals is not None:
-                self.refusals.check(lease)
+            self._context.taken_slot.check(lease)
             position = lease.next_position()
             async with connection.within(QUERY_TIMEOUT_S):
                 info = await require(connection, source)
@@ -211,9 +181,10 @@ class SlotSession(Session):
                 await self._stream(leader, position, info)
 
     async def _stream(self, lease: Lease, position: Position, info: SourceInfo) -> None:
+        """Acquire the slot, store this leader's first position, and publish."""
         config, source = self._config, self._config.source
-        if self.cutoff is not None:
-            await self.cutoff.choose(lease)
+        if self._cutoff is not None:
+            await self._cutoff.choose(lease)
         former = await read_former_tables(lease.connection, config, position)
         options = (
             pgoutput.options(source.publication)
@@ -221,37 +192,10 @@ class SlotSession(Session):
             else former.wal2json_options(info)
         )
         replication = await lease.hand_over()
-        stream_class = ReplicationStream if source.uses_publication else _CheckedStream
-        async with (
-            stream_class(
-                replication,
-                publication=source.publication if source.uses_publication else None,
-                status_interval_s=self._status_interval_s(info),
-                sender_timeout_s=info.wal_sender_timeout_s,
-            ) as stream,
-            AsyncExitStack() as cleanup,
-        ):
-            frames: FrameStream = stream
-            if isinstance(stream, _CheckedStream):
-                stream.before_rows = partial(
-                    require_same_tables, lease.connection, source, info
-                )
-            elif self.streaming is not None and self.streaming.is_on:
+        async with self._new_stream(replication, lease.connection, info) as stream:
+            if self._streams_in_progress:
                 options |= in_progress.OPTIONS
-                frames = whole = WholeTransactions(
-                    stream,
-                    lease.connection,
-                    self.streaming,
-                    self._runtime,
-                    is_needed=lambda table: (
-                        relations.is_outbox(table)
-                        or TableName(table.schema, table.name) in former.left
-                    ),
-                    recently_altered=partial(
-                        recently_altered, lease.connection, source, info
-                    ),
-                )
-                cleanup.callback(whole.close)
+                self._runtime.fallbacks.discard(Fallback.NO_STREAMING)
             self._parking.check_before_writing(lease.check)
             async with replication.within(QUERY_TIMEOUT_S):
                 walsender = await own_walsender(replication)
@@ -261,80 +205,152 @@ class SlotSession(Session):
             if lease.stored is not None and lease.stored.term == PREPARED:
                 self._warn_of_earlier_rows(parse_stored(lease.stored))
             self.stream = stream
-            self._runtime.totals.sessions += 1
-            self._runtime.confirmed_lsn = lease.start
-            relations = RelationCache(
-                replace(config.mapping, epoch=position.epoch),
-                info,
-                lease.connection,
-                lambda table: monitor.check(lease.connection, table),
-                former.replaced,
-            )
-            plugin = pgoutput if source.uses_publication else wal2json
-            delivered = delivered_before(position, config, lease.history)
-            assembler = self._assembler = Assembler(
-                plugin.Decoder(info.base_types),
-                relations,
-                lease.resume_filter(info.tables.values())
-                if self.cutoff is None
-                else self.cutoff.filter_for(lease, position, info),
-                refusals=self._parking.refusals(lease.start, position),
-                delivered=delivered,
-                batch_bytes=self._sink.preferred_batch_bytes,
+            await self._publish(lease, position, info, former, stream, walsender)
+
+    async def _publish(
+        self,
+        lease: Lease,
+        position: Position,
+        info: SourceInfo,
+        former: FormerTables,
+        stream: ReplicationStream,
+        walsender: Walsender,
+    ) -> None:
+        """Create the slot's parts of the pipeline, and run it."""
+        config, source, connection = self._config, self._config.source, lease.connection
+        checkpointer = Checkpointer(
+            lease.positions,
+            position,
+            stream,
+            self._runtime,
+            delivered=delivered_before(position, config, lease.history),
+            annotate=self._annotated,
+        )
+        monitor = PublicationMonitor(
+            config.target,
+            source,
+            info,
+            checkpointer,
+            interval_s=config.status_interval_s,
+            after_check=self._restore_streaming,
+        )
+        relations = RelationCache(
+            replace(config.mapping, epoch=position.epoch),
+            info,
+            connection,
+            partial(monitor.check, connection),
+            former.replaced,
+        )
+        plugin = pgoutput if source.uses_publication else wal2json
+        with self._committed(stream, connection, info, relations, former) as frames:
+            parts = SourceParts(
+                stream=frames,
+                decoder=plugin.Decoder(info.base_types),
+                relations=relations,
+                resume_filter=self._resume_filter(lease, position, info),
                 on_foreign_insert=former.check_insert if former.left else None,
+                on_verified=checkpointer.schedule_proof
+                if lease.is_server_new
+                else None,
+                checkpointer=checkpointer,
             )
-            batches = BatchSource(frames, assembler, relations, self._runtime)
-            checkpointer = Checkpointer(
-                lease.positions, position, batches, self._runtime, delivered
+            pipeline = self._start(parts)
+            if self._is_stopping:
+                return
+            async with (
+                self._recording_stop(checkpointer),
+                self._recording_failure(lease, pipeline),
+            ):
+                watching = monitor.poll(stream, walsender)
+                await self._run_with_monitors(pipeline, watching, monitor.wanted)
+
+    def _new_stream(
+        self, replication: Connection, connection: Connection, info: SourceInfo
+    ) -> ReplicationStream:
+        source, interval_s = self._config.source, self._config.status_interval_s
+        if timeout_s := info.wal_sender_timeout_s:
+            interval_s = min(interval_s, timeout_s / _MIN_UPDATES_PER_TIMEOUT)
+        if source.uses_publication:
+            return ReplicationStream(
+                replication,
+                publication=source.publication,
+                status_interval_s=interval_s,
+                sender_timeout_s=timeout_s,
             )
-            if lease.is_server_new:
-                assembler.when_verified(checkpointer.schedule_proof)
-            monitor = PublicationMonitor(
-                config.target,
-                source,
-                info,
-                checkpointer,
-                interval_s=config.status_interval_s,
-                after_check=self._restore_streaming,
-            )
-            self._wanted = monitor.wanted
-            pipeline = self._start(batches, checkpointer)
-            if not self._is_stopping:
-                async with self._recording_stop(checkpointer):
-                    await self._carry(lease, pipeline, monitor.poll(stream, walsender))
+        return CheckedStream(
+            replication,
+            before_rows=partial(require_same_tables, connection, source, info),
+            status_interval_s=interval_s,
+            sender_timeout_s=timeout_s,
+        )
+
+    @property
+    def _streams_in_progress(self) -> bool:
+        """Whether Postgres is to send large transactions before their commit."""
+        return self._config.source.uses_publication and self._context.streaming.is_on
+
+    def _committed(
+        self,
+        stream: ReplicationStream,
+        connection: Connection,
+        info: SourceInfo,
+        relations: RelationCache,
+        former: FormerTables,
+    ) -> AbstractContextManager[FrameStream]:
+        """Wrap ``stream``, if necessary, so that it has only committed transactions."""
+        if not self._streams_in_progress:
+            return nullcontext(stream)
+        source = self._config.source
+        whole = WholeTransactions(
+            stream,
+            connection,
+            self._context.streaming,
+            self._runtime,
+            is_needed=lambda table: (
+                relations.is_outbox(table)
+                or TableName(table.schema, table.name) in former.left
+            ),
+            recently_altered=partial(recently_altered, connection, source, info),
+        )
+        return closing(whole)
+
+    def _resume_filter(
+        self, lease: Lease, position: Position, info: SourceInfo
+    ) -> ResumeFilter | None:
+        if self._cutoff is None:
+            return lease.resume_filter(info.tables.values())
+        return self._cutoff.filter_for(lease, position, info)
 
     async def _restore_streaming(self, connection: Connection) -> None:
         """End the session if in-progress streaming is off for a job that is over.
 
         A reconnect inside a transaction, or while events wait, could repeat events.
         """
-        streaming = self.streaming
+        streaming, pipeline = self._context.streaming, self._pipeline
         if (
-            streaming is not None
+            pipeline is not None
             and streaming.off_for is not None
             and await has_passed(
                 connection, self._config.source.slot, streaming.off_for
             )
-            and self._assembler.transaction is None
+            and pipeline.assembler.transaction is None
             and not self._sink.troubles
         ):
             streaming.is_on, streaming.off_for = True, None
             raise StreamingRestored
 
-    async def _carry(
-        self, lease: Lease, pipeline: Pipeline, polling: Coroutine[Any, Any, None]
-    ) -> None:
-        """Run the relay, and save the details of a failure that will need recovery.
+    @asynccontextmanager
+    async def _recording_failure(
+        self, lease: Lease, pipeline: Pipeline
+    ) -> AsyncIterator[None]:
+        """Save the details of a failure in the ``with`` block that will need recovery.
 
         For example, the LSN of an undeliverable transaction is saved so that an
-        operator can skip the transaction. ``polling`` runs alongside the relay, and
-        watches for changes to the publication.
+        operator can skip the transaction.
         """
         try:
-            await self._run_with_monitors(pipeline, polling)
+            yield
         except (DecodeError, DecodingFailed, MappingError, RecordRefused) as exc:
-            if isinstance(exc, RecordRefused) and self._parking.learn(exc):
-                raise EventRefused(str(exc)) from exc
             if isinstance(exc, DecodingFailed):
                 await _advance_slot(lease, pipeline.confirmed)
             await self._name_transaction(exc, lease, pipeline)
@@ -354,7 +370,7 @@ class SlotSession(Session):
         The failed transaction's commit LSN is saved with the position, so that
         `cdc adopt` skips exactly that transaction.
         """
-        begun = self._assembler.transaction
+        begun = pipeline.assembler.transaction
         commit_lsn = None if begun is None else begun.commit_lsn
         if isinstance(exc, RecordRefused):
             commit_lsn = (
@@ -366,7 +382,7 @@ class SlotSession(Session):
             exc.commit_lsn = commit_lsn
         is_decodable = isinstance(exc, MappingError | RecordRefused)
         if not is_decodable and (
-            pipeline.unacknowledged or self._assembler.transactions
+            pipeline.unacknowledged or pipeline.assembler.transactions
         ):
             # Skipping it advances the slot, which would skip unacknowledged events too.
             exc.hint = f"{exc.hint}; earlier events are not acknowledged yet"
@@ -384,16 +400,10 @@ class SlotSession(Session):
         position = self.trusted_position or lease.unverified(pipeline.position)
         await self._save(position.with_recovery(failed=failed))
 
-    def _status_interval_s(self, info: SourceInfo) -> float:
-        interval_s, timeout_s = (
-            self._config.status_interval_s,
-            info.wal_sender_timeout_s,
-        )
-        return (
-            min(interval_s, timeout_s / _MIN_UPDATES_PER_TIMEOUT)
-            if timeout_s
-            else interval_s
-        )
+
+def _is_past(cutoff: Cutoff, confirmed: Lsn) -> bool:
+    """Return whether all transactions before the cutoff are read and confirmed."""
+    return cutoff.filter.is_reached and confirmed > cutoff.filter.last_commit
 
 
 async def _advance_slot(lease: Lease, confirmed: Lsn) -> None:

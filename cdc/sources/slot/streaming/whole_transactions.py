@@ -107,7 +107,6 @@ class WholeTransactions:
         self._connection = connection
         self._streaming = streaming
         self._runtime = runtime
-        runtime.fallbacks.discard(Fallback.NO_STREAMING)
         self._recently_altered = recently_altered
         self._is_catalog_checked = False  # since the last frames arrived
         self._demultiplexer = Demultiplexer(is_needed)

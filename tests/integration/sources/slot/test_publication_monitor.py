@@ -185,7 +185,9 @@ async def _told(target: Target) -> list[bool]:
     """Return what the monitor reports to the stream after its first failed polls."""
     listener = Listener()
     nothing = cast("Any", None)
-    monitor = PublicationMonitor(target, nothing, nothing, nothing, interval_s=0.05)
+    monitor = PublicationMonitor(
+        target, nothing, nothing, nothing, interval_s=0.05, after_check=nothing
+    )
     watching = monitor.poll(cast("ReplicationStream", listener), Walsender(1, ""))
     with capture_logs() as log:
         task = asyncio.create_task(watching)
@@ -205,7 +207,12 @@ async def test_xids_are_not_sampled_from_a_different_server(
     # There is no checkpointer, so taking a sample would fail the test.
     nobody = cast("Any", None)
     monitor = PublicationMonitor(
-        described.target, described.source, nobody, nobody, interval_s=0.05
+        described.target,
+        described.source,
+        nobody,
+        nobody,
+        interval_s=0.05,
+        after_check=nobody,
     )
     listener = Listener()
 

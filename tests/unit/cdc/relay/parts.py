@@ -6,12 +6,13 @@ import struct
 from typing import TYPE_CHECKING, Any, cast
 
 from cdc.outbox import DEFAULT_TOPIC, Columns, EventMapping, TableName, Template
+from cdc.parking.delivery import Parking
+from cdc.parking.policy import ParkingSettings
 from cdc.position import parse
 from cdc.position.delivery_note import Delivered
-from cdc.relay.assembler import BATCH_BYTES, Assembler
-from cdc.relay.batching import BatchSource
+from cdc.relay.assembler import BATCH_BYTES
 from cdc.relay.checkpoint import Checkpointer
-from cdc.relay.pipeline import Pipeline
+from cdc.relay.pipeline import SourceParts, build_pipeline
 from cdc.runtime_state import RuntimeState
 from cdc.sources.slot.streaming.relations import RelationCache
 from cdc.table.catalog.source_config import SourceInfo
@@ -22,8 +23,8 @@ from slots.lsn import Lsn
 from tests.unit.cdc.position import positions
 
 if TYPE_CHECKING:
-    from cdc.parking.delivery import Parking
     from cdc.position import Position, ResumeFilter
+    from cdc.relay.pipeline import Pipeline
     from cdc.sinks import Sink
     from cdc.wal.frames import Frame
 
@@ -116,23 +117,27 @@ def relay(
     if kept := store.kept.get(position.name):
         note = parse(kept.document).delivery_note
         position = position.with_fields(delivery_note=note)
-    delivered = Delivered.read(position.delivery_note, scope)
-    assembler = Assembler(
-        pgoutput.Decoder(),
-        relations,
-        resume_filter,
-        refusals=parking.refusals(stream.confirmed, position) if parking else None,
-        delivered=delivered,
-        batch_bytes=batch_bytes,
+    checkpointer = Checkpointer(
+        store,
+        position,
+        stream,
+        runtime,
+        delivered=Delivered.read(position.delivery_note, scope),
+        annotate=lambda position: position,
     )
-    source = BatchSource(cast("Any", stream), assembler, relations, runtime)
-    return Pipeline(
-        source=source,
-        sink=sink,
-        checkpointer=Checkpointer(store, position, source, runtime, delivered),
-        runtime=runtime,
-        window_bytes=window_bytes,
-        parking=parking,
+    parts = SourceParts(
+        stream=stream,
+        decoder=pgoutput.Decoder(),
+        relations=relations,
+        resume_filter=resume_filter,
+        on_foreign_insert=None,
+        on_verified=None,
+        checkpointer=checkpointer,
+    )
+    sink.preferred_batch_bytes = batch_bytes
+    parking = parking or Parking(ParkingSettings(position.name, mapping), sink, runtime)
+    return build_pipeline(
+        parts, sink, parking=parking, runtime=runtime, window_bytes=window_bytes
     )
 
 

@@ -109,13 +109,13 @@ async def test_duplicates_are_dropped_and_counted_until_the_stored_position() ->
 
 
 async def test_callback_runs_once_the_wal_history_is_verified():
-    played, calls = Played(filter_at(2500, start=500, last_transaction=2000)), []
-    played.subject.when_verified(lambda: calls.append("waited"))
+    calls, resume_filter = [], filter_at(2500, start=500, last_transaction=2000)
+    played = Played(resume_filter, on_verified=lambda: calls.append("waited"))
 
     await played.play(*transaction(2000, relation(), event(1)))
     assert calls == []
     await played.play(*transaction(3000, event(2)), *transaction(4000, event(3)))
-    played.subject.when_verified(lambda: calls.append("at once"))
+    Played(on_verified=lambda: calls.append("at once"))
 
     assert calls == ["waited", "at once"]
 

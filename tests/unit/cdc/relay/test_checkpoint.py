@@ -6,12 +6,13 @@ import asyncio
 import time
 from contextlib import asynccontextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 import pytest
 
 from cdc.errors import SinkUncertain
 from cdc.position import LastTransaction, Position, TransactionSample, parse
+from cdc.position.delivery_note import Delivered
 from cdc.position.record import TableIdentity
 from cdc.relay.checkpoint import Checkpointer
 from cdc.runtime_state import RuntimeState
@@ -53,14 +54,19 @@ class Watched(ScriptedStream):
         self.received(Lsn(1 << 62))
         self.store = store
         self.runtime = RuntimeState()
-        source = cast("Any", self)
+        self.annotate = lambda position: position
         self.subject = Checkpointer(
-            store, stored_position(100, **stored), source, self.runtime
+            store,
+            stored_position(100, **stored),
+            self,
+            self.runtime,
+            delivered=Delivered("here"),
+            annotate=lambda position: self.annotate(position),  # noqa: PLW0108 - tests replace it
         )
 
-    def acknowledge(self, position: Lsn) -> None:
+    def confirm(self, position: Lsn) -> None:
         assert position <= max([100, *self.stored]), "confirmed before it was stored"
-        self.confirm(position)
+        super().confirm(position)
 
     async def has_confirmed(self, lsn: int) -> None:
         await eventually(lambda: lsn in self.confirmations)
@@ -351,9 +357,7 @@ async def test_position_records_whether_events_are_parked() -> None:
     there = watched()
     async with there.running():
         for number, parked in enumerate([0, 2, 0], start=2):
-            there.subject.annotate = partial(
-                Position.with_parking, has_parked=parked > 0
-            )
+            there.annotate = partial(Position.with_parking, has_parked=parked > 0)
             there.subject.acknowledge(Lsn(100 * number), None)
             await there.has_confirmed(100 * number)
 

@@ -26,7 +26,6 @@ MAY_IMPORT = {
     "cli/replay.py": {"slot"},
     "cli/resnapshot.py": {"slot"},
     "sources/recover.py": {"slot"},
-    "app/service.py": {"slot"},
 }
 
 
