@@ -13,7 +13,7 @@ from aiokafka.record.memory_records import MemoryRecords
 
 from cdc.errors import MappingError
 from cdc.outbox import headers_column as headers
-from cdc.sinks.kafka import record_batch
+from cdc.sinks.kafka.client import record_batch
 from cdc.sources.polling.queries.messages import Rows
 from tests.fuzz.inputs import JSONB, NOW_MS, TEXT, Inputs
 from tests.unit.cdc.outbox.plain_parts import (

@@ -3,6 +3,5 @@
 Start at ``sink``, then follow a batch through ``session``, ``sender`` and
 ``in_flight``. ``client`` speaks the protocol, ``exactly_once`` prevents duplicates
 after a restart, and ``stores`` keeps positions and parked events in topics.
-``partitioner`` chooses a record's partition, and ``record_batch`` builds record
-batches.
+``partitioner`` chooses a record's partition.
 """

@@ -1,4 +1,4 @@
-# The optional compiled record encoder; record_batch.py has the Python equivalents.
+# The optional compiled record encoder; client/record_batch.py has it in Python.
 
 from collections.abc import Iterator
 from typing import Any

@@ -8,13 +8,12 @@ from contextlib import aclosing
 from typing import TYPE_CHECKING, Any, Final
 
 from aiokafka.errors import GroupAuthorizationFailedError, KafkaError, NoError, for_code
-from aiokafka.protocol.admin import ListGroupsRequest
-from aiokafka.protocol.commit import OffsetFetchRequest
 
 from cdc.errors import SinkDenied, SinkUnavailable
 from cdc.sinks.kafka.client.batches import now_ms
 from cdc.sinks.kafka.client.cluster import BEGINNING, KafkaClient
 from cdc.sinks.kafka.client.errors import named
+from cdc.sinks.kafka.client.requests import ListGroupsRequest, OffsetFetchRequest
 from cdc.sinks.kafka.client.topics import CLEANUP, RETENTION, TopicDirectory
 from cdc.sinks.kafka.partitioner import PARTITIONERS
 from cdc.sinks.reader import (

@@ -38,9 +38,16 @@ TESTS = [
     "delayed_tasks",
     "private_names",
 ]
+WITH_AIOKAFKA = [
+    "tests/unit/cdc/sinks/kafka",
+    "tests/integration/sinks/kafka",
+    "tests/integration/walferry/test_inbox_run.py",
+    "tests/faults/test_exactly_once.py",
+]
 RELEASES = {"oldest": OLDEST}
 if sys.version_info >= (3, 12):
-    RELEASES["Django 6"] = ["django>=6.0,<6.1"]
+    RELEASES["Django 6.0"] = ["django>=6.0,<6.1"]
+    RELEASES["Django 6.1"] = ["django>=6.1,<6.2"]
 
 
 @pytest.mark.matrix
@@ -73,6 +80,18 @@ async def test_relay_works_with_the_oldest_psycopg(tmp_path):
     tests = [f"tests/integration/{name}.py" for name in names]
 
     assert await run("pytest", "-q", "-m", "not slow", *tests, PYTHONPATH=folder) == 0
+
+
+@pytest.mark.matrix
+@pytest.mark.timeout(1800)
+async def test_relay_and_inbox_work_with_the_oldest_aiokafka(tmp_path):
+    project = (ROOT / "pyproject.toml").read_text()
+    floor = re.search(r'"aiokafka>=([\d.]+)', project)[1]
+    releases, folder = (f"aiokafka=={floor}", "async-timeout"), str(tmp_path)
+    assert await run("pip", "install", "-q", "--no-deps", "-t", folder, *releases) == 0
+    options = ("-q", "-m", "not slow")
+
+    assert await run("pytest", *options, *WITH_AIOKAFKA, PYTHONPATH=folder) == 0
 
 
 async def run(module: str, *arguments: str, **environment: str) -> int:

@@ -12,7 +12,7 @@ from aiokafka.structs import TopicPartition
 from cdc.errors import RecordTooLarge
 from cdc.outbox.event import reference_of
 from cdc.sinks.interface import Withdrawn
-from cdc.sinks.kafka.record_batch import Records
+from cdc.sinks.kafka.client.record_batch import Records
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Generator

@@ -8,6 +8,7 @@ and it ignores ``throttle_time_ms``.
 from __future__ import annotations
 
 import asyncio
+import inspect
 import logging
 import random
 from functools import partial
@@ -54,6 +55,9 @@ _HEDGE_S: Final = 0.25
 
 _LOGIN_PAUSES_S: Final = (0.25, 0.5, 0.75, 1.0, 2.0, 4.0)
 
+_PER_CONNECTION: Final = frozenset(inspect.signature(create_conn).parameters)
+"""The client's arguments that apply to each connection. The others are the pool's."""
+
 _library_log = logging.getLogger("aiokafka")
 """aiokafka's logger. The ``library_log`` module drops its repeated messages."""
 
@@ -75,19 +79,19 @@ class Connections(AIOKafkaClient):  # type: ignore[misc] # aiokafka has no types
     login_throttle: CdcError | None = None
 
     def __init__(self, *, bootstrap_servers: str, **arguments: Any) -> None:
-        super().__init__(
-            bootstrap_servers=bootstrap_servers,
-            connections_max_idle_ms=_IDLE_MS,
-            **arguments,
-        )
-        self._arguments = arguments
+        super().__init__(bootstrap_servers=bootstrap_servers, **arguments)
+        self._hosts = bootstrap_servers
+        self._limit_s: float = arguments["request_timeout_ms"] / 1000
+        self._arguments = {
+            name: value for name, value in arguments.items() if name in _PER_CONNECTION
+        }
         self._connecting: dict[tuple[int, int], asyncio.Task[Any]] = {}
         self._throttled_until: dict[tuple[int, int], float] = {}
         self.producing: dict[int, ProduceProtocol] = {}
 
     async def bootstrap(self) -> None:
         """Learn the brokers from the first bootstrap server that answers."""
-        hosts = collect_hosts(self._bootstrap_servers, randomize=False)
+        hosts = collect_hosts(self._hosts, randomize=False)
         address, metadata = await _first_success(
             partial(self._bootstrap_from, host, port) for host, port, _ in hosts
         )
@@ -132,8 +136,7 @@ class Connections(AIOKafkaClient):  # type: ignore[misc] # aiokafka has no types
                     max_idle_ms=_IDLE_MS,
                 )
                 if group == _MAIN and connection.connected():
-                    limit_s = self._request_timeout_ms / 1000
-                    self.producing[node_id] = ProduceProtocol(connection, limit_s)
+                    self.producing[node_id] = ProduceProtocol(connection, self._limit_s)
         except (OSError, KafkaError) as exc:
             _library_log.warning("Unable to connect to broker %s: %s", node_id, exc)
         if key not in self._conns:
@@ -153,7 +156,7 @@ class Connections(AIOKafkaClient):  # type: ignore[misc] # aiokafka has no types
         except (OSError, KafkaError) as exc:
             error = named(exc, where)
             is_closed = isinstance(exc, KafkaConnectionError)
-            if is_closed and connection is None and self._ssl_context is not None:
+            if is_closed and connection is None and "ssl_context" in self._arguments:
                 # TLS 1.3 rejects a client only after the handshake has completed.
                 error.hint = (
                     "it closes the connection after the TLS handshake;"
@@ -167,7 +170,7 @@ class Connections(AIOKafkaClient):  # type: ignore[misc] # aiokafka has no types
             raise error from exc
         if metadata.brokers:
             return (host, port), metadata
-        if self._sasl_oauth_token_provider:
+        if "sasl_oauth_token_provider" in self._arguments:
             # The broker rejects an OAuth token without an error code (RFC 7628, 3.2.2),
             # so aiokafka does not notice that the login has failed.
             raise named(AuthenticationFailedError("the token is refused"), where)
@@ -238,13 +241,13 @@ class Connections(AIOKafkaClient):  # type: ignore[misc] # aiokafka has no types
     async def all_topics(self) -> list[str]:
         """Return the topics that we may describe, except Kafka's internal ones."""
         response = await self.send_to_any(
-            lambda _: MetadataRequest(None), limit_s=self._request_timeout_ms / 1000
+            lambda _: MetadataRequest(None), limit_s=self._limit_s
         )
         return sorted(name for _, name, internal, _ in response.topics if not internal)
 
     async def _metadata_update(self, _cluster: object, topics: Collection[str]) -> bool:
         try:
-            await self.describe(list(topics), limit_s=self._request_timeout_ms / 1000)
+            await self.describe(list(topics), limit_s=self._limit_s)
         except (KafkaError, OSError):
             return False
         return True
@@ -261,7 +264,7 @@ class Connections(AIOKafkaClient):  # type: ignore[misc] # aiokafka has no types
         """Wait for the throttle time in the connection's last response (KIP-219)."""
         until, key = self._throttled_until, (node_id, group)
         while key in until:
-            left_s = until[key] - self._loop.time()
+            left_s = until[key] - asyncio.get_running_loop().time()
             if left_s > 0:
                 await asyncio.sleep(left_s)
             else:
@@ -314,7 +317,9 @@ class Connections(AIOKafkaClient):  # type: ignore[misc] # aiokafka has no types
 
     def pause(self, node_id: int, wait_s: float, group: int = _MAIN) -> None:
         """Send no request on a connection for this long."""
-        self._throttled_until[node_id, group] = self._loop.time() + wait_s
+        self._throttled_until[node_id, group] = (
+            asyncio.get_running_loop().time() + wait_s
+        )
         if group == _MAIN and node_id in self.producing:
             self.producing[node_id].throttled(wait_s)
 

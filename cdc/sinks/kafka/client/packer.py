@@ -10,8 +10,8 @@ import structlog
 from cdc.errors import RecordRefused
 from cdc.outbox.event import reference_of, without_detected_headers
 from cdc.sinks.kafka.client.batches import RecordBatch, too_large
+from cdc.sinks.kafka.client.record_batch import Clock, fill_with, size_alone
 from cdc.sinks.kafka.partitioner import partition_of
-from cdc.sinks.kafka.record_batch import Clock, fill_with, size_alone
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

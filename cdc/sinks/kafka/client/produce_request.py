@@ -2,8 +2,7 @@
 
 The library's generic encoder copies every record batch eight times. Together with its
 decoder and its reader task, it dominates the cost of a small request. This relies on
-the same private parts of the connection as ``AIOKafkaConnection.send``; the dependency
-is pinned accordingly.
+the same private parts of the connection as ``AIOKafkaConnection.send``.
 """
 
 # ruff: noqa: SLF001

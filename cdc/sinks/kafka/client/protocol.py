@@ -1,4 +1,4 @@
-"""Request versions and error codes that aiokafka 0.14 lacks.
+"""Request versions and error codes that aiokafka lacks.
 
 Metadata version 10 (Kafka 2.8) reports a topic's id and the operations that the client
 is authorized for. Older brokers get the version that aiokafka would choose.
@@ -10,7 +10,12 @@ import re
 from typing import TYPE_CHECKING, Any, Final
 
 from aiokafka.errors import BrokerResponseError, kafka_errors
-from aiokafka.protocol.api import RequestStruct, Response
+from aiokafka.protocol.api import (
+    RequestHeader_v2,
+    RequestStruct,
+    Response,
+    ResponseHeader_v1,
+)
 from aiokafka.protocol.metadata import MetadataRequest
 from aiokafka.protocol.types import (
     AbstractType,
@@ -20,7 +25,7 @@ from aiokafka.protocol.types import (
     Int16,
     Int32,
     Schema,
-    TaggedFields,
+    UnsignedVarInt32,
 )
 
 if TYPE_CHECKING:
@@ -44,8 +49,25 @@ class _Uuid(AbstractType[str]):  # type: ignore[misc] # aiokafka has no types
         return bytes.fromhex(value)
 
 
+class _NoTags(AbstractType[None]):  # type: ignore[misc] # aiokafka has no types
+    """The tagged fields that end each structure: none is sent, and all are skipped.
+
+    aiokafka 0.14 and 0.15 declare them in incompatible ways.
+    """
+
+    @classmethod
+    def decode(cls, data: BytesIO) -> None:
+        for _ in range(UnsignedVarInt32.decode(data)):
+            UnsignedVarInt32.decode(data)  # the tag
+            data.read(UnsignedVarInt32.decode(data))
+
+    @classmethod
+    def encode(cls, _value: None) -> bytes:
+        return b"\0"
+
+
 _TEXT: Final = CompactString("utf-8")
-_TAGS: Final = ("tags", TaggedFields)
+_TAGS: Final = ("tags", _NoTags)
 _BROKER: Final = (
     ("id", Int32),
     ("host", _TEXT),
@@ -94,7 +116,6 @@ class _TopicsResponseV10(Response):  # type: ignore[misc] # aiokafka has no type
 class _TopicsRequestV10(RequestStruct):  # type: ignore[misc] # aiokafka has no types
     """Metadata request, version 10."""
 
-    FLEXIBLE_VERSION = True
     API_KEY = 3
     API_VERSION = 10
     RESPONSE_TYPE = _TopicsResponseV10
@@ -105,6 +126,13 @@ class _TopicsRequestV10(RequestStruct):  # type: ignore[misc] # aiokafka has no 
         ("include_topic_authorized_operations", Boolean),
         _TAGS,
     )
+
+    # A version with tagged fields has them in its headers too.
+    def build_request_header(self, correlation_id: int, client_id: str) -> Any:
+        return RequestHeader_v2(self, correlation_id, client_id)
+
+    def parse_response_header(self, data: BytesIO | bytes) -> Any:
+        return ResponseHeader_v1.decode(data)
 
 
 class TopicsRequest(MetadataRequest):  # type: ignore[misc] # aiokafka has no types
@@ -119,11 +147,11 @@ class TopicsRequest(MetadataRequest):  # type: ignore[misc] # aiokafka has no ty
         lowest, highest = versions.get(_TopicsRequestV10.API_KEY, (0, 0))
         if lowest <= _TopicsRequestV10.API_VERSION <= highest:
             return _TopicsRequestV10(
-                topics=[(_NO_ID, name, {}) for name in self._names],
+                topics=[(_NO_ID, name, None) for name in self._names],
                 allow_auto_topic_creation=False,
                 include_cluster_authorized_operations=False,
                 include_topic_authorized_operations=True,
-                tags={},
+                tags=None,
             )
         return super().prepare(versions)
 

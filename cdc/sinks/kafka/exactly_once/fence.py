@@ -14,16 +14,17 @@ import contextlib
 from typing import TYPE_CHECKING, Any, Final
 
 from aiokafka import errors as kafka_errors
-from aiokafka.client import ConnectionGroup, CoordinationType
 from aiokafka.errors import KafkaError, NoError, for_code
-from aiokafka.protocol.transaction import (
-    AddPartitionsToTxnRequest,
-    EndTxnRequest,
-    InitProducerIdRequest,
-)
 
 from cdc.sinks.kafka.client.cluster import by_topic
 from cdc.sinks.kafka.client.errors import FenceUnsupported
+from cdc.sinks.kafka.client.requests import (
+    AddPartitionsToTxnRequest,
+    ConnectionGroup,
+    CoordinationType,
+    EndTxnRequest,
+    InitProducerIdRequest,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable

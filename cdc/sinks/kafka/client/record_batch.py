@@ -20,6 +20,8 @@ from cdc.sinks.kafka.partitioner import Partitioner, partition_of
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
+    from typing_extensions import Buffer
+
     from cdc.outbox import Event
 
 _MAGIC: Final = 2
@@ -29,7 +31,7 @@ _HEAD: Final = struct.Struct("!qiibI")  # offset, length, leader epoch, magic, C
 _CHECKED: Final = struct.Struct("!hiqqqhii")
 _HEADER_BYTES: Final = _HEAD.size + _CHECKED.size
 _NOT_IN_LENGTH: Final = struct.calcsize("!qi")
-_COMPRESSORS: Final[dict[int, Callable[[bytes], bytes]]] = {
+_COMPRESSORS: Final[dict[int, Callable[[bytes], Buffer]]] = {
     1: codec.gzip_encode,
     2: codec.snappy_encode,
     3: codec.lz4_encode,
@@ -180,7 +182,8 @@ else:
             data, first_ms, max_ms = self.detach()
             if self._compression:
                 records = bytes(memoryview(data)[_HEADER_BYTES:])
-                data[_HEADER_BYTES:] = _COMPRESSORS[self._compression](records)
+                compressed = _COMPRESSORS[self._compression](records)
+                data[_HEADER_BYTES:] = memoryview(compressed)
             _CHECKED.pack_into(
                 data, _HEAD.size, self._compression, self.count - 1,
                 first_ms, max_ms, producer_id, epoch, sequence, self.count,
