@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from bench.contestant import Lane
     from cdc.local.kafka_jars import KafkaJars
 
-DEBEZIUM: Final = "3.6.1.Final"
+DEBEZIUM: Final = "3.7.1.Final"
 CONNECT: Final = "4.3.1"
 # The JVM options from bin/connect-standalone.sh and bin/kafka-run-class.sh.
 _JVM: Final = (

@@ -27,6 +27,11 @@ _KINDS: Final = {
     "io.debezium.converters.ByteBufferConverter": "bytes",
 }
 
+_HARMLESS_PROPERTIES: Final = (
+    *("encoding", ".schemas.enable", ".schemas.cache.size", ".converter.type"),
+    *(".decimal.format", ".replace.null.with.default"),
+)
+
 
 class ConverterUnknown(SettingsError):
     """The connector inherits a converter from its worker.
@@ -181,5 +186,7 @@ def _translate_properties(report: Report, converter: str) -> None:
             report.get(option).upper() not in ("UTF8", "UTF-8")
         ):
             report.reject(option, "walferry writes UTF-8")
-        else:
+        elif option.endswith(_HARMLESS_PROPERTIES):
             report.omit(option, "it does not affect outbox records")
+        else:
+            report.unknown(option)

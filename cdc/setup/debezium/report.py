@@ -11,6 +11,9 @@ from cdc.setup.debezium.placeholders import unresolved
 
 Value: TypeAlias = "str | bool | int | dict[str, str]"
 
+KNOWN_RELEASE: Final = "3.7"
+"""The newest Debezium whose options the import knows."""
+
 _RESOLVE: Final = (
     "nothing was written; import a copy of the file with the values filled in, or"
     f" {EXPORT}"
@@ -127,6 +130,14 @@ class Report:
         """If an option is set, warn that walferry ignores it, just as Debezium does."""
         if option in self.options:
             self._verdicts[option] = f"warning: ignored, as in Debezium: {reason}"
+
+    def unknown(self, option: str, advice: str = "") -> None:
+        """Warn of an option that may be misspelled, or newer than the import."""
+        self._verdicts[option] = (
+            "warning: not imported: unknown to walferry, which knows Debezium up to"
+            f" {KNOWN_RELEASE}. {advice}If your Debezium uses it, records may differ:"
+            " compare them with cdc audit --shadow"
+        )
 
     def differ(self, option: str, difference: str) -> None:
         """Warn that walferry's records will differ from Debezium's for an option.

@@ -31,11 +31,15 @@ _COLUMNS: Final = {
     "PAYLOAD": ("table.field.event.payload", "payload"),
     "TIMESTAMP": ("table.field.event.timestamp", ""),
 }
-_WHOLE_VALUE: Final = re.compile(r"\^?\((?:\?P?<(\w+)>)?\.[*+]\)\$?")
+_WHOLE_VALUE: Final = re.compile(
+    r"\^?(?:(?P<group>\((?:\?P?<(?P<name>\w+)>)?\.[*+]\))|\.[*+])\$?"
+)
 SCHEMA_VERSION: Final = "table.field.event.schema.version"
 _MISSING: Final = "table.field.additional.missing"
 _OLD_MISSING: Final = "table.fields.additional.error.on.missing"
 _NULLS: Final = "table.json.payload.null.behavior"
+_EMPTY_ARRAYS: Final = "table.json.payload.empty.array.behavior"
+_MEMBER_OPTIONS: Final = (_NULLS, _EMPTY_ARRAYS, "field.name.adjustment.mode")
 _EXPAND: Final = "table.expand.json.payload"
 _TOMBSTONES: Final = "route.tombstone.on.empty.payload"
 _ON_UPDATE: Final = ("table.op.invalid.behavior", "debezium.op.invalid.behavior")
@@ -48,7 +52,12 @@ _RENAMED: Final = {
 _KNOWN: Final = (
     *(option for option, _ in _COLUMNS.values()),
     *(PLACEMENT, SCHEMA_VERSION, _MISSING, _NULLS, _EXPAND, _TOMBSTONES, _ON_UPDATE[0]),
-    *("route.topic.regex", "route.topic.replacement"),
+    *(_EMPTY_ARRAYS, "route.topic.regex", "route.topic.replacement"),
+)
+_OTHER_TRANSFORMATION: Final = (
+    "only one EventRouter is supported as transformation. Import a copy of the file"
+    " without this one; then CDC_OUTBOX__TOPIC can rename topics, and"
+    " CDC_RECORD__HEADERS can add headers"
 )
 
 
@@ -126,19 +135,20 @@ def _check_renamed(report: Report, router: Router) -> None:
             report.reject(old, f"only old releases use it: set {new} to what applies")
 
 
-def ignore_unknown(report: Report, router: Router) -> None:
-    """Warn of unrecognized EventRouter options, which are usually misspelled.
+def classify_unused(report: Report, router: Router) -> None:
+    """Warn of EventRouter options that are unknown, or that lack the router's prefix.
 
     Tracing options are rejected instead.
     """
+    for name in _KNOWN:
+        report.ignore(name, f"the router reads {router.prefix}{name}")
     for option in report.undecided(router.prefix):
         name = option.removeprefix(router.prefix)
         if name.startswith("tracing."):
             report.reject(option, "write trace context to a headers column instead")
             continue
         near = get_close_matches(name, _KNOWN, n=1, cutoff=0.9)
-        advice = f"; it has {near[0]}" if near else ""
-        report.ignore(option, f"the router has no such option{advice}")
+        report.unknown(option, f"Did you mean {near[0]}? " if near else "")
 
 
 def _find(report: Report) -> Router:
@@ -154,11 +164,14 @@ def _find(report: Report) -> Router:
             " data capture; to publish an outbox table anyway: cdc init --table NAME",
         )
     report.omit("transforms", "each transformation has its own line")
+    for prefix in prefixes:
+        if prefix != routers[0] and prefix + "type" in report.options:
+            report.reject(prefix + "type", _OTHER_TRANSFORMATION)
     for option in report.undecided("transforms."):
         if not option.startswith(tuple(prefixes)):
             report.ignore(option, "`transforms` does not list it")
         elif not option.startswith(routers[0]):
-            report.reject(option, "only one EventRouter is supported as transformation")
+            report.reject(option, "its transformation is not supported")
     return Router(routers[0])
 
 
@@ -170,10 +183,13 @@ def _translate_topic(report: Report, router: Router) -> None:
         report.reject(regex, "a topic template can only use the column's whole value")
         report.reject(option, "it depends on route.topic.regex")
         return
-    report.omit(regex, "it captures the whole value")
+    report.omit(regex, "it matches the whole value")
     replacement = report.options.get(option, "outbox.event.${routedByValue}")
+    groups = ["0", "1"] if whole["group"] else ["0"]
+    if whole["name"]:
+        groups.append(rf"\{{{whole['name']}\}}")
     # Compose, Terraform and Quarkus need the dollar sign escaped.
-    parts = re.split(rf"[$\\]{{0,3}}\$(?:[01]|\{{{whole[1]}\}})", replacement)
+    parts = re.split(rf"[$\\]{{0,3}}\$(?:{'|'.join(groups)})", replacement)
     literals = [part.replace("\\.", ".") for part in parts]
     if reason := next(filter(None, map(unresolved, literals)), ""):
         report.reject(option, reason)
@@ -192,10 +208,9 @@ def translate_payload(report: Report, router: Router, converter: str) -> None:
     option = router.prefix + _TOMBSTONES
     if option in report.options:
         report.translate(option, CDC_RECORD__TOMBSTONE_ON_EMPTY=report.flag(option))
-    expand, nulls = router.prefix + _EXPAND, router.prefix + _NULLS
-    adjustment = router.prefix + "field.name.adjustment.mode"
+    expand = router.prefix + _EXPAND
     if not report.flag(expand) or converter == "bytes":
-        for option in (expand, nulls, adjustment):
+        for option in (router.prefix + name for name in (_EXPAND, *_MEMBER_OPTIONS)):
             report.omit(option, "the payload is not expanded")
         return
     if converter == "json":
@@ -209,6 +224,21 @@ def translate_payload(report: Report, router: Router, converter: str) -> None:
         )
     else:
         report.reject(expand, "it depends on value.converter")
+    _translate_members(report, router)
+
+
+def _translate_members(report: Report, router: Router) -> None:
+    """Translate the options that decide which members an expanded payload has."""
+    nulls, arrays, adjustment = (router.prefix + name for name in _MEMBER_OPTIONS)
+    if report.choice(arrays, "ignore", "optional_string") == "optional_string":
+        remedy = (
+            ". To keep them, import a copy of the file without this option, and then"
+            " set CDC_RECORD__VALUE_FORMAT=raw, which publishes a payload as it is"
+            " stored, null members included"
+        )
+        reason = "json_expanded omits empty arrays"
+        report.reject(arrays, reason if router.envelope else reason + remedy)
+    report.omit(arrays, "json_expanded omits empty arrays")
     if report.choice(nulls, "ignore", "optional_bytes") == "optional_bytes":
         report.translate(nulls, CDC_RECORD__KEEP_NULLS=True)
     else:

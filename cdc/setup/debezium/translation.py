@@ -24,7 +24,7 @@ from cdc.setup.debezium.files import (
 from cdc.setup.debezium.report import Report
 from cdc.setup.debezium.router import (
     ROUTER,
-    ignore_unknown,
+    classify_unused,
     translate_payload,
     translate_placements,
     translate_router,
@@ -39,7 +39,8 @@ if TYPE_CHECKING:
 
 _CONNECTOR: Final = "io.debezium.connector.postgresql.PostgresConnector"
 
-# The first pattern that matches decides. Names are those of Debezium 3.6 and earlier.
+# The first pattern that matches decides. A wildcard is only for a family of options
+# that cannot affect records, because it also matches the options of later releases.
 _RULES: Final = (
     (
         Report.reject,
@@ -89,12 +90,18 @@ _RULES: Final = (
         Report.omit,
         "it does not affect the routed records",
         """topic.prefix topic.delimiter topic.naming.strategy topic.cache.size
-        topic.transaction database.server.* tombstones.on.delete message.* include.*
-        *.handling.mode time.precision.mode money.fraction.digits skip.messages.*
-        column.*list *.propagate.source.type *.value.placeholder table.ignore.builtin
+        topic.transaction database.server.name database.server.id tombstones.on.delete
+        message.key.columns message.prefix.exclude.list include.schema.changes
+        include.schema.comments include.unknown.datatypes binary.handling.mode
+        decimal.handling.mode hstore.handling.mode interval.handling.mode
+        time.precision.mode money.fraction.digits skip.messages.without.change
+        column.include.list column.exclude.list column.whitelist column.blacklist
+        column.propagate.source.type datatype.propagate.source.type
+        unavailable.value.placeholder toasted.value.placeholder table.ignore.builtin
         schema.name.adjustment.mode field.name.adjustment.mode sanitize.field.names
-        schema.refresh.mode source* skipped.operations provide.transaction.metadata
-        database.*list predicates predicates.*""",
+        schema.refresh.mode source.struct.version sourceinfo.struct.maker
+        skipped.operations provide.transaction.metadata database.*list predicates
+        predicates.*""",
     ),
     (
         Report.omit,
@@ -128,7 +135,7 @@ _RULES: Final = (
         ),
         "bootstrap.servers producer.*",
     ),
-    (Report.ignore, "Debezium 3.6 has no such option for Postgres", "*"),
+    (Report.unknown, "", "*"),
 )
 _EFFECTS: Final = (
     (
@@ -195,7 +202,7 @@ def translate(
     translate_payload(report, router, converters["value"])
     check_columns(report, router, outboxes, converters)
     _reject_by_value(report, has_schemas="json_schema" in converters.values())
-    ignore_unknown(report, router)
+    classify_unused(report, router)
     _classify_remaining(report)
     return report.finish()
 

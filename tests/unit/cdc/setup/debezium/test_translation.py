@@ -30,6 +30,8 @@ CONNECTOR = {
     "transforms": "outbox",
     R + "type": "io.debezium.transforms.outbox.EventRouter",
 }
+REGEX, REPLACEMENT = R + "route.topic.regex", R + "route.topic.replacement"
+EMPTY_ARRAYS = R + "table.json.payload.empty.array.behavior"
 DEBEZIUM_1 = {"topic.prefix": None, "database.server.name": "my-shop"}
 EXPANDED = {
     "value.converter": JSON,
@@ -138,6 +140,11 @@ def test_properties_and_rest_json_give_the_same_result():
             "json_schema",
         ),
         (EXPANDED, "RECORD__VALUE_FORMAT", "json_expanded"),
+        (EXPANDED | {EMPTY_ARRAYS: "ignore"}, "RECORD__VALUE_FORMAT", "json_expanded"),
+        ({EMPTY_ARRAYS: "optional_string"}, "RECORD__VALUE_FORMAT", "raw"),
+        ({REGEX: ".*", REPLACEMENT: "events"}, "OUTBOX__TOPIC", "events"),
+        ({REGEX: "^.+$", REPLACEMENT: "a.$0"}, "OUTBOX__TOPIC", "a.{aggregatetype}"),
+        ({REGEX: "(.*)", REPLACEMENT: "a.$1"}, "OUTBOX__TOPIC", "a.{aggregatetype}"),
         (
             {"topic.creation.default.partitions": 9, "topic.creation.enable": True},
             "KAFKA__TOPIC_PARTITIONS",
@@ -172,6 +179,10 @@ def test_option_becomes_setting(changes, setting, value):
         {R + "table.expand.json.payload": "yes"},
         {R + "route.topic.replacement": "a/${routedByValue}"},
         {R + "table.json.payload.null.behavior": "keep"} | EXPANDED,
+        {EMPTY_ARRAYS: "optional_string"} | EXPANDED,
+        {EMPTY_ARRAYS: "keep"} | EXPANDED,
+        {REPLACEMENT: "a.$1", REGEX: ".*"},
+        {REPLACEMENT: "a.${routedByValue}", REGEX: ".*"},
         {R + "field.name.adjustment.mode": "avro"} | EXPANDED,
         {R + "table.field.additional.missing": "skip"},
         {R + "tracing.span.context.field": "span"},
@@ -228,16 +239,48 @@ def verdict(option, value):
 @pytest.mark.parametrize(
     "option",
     [
-        R + "table.field.event.topic",
         R + "table.field.event.payload.id",
-        R + "table.field.additional.placement",
         "table.expand.json.payload",
         "bootstrap.servers",
     ],
 )
 def test_option_that_debezium_ignores_is_a_warning(option):
-    assert ": warning: " in verdict(option, "type")
+    assert ": warning: ignored, as in Debezium" in verdict(option, "type")
     assert translated({option: "type"}).settings == translated({}).settings
+
+
+@pytest.mark.parametrize(
+    "option",
+    [
+        R + "table.field.event.topic",
+        R + "table.field.additional.placement",
+        "value.converter.future",
+        "future.handling.mode",
+        "include.future",
+        "future",
+    ],
+)
+def test_unknown_option_is_a_warning_that_records_may_differ(option):
+    line = verdict(option, "type")
+
+    assert ": warning: not imported: unknown" in line
+    assert "cdc audit --shadow" in line
+    assert translated({option: "type"}).settings == translated({}).settings
+
+
+def test_second_transformation_is_refused_with_the_settings_that_can_replace_it():
+    changes = {
+        "transforms": "outbox,rename",
+        "transforms.rename.type": "org.apache.kafka.connect.transforms.RegexRouter",
+        "transforms.rename.regex": "(.*)",
+    }
+
+    with pytest.raises(Unsupported, match=r"transforms\.rename\.regex") as error:
+        translated(changes)
+
+    for setting in ("CDC_OUTBOX__TOPIC", "CDC_RECORD__HEADERS"):
+        assert str(error.value).count(setting) == 1
+        assert setting in all_names()
 
 
 @pytest.mark.parametrize(
