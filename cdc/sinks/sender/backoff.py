@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from typing import TYPE_CHECKING, Final
 
 from cdc.sinks.failures import Busy, RateLimited
@@ -22,9 +21,6 @@ _SHARE: Final = 0.25
 """A pause, as a share of how long the failures have lasted. The relay is at most that
 late when they end, whether after milliseconds or minutes."""
 
-_RELAPSE_S: Final = 60.0
-"""A topic that goes down again within this time is probably behind a limiter."""
-
 
 def backoff_s(error: CdcError, failures: int) -> float:
     """Return a key's wait, which grows exponentially with its ``failures``."""
@@ -36,8 +32,8 @@ class Streak:
     """Counts consecutive failures, and pauses ever longer between rounds of them.
 
     The failing events may all be one tenant's, so a round tries several. But a limiter
-    that counts refused requests stays closed until they become rare. So where a limiter
-    is likely, a round is a single request, and the pauses grow twice as fast.
+    that counts refused requests stays closed until they become rare. So after a request
+    to slow down, a round is a single request, and the pauses grow twice as fast.
 
     Attributes:
         failures: the failures since the last success.
@@ -45,31 +41,21 @@ class Streak:
 
     """
 
-    __slots__ = (
-        "_began_at",
-        "_down_at",
-        "_is_relapse",
-        "_longest_s",
-        "failures",
-        "opens_at",
-    )
+    __slots__ = ("_began_at", "_longest_s", "failures", "opens_at")
 
     def __init__(self, longest_pause_s: float) -> None:
         self._longest_s = longest_pause_s
         self.failures, self.opens_at = 0, 0.0
-        self._began_at, self._down_at, self._is_relapse = 0.0, -math.inf, False
+        self._began_at = 0.0
 
     def failed(self, error: CdcError, now: float) -> bool:
         """Count a failure; return whether it has completed a round of many."""
         if not self.failures:
-            self._began_at, self._is_relapse = now, now - self._down_at < _RELAPSE_S
+            self._began_at = now
         self.failures += 1
         is_round = not self.failures % OUTAGE_KEYS
         pause_s = _SHARE * (now - self._began_at)
         is_limited = isinstance(error, RateLimited)
-        if self.failures >= OUTAGE_KEYS:
-            self._down_at = now
-            is_limited |= self._is_relapse or pause_s >= self._longest_s
         if is_limited or is_round:
             pause_s *= 2 if is_limited else 1
             self.opens_at = now + min(pause_s, self._longest_s)

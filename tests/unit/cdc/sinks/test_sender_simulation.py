@@ -5,7 +5,7 @@ from itertools import pairwise
 import pytest
 
 from tests.simulation.limiters import Bucket, CountsRefusals, Pool, Workers
-from tests.simulation.outcomes import utilization, violations
+from tests.simulation.outcomes import delays, utilization, violations
 from tests.simulation.run import simulate
 from tests.simulation.scenario import Scenario, scenario_of
 
@@ -63,6 +63,13 @@ def test_known_limit_covers_all_topics_and_retries():
 
     assert min(b[0] - a[0] for a, b in pairwise(run.requests)) > 0.097
     assert len(run.arrived) / max(run.arrived.values()) > 9
+
+
+def test_tenant_with_most_of_the_traffic_does_not_starve_the_others():
+    scenario = Scenario(per_s=1, fault="tenant", fault_status=503, share=0.94)
+    run = simulate(scenario)
+
+    assert delays(run, set(run.arrived) - run.failing)[-1] < 240
 
 
 def test_valid_events_beside_a_failing_tenant_arrive_in_a_silent_topic():
