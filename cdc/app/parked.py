@@ -21,8 +21,8 @@ from cdc.parking.entry import VERSION, Outcome
 from cdc.parking.log import CORRECTION, REQUEST
 from cdc.parking.outcomes import Outcomes
 from cdc.parking.store import ParkingStore, required_parking_place
+from cdc.parking.waiting import LIST_WAITING, PARK_WAITING
 from cdc.position.delivery_note import Delivered
-from cdc.recovery.park_requests import PARK_WAITING
 from cdc.relay.leadership import stored_position
 from cdc.relay.lock import lock_holder
 from slots.errors import PermissionDenied
@@ -118,27 +118,51 @@ class ParkedEvents:
             reason = stop.cause if stop and stop.is_at(position) else ""
             await self._request("park", [position], reason=reason)
 
-    async def park_waiting(self, wait_s: float) -> None:
-        """Ask a running recovery to set aside the events that it cannot deliver.
+    async def waiting(self, wait_s: float) -> dict[str, Any]:
+        """Ask the running relay or recovery which events wait for the destination.
 
-        Raises SettingsError if no recovery answers within ``wait_s``.
+        :func:`cdc.parking.waiting.listing_of` defines the result. Raises SettingsError
+        if there is no answer within ``wait_s``.
         """
         await self._place.make()
-        async with self._store as store:
-            name = _request_name()
-            request = {"version": VERSION, "ask": PARK_WAITING}
-            await store.write([(name, orjson.dumps(request))])
-            try:
-                answer = await self._answer({name}, set(), wait_s)
-            finally:
-                await store.write([(name, None)])
-        if "waits" in answer:
+        async with self._store, self._asking(LIST_WAITING) as name:
+            answers = await self._answers({name}, wait_s)
+        if answers is None:
             raise SettingsError(
-                f"no recovery was waiting for an event during these {wait_s:g} s, so"
-                " nothing is parked",
-                hint="run this while the recovery waits; for an event of the stream,"
-                " `cdc status` prints the command",
+                "no running relay or recovery has reported a waiting event during these"
+                f" {wait_s:g} s, so nothing is parked",
+                hint="run this while events wait for HTTP, SQS or SNS; if an event has"
+                " stopped the relay, `cdc status` prints the command",
             )
+        found: dict[str, Any] = answers[0]["waiting"]
+        return found
+
+    async def park_waiting(self, until: str, wait_s: float) -> tuple[int, bool]:
+        """Ask the relay to park the failing events up to the position ``until``.
+
+        Waits until ``wait_s`` have passed without another parked event. Returns how
+        many events were parked meanwhile, and whether the relay has finished.
+        """
+        async with self._store as store:
+            before = {*store.log.events}
+            async with self._asking(PARK_WAITING, until=until) as name:
+                count, earlier, is_done = 0, -1, False
+                while count > earlier and not is_done:
+                    is_done = await self._answers({name}, wait_s) is not None
+                    await store.refresh()
+                    is_done |= name in store.log.answers
+                    earlier, count = count, len(store.log.events.keys() - before)
+        return count, is_done
+
+    @asynccontextmanager
+    async def _asking(self, ask: str, **members: str) -> AsyncIterator[str]:
+        """Store a request that only a running relay may carry out; yield its name."""
+        name, request = _request_name(), {"version": VERSION, "ask": ask, **members}
+        await self._store.write([(name, orjson.dumps(request))])
+        try:
+            yield name
+        finally:
+            await self._store.write([(name, None)])
 
     async def ask(
         self,
@@ -298,8 +322,24 @@ class ParkedEvents:
         same message key. Its answer does not list those events, so the caller passes
         their positions in ``retried``. Each counts as done once it is no longer parked.
         """
+        removed: set[str] = set()
+        answers = await self._answers(names, wait_s, removed)
+        if answers is None:
+            waits = "for the relay, which has not finished: see its log and /status"
+            return {"waits": waits}
+        await self._store.write((name, None) for name in names)
+        done = (removed & retried).union(*(answer["done"] for answer in answers))
+        left = [pair for answer in answers for pair in answer["left"].items()]
+        return {"done": sorted(done), "left": dict(sorted(left))}
+
+    async def _answers(
+        self, names: set[str], wait_s: float, removed: set[str] | None = None
+    ) -> list[dict[str, Any]] | None:
+        """Return the answers to these requests, or None after ``wait_s``.
+
+        The names of the records that are deleted meanwhile are added to ``removed``.
+        """
         store, answers = self._store, {}
-        done: set[str] = set()
         loop = asyncio.get_running_loop()
         deadline, read_to = loop.time() + wait_s, store.read_to
         while loop.time() < deadline:
@@ -312,21 +352,12 @@ class ParkedEvents:
                         store.log.take(key, document)
                         if name in store.log.answers:
                             answers[name] = store.log.answers[name]["answer"]
-                    elif name in retried and document is None:
-                        done.add(name)
+                    elif removed is not None and document is None:
+                        removed.add(name)
             if answers.keys() == names:
-                await store.write((name, None) for name in names)
-                done.update(*(answer["done"] for answer in answers.values()))
-                left = [
-                    pair
-                    for answer in answers.values()
-                    for pair in answer["left"].items()
-                ]
-                return {"done": sorted(done), "left": dict(sorted(left))}
+                return [*answers.values()]
             await asyncio.sleep(REQUEST_POLL_S / 4)
-        return {
-            "waits": "for the relay, which has not finished: see its log and /status"
-        }
+        return None
 
 
 def _request_name() -> str:

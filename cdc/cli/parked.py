@@ -12,6 +12,7 @@ from cdc.cli.output import print_json
 from cdc.cli.startup import (
     Json,
     Yes,
+    ask,
     configure_logging,
     confirm,
     load_settings_and_warn,
@@ -65,8 +66,8 @@ def parked(
         typer.Option(
             "--all",
             help="Select all parked events. With discard, events that are only blocked"
-            " by an earlier one are delivered. With park, select the events that a"
-            " running recovery is waiting for.",
+            " by an earlier one are delivered. With park, show the events that wait"
+            " for HTTP, SQS or SNS, and have the running relay or recovery park them.",
         ),
     ] = False,
     skipped: Annotated[
@@ -122,7 +123,7 @@ def parked(
             else:
                 _print(found)
         case Action.PARK:
-            _park(place, names, wait_s)
+            _park(place, names, wait_s, yes=yes)
         case _:
             answer = run_to_end(
                 place.ask(action.value, names, wait_s=wait_s, as_parked=as_parked)
@@ -226,13 +227,45 @@ def _advise(rejected: list[str]) -> None:
         )
 
 
-def _park(place: ParkedEvents, names: list[str], wait_s: float) -> None:
-    if not names:
-        run_to_end(place.park_waiting(wait_s))
+def _park_all(place: ParkedEvents, wait_s: float, *, yes: bool) -> None:
+    waiting = run_to_end(place.waiting(wait_s))
+    _print_waiting(waiting)
+    # A retry undoes this, and the relay prints the command without --yes.
+    ask("Park these events?", yes=yes)
+    count, is_done = run_to_end(place.park_waiting(waiting["until"], wait_s))
+    if waiting["is_recovery"] and is_done:
+        echo("the recovery continues without the events that keep failing")
+    else:
+        echo(f"{counted(count, 'event')} parked")
+    echo("once they can be delivered: cdc parked retry --all")
+    if not is_done:
         echo(
-            "the recovery continues without the events that keep failing; once they can"
-            " be delivered: cdc parked retry --all"
+            f"the relay has not finished, and has parked nothing for {wait_s:g} s; if"
+            " `cdc status` shows that events still wait, run this command again",
+            err=True,
         )
+        raise typer.Exit(int(ExitCode.UNACKNOWLEDGED))
+
+
+def _print_waiting(waiting: dict[str, Any]) -> None:
+    for first in waiting["oldest"]:
+        key = f"key {first['key']}" if first["key"] else f"event {first['id']}"
+        events = counted(first["events"], "event")
+        echo("  ".join([first["topic"], key, events, first["error"]]))
+    if more := waiting["keys"] - len(waiting["oldest"]):
+        echo(f"and {counted(more, 'more key')}")
+    events, keys = counted(waiting["events"], "event"), counted(waiting["keys"], "key")
+    echo(f"this parks {events} of {keys}, and any later events of these keys")
+    if waiting["is_recovery"]:
+        echo("it also parks every row that keeps failing in the rest of the recovery")
+    elif untried := waiting["untried"]:
+        others = counted(untried, "other event has", "other events have")
+        echo(f"{others} not been tried yet; those that keep failing are parked too")
+
+
+def _park(place: ParkedEvents, names: list[str], wait_s: float, *, yes: bool) -> None:
+    if not names:
+        _park_all(place, wait_s, yes=yes)
         return
     if len(names) != 1:
         raise SettingsError(

@@ -26,11 +26,13 @@ from cdc.outbox.event_position import transaction_of
 from cdc.parking.carried_over import CarriedEvents
 from cdc.parking.live import LiveRejections
 from cdc.parking.log import DETAILED, RejectedEvent
-from cdc.parking.policy import ASKED, Refusals
+from cdc.parking.policy import ASKED, WAY_PAST, Refusals
 from cdc.parking.rejections import Rejections
 from cdc.parking.retry_and_discard import Release
 from cdc.parking.store import MAX_PARKED, ParkingStore, required_parking_place
-from cdc.sinks import Withdrawn
+from cdc.parking.waiting import WaitingRequests
+from cdc.sinks import Sender, Withdrawn
+from cdc.sinks.custom import OwnSink
 
 if TYPE_CHECKING:
     from collections.abc import (
@@ -54,7 +56,7 @@ if TYPE_CHECKING:
     from slots.lsn import Lsn
 
 REQUEST_POLL_S: Final = 1.0
-"""How often a relay with parked or skipped events polls for operators' requests."""
+"""How often a relay with parked, skipped or waiting events polls for requests."""
 
 POLLS_PER_CHECK: Final = 15
 """After this many polls, the relay also checks that the parking store still exists."""
@@ -148,6 +150,8 @@ class Parking:
     ) -> None:
         self._settings = settings
         self._sink = sink
+        own = sink.wrapped if isinstance(sink, OwnSink) else sink
+        self._sender = own if isinstance(own, Sender) else None
         self._runtime = runtime
         self._parks = settings.policy == "park"
         if self._parks:
@@ -217,10 +221,11 @@ class Parking:
         """Whether the stream's batches must pass through this object.
 
         They can bypass it if ``CDC_ON_REFUSED=stop`` and nothing is parked, skipped or
-        requested by an operator. Call :meth:`refusals` first.
+        requested by an operator. A sender's never can, because an operator may park its
+        waiting events at any time. Call :meth:`refusals` first.
         """
         has_work = self.log.held or self.log.requests or self._refusals.is_needed
-        return self._settings.policy != "stop" or bool(has_work)
+        return self._settings.policy != "stop" or bool(has_work or self._sender)
 
     def reasons(self) -> list[Entry]:
         """Return the oldest parked events with their reasons, for display.
@@ -280,7 +285,10 @@ class Parking:
         if store.place is None or not position or self._settings.policy != "stop":
             return ""
         first = f"{store.denial.hint} and then " if store.denial else ""
-        return f"to continue without this event: {first}cdc parked park {position}"
+        behind = ", which parks later events of its key too" * self._settings.parks_key
+        return (
+            f"{WAY_PAST}{first}cdc parked park {position}; then start the relay{behind}"
+        )
 
     def refusals(self, start: Lsn, position: Position) -> Refusals:
         """Return the filter that keeps parked and rejected events from the sink.
@@ -341,11 +349,12 @@ class Parking:
         if self.log.carried:
             self._round = self._carried.batches(self._reached)
         if store.place is not None and store.denial is None:
-            listening = self._listen(store.place)
+            waiting = WaitingRequests(store, self._sender, self._live)
+            listening = self._listen(store.place, waiting)
             self._listener = asyncio.create_task(listening, name="parking")
         return self
 
-    async def _listen(self, place: ParkingPlace) -> None:
+    async def _listen(self, place: ParkingPlace, waiting: WaitingRequests) -> None:
         """Poll the parking store, and apply the changes made by ``cdc parked``.
 
         The store also contains the relay's own writes. Those are ignored, because the
@@ -354,15 +363,16 @@ class Parking:
         heard_to, failure = self._store.read_to, ""
         for look in itertools.count(1):
             await asyncio.sleep(REQUEST_POLL_S)
-            if self.log.held is None:
+            if self.log.held is None and not waiting.is_expected:
                 continue
             known = {*self.log.requests}
             try:
                 async for piece in place.read(heard_to):
                     heard_to = piece.next
                     self.log.take_commands(piece.records)
-                if look % POLLS_PER_CHECK == 0:
+                if look % POLLS_PER_CHECK == 0 and self.log.held is not None:
                     self._is_stale |= await anext(place.read(), None) is None
+                await waiting.answer()
             except CdcError as exc:
                 if str(exc) != failure:
                     _log.warning("parking_not_read", reason=str(exc), remedy=exc.hint)

@@ -7,14 +7,15 @@ the position never passes an unrecorded event.
 from __future__ import annotations
 
 import asyncio
+from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from cdc.outbox.event import position_of
 from cdc.parking.log import reject
-from cdc.parking.policy import BEHIND
+from cdc.parking.policy import ASKED, BEHIND
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
+    from collections.abc import Awaitable, Callable, Iterator, Sequence
 
     from cdc.outbox import Event
     from cdc.parking.log import RejectedEvent
@@ -57,17 +58,33 @@ class LiveRejections:
         self._blocked: set[tuple[str, bytes | None]] = set()
         self._unstored: list[RejectedEvent] = []
         self._lock = asyncio.Lock()
+        self._is_requested = False
+
+    @contextmanager
+    def on_request(self) -> Iterator[None]:
+        """Park what the sink rejects in this block, whatever the policy.
+
+        The block must not await, or it would cover other rejections too.
+        """
+        self._is_requested = True
+        try:
+            yield
+        finally:
+            self._is_requested = False
 
     def accepts(self, event: Event) -> bool:
         """Return whether the relay may continue without this event."""
         is_retry = position_of(event.headers) in self._release.in_flight
-        return is_retry or self._settings.policy != "stop"
+        return is_retry or self._is_requested or self._settings.policy != "stop"
 
     def reject(self, event: Event, reason: str) -> None:
         """Queue a rejected event to be parked or skipped by :meth:`flush`."""
         if not self._release.keep_parked(position_of(event.headers), reason):
-            rejected = reject(event, reason)
-            rejected.is_skipped = self._settings.policy == "skip"
+            if self._is_requested:
+                rejected = reject(event, f"{ASKED}: {reason}")
+            else:
+                rejected = reject(event, reason)
+                rejected.is_skipped = self._settings.policy == "skip"
             self._unstored.append(rejected)
             if rejected.is_skipped:
                 return

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 import sys
 from typing import TYPE_CHECKING, Final, Literal, NamedTuple, TypeAlias
 
@@ -23,6 +24,35 @@ Policy: TypeAlias = Literal["stop", "park", "skip"]
 
 BEHIND: Final = "an earlier event with its key is parked"
 ASKED: Final = "an operator has parked it"
+WAY_PAST: Final = "to continue without this event: "
+"""Introduces the command that parks an event at which the relay has stopped."""
+
+
+class _Cause(enum.Enum):
+    """Why an event is not sent."""
+
+    REJECTED = enum.auto()
+    """The sink has rejected it, or would; the policy decides what becomes of it."""
+    ASKED = enum.auto()
+    """An operator has asked to park it, whatever the policy."""
+    BEHIND = enum.auto()
+    """An earlier event with its key is parked."""
+    STORED = enum.auto()
+    """It is already parked, skipped or discarded, and must not be stored again."""
+
+
+class _Reason(NamedTuple):
+    """A cause, and the text that is stored with the event."""
+
+    cause: _Cause
+    text: str
+
+    @classmethod
+    def decode(cls, text: str) -> _Reason:
+        if text.startswith(ASKED):
+            return cls(_Cause.ASKED, text)
+        causes = {"": _Cause.STORED, BEHIND: _Cause.BEHIND}
+        return cls(causes.get(text, _Cause.REJECTED), text)
 
 
 class ParkingSettings(NamedTuple):
@@ -55,7 +85,7 @@ class Refusals:
         ids: the ids of the parked events that Postgres may resend, by position. A
             position alone is ambiguous after the list of outbox tables has changed.
         refused: maps an event's position to the reason why the sink rejected the event
-            or an operator parked it.
+            or an operator parked it. An empty reason means that it is already stored.
         limits: maps a topic to a payload size. Events of that size or larger are
             rejected without being sent.
         is_there: returns whether the sink already has an event. Such an event need not
@@ -82,7 +112,9 @@ class Refusals:
         self._parks_key = parks_key
         # The stream may redeliver parked events. They are not stored again, which would
         # move them after their successors in the log.
-        self._reasons = dict(refused or {}) | dict.fromkeys(parked or (), "")
+        self._reasons = {
+            at: _Reason.decode(text) for at, text in (refused or {}).items()
+        } | dict.fromkeys(parked or (), _Reason(_Cause.STORED, ""))
         self._parked, self._ids = parked or {}, ids or {}
         self._newest = max(self._reasons, default="")
         self._limits = dict(limits or {})
@@ -162,37 +194,37 @@ class Refusals:
     def _sorted(self, event: Event) -> Event:
         position = position_of(event.headers)
         reason = self._reason(event, position)
-        if isinstance(event, RejectedEvent):
+        cause = reason.cause if reason else _Cause.REJECTED
+        if isinstance(event, RejectedEvent):  # its row could not be mapped
             self._unsorted -= 1
             rejected = event
         elif reason is None:
             return event
-        elif reason == BEHIND:
-            return reject(event, BEHIND, is_behind=True)
+        elif cause is _Cause.BEHIND:
+            return reject(event, reason.text, is_behind=True)
         else:
-            rejected = reject(event, reason)
-        if reason == "":
+            rejected = reject(event, reason.text)
+        if cause is _Cause.STORED:
             rejected.reason = ""
-        elif self._policy == "skip" and not (reason or "").startswith(ASKED):
+        elif self._policy == "skip" and cause is not _Cause.ASKED:
             rejected.is_skipped = True
         else:
             self._hold(rejected.head(self._scope).topic, rejected.key, position)
         return rejected
 
-    def _reason(self, event: Event, position: str) -> str | None:
-        """Return why an event must not be sent, or None if it may be sent.
-
-        An empty string means that the event must not be sent because it is already
-        parked (dead-lettered).
-        """
+    def _reason(self, event: Event, position: str) -> _Reason | None:
+        """Return why an event must not be sent, or None if it may be sent."""
         reason = self._reasons.get(position)
-        if reason == "" and not self._is_parked(event, position):
+        if reason and reason.cause is _Cause.STORED:
+            if self._is_parked(event, position):
+                return reason
             reason = None
         # With the policy "stop", only an operator parks events.
-        if reason is None and self._limits and self._policy != "stop":
-            reason = self.too_large(event)
+        has_limits = self._limits and self._policy != "stop"
+        if reason is None and has_limits and (text := self.too_large(event)):
+            reason = _Reason(_Cause.REJECTED, text)
         if reason is None and any(first < position for first in self._firsts(event)):
-            reason = BEHIND
+            reason = _Reason(_Cause.BEHIND, BEHIND)
         return None if reason and self._is_in_sink(event) else reason
 
     def _is_parked(self, event: Event, position: str) -> bool:

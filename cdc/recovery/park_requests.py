@@ -3,7 +3,7 @@
 New events wait for a recovery, so a few rows that the sink cannot take hold up all of
 them. Such rows have no position by which an operator could name them. The command
 therefore leaves one request for all of them in the parking store, and waits for the
-recovery's answer.
+recovery's answer. :mod:`cdc.parking.waiting` does the same for the stream.
 """
 
 from __future__ import annotations
@@ -11,22 +11,16 @@ from __future__ import annotations
 import math
 import time
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
-
-import orjson
+from typing import TYPE_CHECKING
 
 from cdc.errors import CdcError
 from cdc.parking.delivery import REQUEST_POLL_S
-from cdc.parking.entry import VERSION
 from cdc.parking.log import REQUEST
+from cdc.parking.waiting import LIST_WAITING, PARK_WAITING, answer_of, listing_of
 
 if TYPE_CHECKING:
     from cdc.parking.store import ParkingStore
-
-PARK_WAITING: Final = "park_waiting"
-"""The kind of the request. A streaming relay ignores it."""
-
-_ANSWER: Final = orjson.dumps({"version": VERSION, "answer": {"done": [], "left": {}}})
+    from cdc.sinks import Sender
 
 
 class ParkRequests:
@@ -37,7 +31,8 @@ class ParkRequests:
     because they may be left over from a killed command.
     """
 
-    def __init__(self, store: ParkingStore) -> None:
+    def __init__(self, store: ParkingStore, sender: Sender) -> None:
+        self._sender = sender
         self._store = store
         self._read_to = store.read_to
         self._earlier = {*store.log.requests}
@@ -65,6 +60,9 @@ class ParkRequests:
             for key, document in chunk.records:
                 if key.startswith(log.key_of(REQUEST)):
                     log.take(key, document)
+        if names := log.wanted(LIST_WAITING).keys() - self._earlier:
+            listing = listing_of(self._sender.waiting_events(), is_recovery=True)
+            await store.write((name, listing) for name in names)
         if names := log.wanted(PARK_WAITING).keys() - self._earlier:
             self._has_request = True
-            await store.write((name, _ANSWER) for name in names)
+            await store.write((name, answer_of()) for name in names)

@@ -31,7 +31,7 @@ class RowRejections:
     def __init__(self, sender: Sender, triage: Triage) -> None:
         self._sender = sender
         self._triage = triage
-        self._requests = ParkRequests(triage.store)
+        self._requests = ParkRequests(triage.store, sender)
         self._numbers = count()
         # Each row in flight and its number, by id(event): event ids may repeat.
         self._rows: dict[int, tuple[Candidate, int]] = {}

@@ -122,22 +122,23 @@ class Delays:
         )
 
     def _way_past(self, attempts: Attempts[Batch], error: CdcError) -> str:
-        """Return how to park a failing event, or nothing if that would not help."""
-        queued, is_down = attempts.queued, attempts.topic.is_down
+        """Return how to park the failing events, or nothing if that would not help."""
+        queued = attempts.queued
         is_unreachable = isinstance(error, SinkUnavailable) and not isinstance(
             error, Busy
         )
         if is_unreachable or queued.batch.is_parked:
             return ""
-        # A topic may be down only because its last rows are all one failing tenant's.
-        if self._sink.is_recovering and (self._sink.taken or not is_down):
+        if self._sink.is_recovering:
             return (
                 "to continue without the waiting events, run this during the recovery:"
                 " cdc parked park --all"
             )
-        if is_down or not (position := position_of(queued.event.headers)):
-            return ""
-        return (
+        # A topic may be down only because most of its events are one failing tenant's.
+        if sum(map(len, self._failing.values())) > 1:
+            return "or, to continue without the waiting events: cdc parked park --all"
+        position = position_of(queued.event.headers)
+        return position and (
             f"to continue without this event: cdc parked park {position} and restart"
             " the relay"
         )

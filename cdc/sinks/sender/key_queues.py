@@ -7,7 +7,7 @@ from collections import deque
 from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Hashable
+    from collections.abc import Callable, Hashable, Iterator, Sequence
 
     from cdc.outbox import Event
 
@@ -35,6 +35,9 @@ class KeyQueues(Generic[BatchT]):
         self._queues: dict[Hashable, deque[Queued[BatchT]]] = {}
         self._numbers = itertools.count()
         self.events = 0
+
+    def __iter__(self) -> Iterator[Sequence[Queued[BatchT]]]:
+        return iter(self._queues.values())
 
     def add(
         self, key: Hashable | None, event: Event, batch: BatchT

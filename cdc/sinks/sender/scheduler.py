@@ -172,6 +172,12 @@ class Scheduler(Generic[BatchT]):
             retries += topic.remove(numbers)
         return sorted(retries, key=lambda attempts: attempts.queued.number)
 
+    def resume(self, now: float) -> None:
+        """End the pause of every topic, so that its untried events get their turn."""
+        for topic in self._sleeping:
+            topic.resume()
+        self._wake(now)
+
     def _release(self, topic: Topic[BatchT]) -> None:
         self.in_flight -= 1
         topic.in_flight -= 1

@@ -9,7 +9,7 @@ import time
 from typing import TYPE_CHECKING, Final
 
 from cdc.errors import RecordRefused, SinkUnavailable, SinkUncertain
-from cdc.outbox.event import reference_of
+from cdc.outbox.event import position_of, reference_of
 from cdc.sinks.failures import TimedOut
 from cdc.sinks.interface import TopicCount
 from cdc.sinks.sender.batches import Batch, Batches
@@ -22,10 +22,11 @@ from cdc.sinks.sender.rejection_rules import (
     stays_parked,
 )
 from cdc.sinks.sender.scheduler import MAX_TOPICS, Scheduler
+from cdc.sinks.sender.waiting import Waiting, waiting_in
 from slots.text import counted
 
 if TYPE_CHECKING:
-    from collections.abc import Coroutine, Sequence
+    from collections.abc import Coroutine, Mapping, Sequence
     from typing import Any
 
     from cdc.errors import CdcError
@@ -248,10 +249,31 @@ class Session:
         if was_flowing and self.delays.reported:
             self._batches.report_progress()
 
+    def waiting_events(self) -> Waiting:
+        """Summarize the queued events."""
+        return waiting_in(self._queues, self.delays.failing_since(math.inf))
+
     def reject_waiting(self) -> None:
         """Reject the events whose failures have lasted, unless they are in flight."""
+        self._reject_all(self.delays.failing_since(self._loop.time() - LASTING_S))
+
+    def reject_waiting_until(self, position: str) -> bool:
+        """Do the same up to the event at ``position``; return whether none is left."""
+        now = self._loop.time()
+        left = {
+            queue[0].number
+            for queue in self._queues
+            if position_of(queue[0].event.headers) <= position
+        }
+        errors = self.delays.failing_since(now - LASTING_S)
+        if left - self.delays.failing_since(now).keys():
+            self._scheduler.resume(now)
+        self._reject_all({number: errors[number] for number in left & errors.keys()})
+        # A sender that is stopping has given up its queues without rejecting them.
+        return not left and self._is_accepting
+
+    def _reject_all(self, errors: Mapping[int, CdcError]) -> None:
         if self._is_sending:
-            errors = self.delays.failing_since(self._loop.time() - LASTING_S)
             for attempts in self._scheduler.cancel(errors):
                 attempts.topic.resume()  # its untried events may be next
                 self._reject(attempts, errors[attempts.queued.number])

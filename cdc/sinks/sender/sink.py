@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Self
 from cdc.errors import SinkUnavailable
 from cdc.sinks.sender.destination import Destination
 from cdc.sinks.sender.session import Session
+from cdc.sinks.sender.waiting import Waiting
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -68,6 +69,19 @@ class Sender(Destination):
         """
         if self._session is not None:
             self._session.reject_waiting()
+
+    def reject_waiting_until(self, position: str) -> bool:
+        """Do as :meth:`reject_waiting`, but only up to the event at ``position``.
+
+        Events that have not been tried are sent first, even during an outage. The relay
+        calls this method until it returns True, when none of these events is left.
+        """
+        session = self._session
+        return session is not None and session.reject_waiting_until(position)
+
+    def waiting_events(self) -> Waiting:
+        """Summarize the undelivered events, for an operator who may park them."""
+        return Waiting() if self._session is None else self._session.waiting_events()
 
     @property
     def troubles(self) -> Sequence[str]:

@@ -277,13 +277,38 @@ async def test_rows_that_hold_up_a_recovery_can_be_parked_as_the_log_says(
     assert sorted(retried, key=lambda n: n % 5) == [0, 5, 10, 15, 1, 6, 11, 16]
 
 
-async def test_request_to_park_all_is_withdrawn_if_no_recovery_answers(shop):
+async def test_request_to_park_all_is_withdrawn_if_nobody_answers(shop):
     await shop.output("init")
 
     await shop.output("parked", "park", "--all", "--wait", "1s", code=2)
 
     records = await shop.source.fetch("SELECT document FROM walferry_parked")
     assert records == [{"document": None}]
+
+
+async def test_one_command_parks_a_tenant_that_is_down_without_a_restart(
+    shop, receiver
+):
+    """Its twelve keys come last, so the topic counts as down."""
+    shop.responds(lambda n: 200 if n < 8 else 503)
+    await shop.commit(20, keys=20)
+    await shop.output("init")
+    async with shop.process() as relay:
+        await relay.logged(event="delivery_delayed")
+
+        async def remedy():
+            status = await shop.cdc("status")
+            return re.search(r"cdc (parked park --all)", status[1])
+
+        out = await shop.output(*(await eventually(remedy, 60))[1].split())
+
+        assert all(f"key {key} " in out for key in range(8, 20))
+        await relay.shows("walferry_parked_events", 12)
+        await relay.shows("walferry_oldest_unacked_seconds", 0)
+        shop.responds(lambda _: 200)
+        await shop.output("parked", "retry", "--all")
+
+    assert len(receiver.ids) == len(set(receiver.ids)) == 20
 
 
 @pytest.mark.parametrize("status", [404, 503])
