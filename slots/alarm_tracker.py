@@ -23,6 +23,7 @@ from slots.state import (
     server_health,
 )
 from slots.state.alarm_rules import RESNAPSHOT
+from slots.state.kinds import SLOT_GONE
 from slots.state.limits import HOUR_S, MINUTE_S, show_seconds
 
 if TYPE_CHECKING:
@@ -36,7 +37,6 @@ READING_FAILED: Final = Threshold(2 * MINUTE_S, 5 * MINUTE_S)
 failover ends sooner; five minutes is an outage.
 """
 
-_SLOT_GONE: Final = (Kind.LOST, Kind.MISSING)
 _RECOVERS: Final = "none needed: the relay recovers by itself"
 
 _ONE_OFF_ALARM_S: Final = 1 * HOUR_S
@@ -166,7 +166,7 @@ class Alarms:
             if finding.kind not in self._ignored
         }
         for key, (finding, slot) in found.items():
-            if is_recovering and finding.kind in _SLOT_GONE:
+            if is_recovering and finding.kind in SLOT_GONE:
                 notice = replace(finding, level=Level.WARNING, remedy=_RECOVERS)
                 found[key] = notice, slot
         for name, finding in consumer:

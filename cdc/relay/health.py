@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from cdc.position.record import KnownLosses
 from cdc.relay_states import OPERATOR, State
 from slots.state import Finding, Kind, Level
+from slots.state.kinds import SLOT_GONE, Scope, kinds_of
 from slots.text import counted
 
 if TYPE_CHECKING:
@@ -39,27 +40,13 @@ _CRITICAL: Final = frozenset({*OPERATOR, State.STUCK})
 _TRANSIENT: Final = frozenset({State.STARTING, State.DRAINING, State.RESNAPSHOT})
 _MISMATCHED: Final = frozenset({State.SLOT_LOST, State.POSITION_MISMATCH})
 
-_OWN_KINDS: Final = frozenset(
-    {
-        Kind.CONSUMER,
-        Kind.OUTAGE,
-        Kind.PARKED,
-        Kind.ROWS_DELETED,
-        Kind.TOPIC_LOST,
-        Kind.DELAYED_EVENTS,
-        Kind.SPLIT_BRAIN,
-        Kind.RETENTION_STALLED,
-    }
-)
+_OWN_KINDS: Final = frozenset(kinds_of(Scope.RELAY))
 """The alarms that :func:`assess` itself raises.
 
 They are ignored in its input, where they would keep themselves active.
 """
 
-SLOT_GONE: Final = frozenset({Kind.LOST, Kind.MISSING})
-"""The alarms that only repeat a relay's own report of a lost slot."""
-
-SERVER_KINDS: Final = frozenset({Kind.SLOT_COUNT, Kind.NO_WAL_LIMIT})
+SERVER_KINDS: Final = frozenset(kinds_of(Scope.SERVER))
 """Advice about the server's settings, which says nothing about delivery."""
 
 

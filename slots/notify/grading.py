@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 from slots.notify.notice import Key, Notice
 from slots.state import Kind, Level
 from slots.state.alarm_rules import RESNAPSHOT
+from slots.state.kinds import Proof, Scope, kinds_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -23,17 +24,9 @@ if TYPE_CHECKING:
 PAGE_AFTER_S: Final = 180.0
 """Outlasts a restart or a failover, like the ``for`` of most Prometheus rules."""
 
-_CATCHING_UP: Final = {Kind.TIME_TO_LOSS: 10 / 3, Kind.LAG: 10.0}
-"""How long a connected consumer gets after a batch job, in multiples of that time."""
-
-_OF_SERVER: Final = (Kind.SLOT_COUNT, Kind.NO_WAL_LIMIT, Kind.READING_FAILED)
-_OF_SLOT: Final = (
-    *(Kind.LOST, Kind.MISSING, Kind.UNRESERVED, Kind.AHEAD, Kind.RETAINED, Kind.LAG),
-    *(Kind.BUDGET, Kind.TRANSACTION_GAP, Kind.TRANSACTION_AGE, Kind.XMIN_AGE),
-    Kind.SYNCHRONOUS_STANDBY,
-)
-_TIMED: Final = (Kind.INACTIVE, Kind.NO_PROGRESS, Kind.TIME_TO_LOSS)
-"""A restart resets the clocks of these alarms, so their absence proves nothing."""
+_OF_SERVER: Final = kinds_of(Scope.SERVER, Scope.MONITOR, disproved_by=Proof.POLL)
+_OF_SLOT: Final = kinds_of(Scope.SLOT, disproved_by=Proof.POLL)
+_TIMED: Final = kinds_of(Scope.SLOT, disproved_by=Proof.PROGRESS)
 
 _NO_CEILINGS: Final[Mapping[Key, Level]] = {}
 
@@ -94,6 +87,7 @@ def _patience(alarm: Alarm, slot: Slot | None) -> float:
     if alarm.kind is Kind.MISSING:
         # A relay may replace the slot that it had before a failover.
         return float(bool(alarm.slot_type) and RESNAPSHOT in alarm.remedy)
-    if alarm.kind in (Kind.SPLIT_BRAIN, Kind.DELAYED_EVENTS):
-        return 1.0
-    return _CATCHING_UP.get(alarm.kind, 0.0) if slot and slot.active else 0.0
+    record = alarm.kind.record
+    # Only a connected consumer can be catching up, as after a batch job.
+    may_heal = record.scope is not Scope.SLOT or (slot and slot.active)
+    return record.patience if may_heal else 0.0

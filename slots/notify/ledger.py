@@ -36,16 +36,7 @@ _SETTLED_SHARE: Final = 1 / 6
 That is 30 s by default. Errors alternate during an outage, and change as it ends.
 """
 
-_NEVER_CRITICAL: Final = frozenset(
-    {
-        Kind.FAILOVER,
-        Kind.REPLACED,
-        Kind.PARKED,
-        Kind.RETENTION_STALLED,
-        Kind.SYNCHRONOUS_STANDBY,
-        Kind.NO_WAL_LIMIT,
-    }
-)
+_NEVER_CRITICAL: Final = frozenset(kind for kind in Kind if not kind.record.can_page)
 
 
 class Ledger:

@@ -3,19 +3,19 @@
 Start reading at ``slot.py``, which defines a *reading*: the state of all of a server's
 slots at one instant. ``trend`` derives rates from successive readings, ``alarm_rules``
 compares them with the thresholds in ``limits``, and ``causes`` explains why WAL is
-retained.
+retained. ``kinds`` lists the alarms.
 """
 
 from slots.state.alarm_rules import (
     Diagnosis,
     Finding,
-    Kind,
     diagnose,
     diagnoses,
     most_urgent,
     server_health,
 )
 from slots.state.causes import Cause, causes, describe_risk
+from slots.state.kinds import Kind
 from slots.state.limits import LIMIT_NAMES, Level, Limits, Threshold
 from slots.state.slot import (
     Blocker,

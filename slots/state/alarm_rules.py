@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import enum
 import math
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final
 
 from slots.state.holders import holders
+from slots.state.kinds import Kind
 from slots.state.limits import (
     Level,
     show_bytes,
@@ -28,62 +28,6 @@ if TYPE_CHECKING:
     from slots.state.limits import Limits
     from slots.state.slot import Reading, Slot
     from slots.state.trend import Budget, History, Trend
-
-
-class Kind(enum.StrEnum):
-    """The kinds of problem, which also name metric labels and runbook sections.
-
-    If a problem is an exceeded threshold, its kind is named after the threshold. Only
-    ``slots check --failover`` reports ``FAILOVER``. The members from ``CONSUMER`` to
-    ``RETENTION_STALLED`` are problems that a relay reports about itself.
-    """
-
-    LOST = "lost"
-    UNRESERVED = "unreserved"
-    AHEAD = "ahead"
-    RETAINED = "retained"
-    LAG = "lag"
-    BUDGET = "budget"
-    TIME_TO_LOSS = "time_to_loss"
-    TRANSACTION_GAP = "transaction_gap"
-    TRANSACTION_AGE = "transaction_age"
-    INACTIVE = "inactive"
-    NO_PROGRESS = "no_progress"
-    XMIN_AGE = "xmin_age"
-    FAILOVER = "failover"
-    REPLACED = "replaced"
-    MISSING = "missing"
-    CONSUMER = "consumer"
-    OUTAGE = "outage"
-    PARKED = "parked"
-    BACKLOG = "backlog"
-    ROWS_DELETED = "rows_deleted"
-    TOPIC_LOST = "topic_lost"
-    DELAYED_EVENTS = "delayed_events"
-    SPLIT_BRAIN = "split_brain"
-    RETENTION_STALLED = "retention_stalled"
-    SYNCHRONOUS_STANDBY = "synchronous_standby"
-    SLOT_COUNT = "slot_count"
-    NO_WAL_LIMIT = "no_wal_limit"
-    READING_FAILED = "reading_failed"
-
-    @property
-    def alert(self) -> str:
-        """The name of this kind's Prometheus alerting rule and runbook section."""
-        is_of_server = self in {
-            Kind.SLOT_COUNT,
-            Kind.NO_WAL_LIMIT,
-            Kind.READING_FAILED,
-            Kind.BACKLOG,
-            Kind.ROWS_DELETED,
-            Kind.TOPIC_LOST,
-            Kind.DELAYED_EVENTS,
-            Kind.SPLIT_BRAIN,
-            Kind.RETENTION_STALLED,
-            Kind.SYNCHRONOUS_STANDBY,
-        }
-        words = "".join(word.capitalize() for word in self.split("_"))
-        return f"Walferry{'' if is_of_server else 'Slot'}{words}"
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING, Final
 from slots.state.alarm_rules import (
     CRASH_LOOP,
     DISK_HINT,
-    Kind,
     inactivity,
     loss,
 )
 from slots.state.holders import holders
+from slots.state.kinds import Kind
 from slots.state.limits import (
     MB,
     show_bytes,

@@ -11,6 +11,8 @@ import re
 from dataclasses import dataclass, fields, replace
 from typing import TYPE_CHECKING, Any, Final
 
+from slots.state.kinds import Kind, Unit
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
     from datetime import datetime
@@ -203,6 +205,37 @@ class Threshold:
         return Level.OK
 
 
+_PARSERS: Final[Mapping[Unit, Callable[[str], float]]] = {
+    Unit.BYTES: parse_bytes,
+    Unit.SHARE: parse_share,
+    Unit.COUNT: parse_count,
+    Unit.SECONDS: parse_seconds,
+    Unit.SECONDS_LEFT: parse_seconds,
+}
+
+
+def _threshold(text: str, unit: Unit) -> Threshold:
+    parse, falls = _PARSERS[unit], unit is Unit.SECONDS_LEFT
+    if text == OFF:
+        return Threshold(falls=falls)
+    first, _, second = text.partition(":")
+    warning = parse(first) if first else None
+    critical = parse(second) if second else None
+    if warning is None and critical is None:
+        raise ValueError(f"write WARNING:CRITICAL, or {OFF}")
+    return Threshold(warning, critical, falls=falls)
+
+
+_UNITS: Final[Mapping[str, Unit]] = {
+    kind: kind.record.unit for kind in Kind if kind.record.unit
+}
+_DEFAULTS: Final = {
+    kind: _threshold(kind.record.threshold, _UNITS[kind])
+    for kind in Kind
+    if kind in _UNITS
+}
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
     """The alarm thresholds, named after their settings.
@@ -225,16 +258,16 @@ class Limits:
 
     """
 
-    retained: Threshold = Threshold()
-    lag: Threshold = Threshold(1 * GB, 5 * GB)
-    budget: Threshold = Threshold(0.5, 0.8)
-    time_to_loss: Threshold = Threshold(6 * HOUR_S, 1 * HOUR_S, falls=True)
-    transaction_gap: Threshold = Threshold(4 * GB)
-    transaction_age: Threshold = Threshold(30 * MINUTE_S)
-    inactive: Threshold = Threshold(5 * MINUTE_S, 30 * MINUTE_S)
-    no_progress: Threshold = Threshold(5 * MINUTE_S, 30 * MINUTE_S)
-    xmin_age: Threshold = Threshold(10_000_000, 100_000_000)
-    slot_count: Threshold = Threshold(0.8, 1.0)
+    retained: Threshold = _DEFAULTS[Kind.RETAINED]
+    lag: Threshold = _DEFAULTS[Kind.LAG]
+    budget: Threshold = _DEFAULTS[Kind.BUDGET]
+    time_to_loss: Threshold = _DEFAULTS[Kind.TIME_TO_LOSS]
+    transaction_gap: Threshold = _DEFAULTS[Kind.TRANSACTION_GAP]
+    transaction_age: Threshold = _DEFAULTS[Kind.TRANSACTION_AGE]
+    inactive: Threshold = _DEFAULTS[Kind.INACTIVE]
+    no_progress: Threshold = _DEFAULTS[Kind.NO_PROGRESS]
+    xmin_age: Threshold = _DEFAULTS[Kind.XMIN_AGE]
+    slot_count: Threshold = _DEFAULTS[Kind.SLOT_COUNT]
     disk: int | None = None
     no_wal_limit: bool = True
 
@@ -248,7 +281,7 @@ class Limits:
         """
         limits = cls()
         for name, text in texts.items():
-            limits = replace(limits, **{name: _read(name, text, limits)})
+            limits = replace(limits, **{name: _read(name, text)})
         return limits
 
     def of_kind(self, kind: str) -> Threshold:
@@ -258,16 +291,9 @@ class Limits:
 
 
 LIMIT_NAMES: Final = tuple(field.name for field in fields(Limits))
-_PARSERS: Final[Mapping[str, Callable[[str], float]]] = {
-    **dict.fromkeys(("retained", "lag", "transaction_gap"), parse_bytes),
-    **dict.fromkeys(("budget", "slot_count"), parse_share),
-    **dict.fromkeys(("time_to_loss", "transaction_age"), parse_seconds),
-    **dict.fromkeys(("inactive", "no_progress"), parse_seconds),
-    "xmin_age": parse_count,
-}
 
 
-def _read(name: str, text: str, limits: Limits) -> Any:
+def _read(name: str, text: str) -> Any:
     if name not in LIMIT_NAMES:
         near = difflib.get_close_matches(name, LIMIT_NAMES, n=1)
         meant = f"did you mean {near[0]}?" if near else ", ".join(LIMIT_NAMES)
@@ -277,7 +303,7 @@ def _read(name: str, text: str, limits: Limits) -> Any:
             return _switch(text)
         if name == "disk":
             return None if text == OFF else parse_bytes(text) or None
-        return _threshold(text, _PARSERS[name], falls=getattr(limits, name).falls)
+        return _threshold(text, _UNITS[name])
     except ValueError as exc:
         raise ValueError(f"{name}: {exc}") from None
 
@@ -290,15 +316,4 @@ def _switch(text: str) -> bool:
 
 def parse_age_threshold(text: str) -> Threshold:
     """Parse ``WARNING:CRITICAL`` durations, or ``off``; raise ValueError."""
-    return _threshold(text.strip(), parse_seconds, falls=False)
-
-
-def _threshold(text: str, parse: Callable[[str], float], *, falls: bool) -> Threshold:
-    if text == OFF:
-        return Threshold(falls=falls)
-    first, _, second = text.partition(":")
-    warning = parse(first) if first else None
-    critical = parse(second) if second else None
-    if warning is None and critical is None:
-        raise ValueError(f"write WARNING:CRITICAL, or {OFF}")
-    return Threshold(warning, critical, falls=falls)
+    return _threshold(text.strip(), Unit.SECONDS)

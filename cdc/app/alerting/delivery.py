@@ -11,10 +11,10 @@ import math
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from cdc.relay.health import SLOT_GONE
 from cdc.relay_states import OPERATOR, State
 from slots.errors import runbook
 from slots.state import Kind, Level
+from slots.state.kinds import SLOT_GONE
 from slots.state.limits import show_seconds
 
 if TYPE_CHECKING:
@@ -33,14 +33,6 @@ _FREEZE_S: Final = 10.0
 _INVESTIGATE: Final = "`cdc status` shows the cause and the next step"
 
 _LEADING: Final = frozenset({State.STREAMING, State.STUCK, State.RESNAPSHOT, *OPERATOR})
-
-_CONSEQUENCES: Final = frozenset(
-    {
-        *(Kind.BACKLOG, Kind.DELAYED_EVENTS, Kind.INACTIVE, Kind.LAG),
-        *(Kind.MISSING, Kind.NO_PROGRESS, Kind.READING_FAILED),
-    }
-)
-"""Alarms that follow when delivery stops, and would report that incident again."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -127,7 +119,7 @@ class DeliveryWatch:
             return not (is_held_up and alarm.kind is Kind.LOST)
         # Consequences outlast the incident, at least until the next poll.
         is_recent = self._sampled_at - self._incident_at < self._page_after_s
-        return is_recent and alarm.kind in _CONSEQUENCES
+        return is_recent and alarm.kind.record.follows_stop
 
     def observe(
         self, sample: Sample, now_s: float, *, other_delivers: bool | None = None

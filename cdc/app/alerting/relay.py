@@ -27,6 +27,7 @@ from slots.notify.notifier import LAST_ALARM_GRACE_S, Notifier, origin_of
 from slots.postgres import address
 from slots.redaction import redacted
 from slots.state import Finding, History, Kind, Level
+from slots.state.kinds import Proof, Scope, kinds_of
 from slots.view import View
 
 if TYPE_CHECKING:
@@ -38,10 +39,8 @@ if TYPE_CHECKING:
 
 _SAMPLE_S: Final = 1.0
 
-_LOSSES: Final = (Kind.OUTAGE, Kind.ROWS_DELETED, Kind.TOPIC_LOST)
-_OF_RELAY: Final = (
-    *(Kind.CONSUMER, *_LOSSES, Kind.BACKLOG, Kind.DELAYED_EVENTS, Kind.SPLIT_BRAIN),
-    *(Kind.PARKED, Kind.READING_FAILED),
+_OF_RELAY: Final = kinds_of(
+    Scope.RELAY, Scope.OUTBOX, Scope.MONITOR, disproved_by=Proof.POLL
 )
 
 _log = structlog.get_logger("cdc.app")
@@ -189,7 +188,7 @@ class Alerting:
         losses = {
             found.kind: self._alarm(found, view)
             for found in seen.findings
-            if found.kind in _LOSSES and found.level is Level.CRITICAL
+            if found.kind.record.is_loss and found.level is Level.CRITICAL
         }
         replaced = {Kind.CONSUMER, *losses}
         others = (alarm for alarm in view.alarms if alarm.kind not in replaced)

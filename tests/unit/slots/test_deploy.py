@@ -9,9 +9,11 @@ from pathlib import Path
 import pytest
 from prometheus_client import CollectorRegistry, generate_latest
 
+from cdc.settings.models import AlarmSettings
 from slots.alarm_tracker import Alarms
 from slots.metrics import SlotMetrics
-from slots.state import History, Kind, Limits
+from slots.state import LIMIT_NAMES, History, Kind, Limits
+from slots.state.kinds import Scope
 from tests.unit.slots.readings import BEGIN, idle, reading
 
 ROOT = Path(__file__).parents[3]
@@ -20,7 +22,7 @@ RUNBOOK = (ROOT / "docs" / "runbook.md").read_text("utf-8")
 DASHBOARD = (ROOT / "deploy" / "grafana-slots.json").read_text("utf-8")
 
 ALERTS = re.findall(r"- alert: (\w+)", RULES)
-PROBES_OWN = {Kind.FAILOVER}
+WATCHED = [kind for kind in Kind if kind.record.scope is not Scope.CHECK]
 
 
 def exported() -> set[str]:
@@ -35,11 +37,38 @@ def exported() -> set[str]:
     return set(re.findall(r"^# TYPE (\w+)", text, re.MULTILINE))
 
 
-@pytest.mark.parametrize("kind", [kind for kind in Kind if kind not in PROBES_OWN])
+@pytest.mark.parametrize("kind", WATCHED)
 def test_every_alarm_has_an_alert(kind: Kind) -> None:
     alert = RULES.partition(f"- alert: {kind.alert}\n")[2].partition("- alert:")[0]
 
     assert f'walferry_slot_alarm{{alarm="{kind}"}}' in alert
+    assert kind.record.can_page or "severity: warning" in alert
+
+
+def test_rules_name_only_alarms_that_exist() -> None:
+    assert set(re.findall(r'alarm="(\w+)"', RULES)) == set(WATCHED)
+
+
+def test_the_manual_lists_every_rule_that_pages() -> None:
+    manual = (ROOT / "docs" / "metrics.md").read_text("utf-8")
+    for rule in RULES.split("- alert: ")[1:]:
+        name = rule.split()[0].removeprefix("Walferry")
+        assert "severity: warning" in rule or f"`{name}`" in manual
+
+
+def test_dashboards_show_alarms_of_every_kind() -> None:
+    """They select no kind by name, so a new one needs no change to them."""
+    for path in (ROOT / "deploy").glob("grafana-*.json"):
+        assert not re.search(r"\balarm\s*[=!]", path.read_text("utf-8")), path
+
+
+def test_every_threshold_has_a_setting_with_its_default() -> None:
+    defaults = {kind: kind.record.threshold for kind in Kind if kind.record.unit}
+    settings = AlarmSettings()
+
+    assert defaults.keys() == {*LIMIT_NAMES} - {"disk", "no_wal_limit"}
+    assert {kind: getattr(settings, kind) for kind in defaults} == defaults
+    assert settings.limits() == Limits()
 
 
 @pytest.mark.parametrize("alert", ALERTS)
