@@ -154,6 +154,8 @@ SELECT pg_catalog.jsonb_build_object(
             pg_catalog.current_setting('max_slot_wal_keep_size')), -1),
         'max_wal_bytes', pg_catalog.pg_size_bytes(
             pg_catalog.current_setting('max_wal_size')),
+        'wal_segment_bytes', pg_catalog.pg_size_bytes(
+            pg_catalog.current_setting('wal_segment_size')),
         'idle_replication_slot_timeout_s', EXTRACT(epoch FROM
             pg_catalog.current_setting('idle_replication_slot_timeout', true)::interval
             )::int,

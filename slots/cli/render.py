@@ -22,6 +22,7 @@ from slots.state import (
     diagnoses,
     server_health,
 )
+from slots.state.alarm_rules import forecast_note
 from slots.state.blind_spots import blind_spots
 from slots.state.causes import all_causes, describe_consumer
 from slots.state.disk_usage import disk_causes
@@ -103,6 +104,12 @@ def finding_lines(
     return [
         _finding_line(finding, subject).append(more) for finding, subject, more in lines
     ]
+
+
+def forecast_lines(found: Iterable[Diagnosis], limits: Limits) -> list[Text]:
+    """Return a line for each slot whose short ``loss in`` is not in its verdict."""
+    notes = ((one.slot.name, forecast_note(one, limits)) for one in found)
+    return [_text(f"{name}: {note}", "dim") for name, note in notes if note]
 
 
 def blind_spot_lines(reading: Reading, limits: Limits) -> list[Text]:

@@ -66,6 +66,7 @@ def _list(
         console.print(_NO_SLOTS)
     for line in (
         *render.finding_lines(reading, found, limits),
+        *render.forecast_lines(found, limits),
         *render.blind_spot_lines(reading, limits),
     ):
         console.print(line)

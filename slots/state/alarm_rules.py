@@ -185,8 +185,9 @@ def server_health(
 
     ``was`` holds each problem's previous severity, which keeps an alarm from flapping.
     """
-    server, used = reading.server, len(reading.slots)
-    limit = server.max_replication_slots
+    server, limit = reading.server, reading.server.max_replication_slots
+    # A temporary slot, such as a relay's copy or a base backup's, is soon free again.
+    used = sum(not slot.temporary for slot in reading.slots)
     text = f"{used} of {limit} replication slots are in use"
     remedy = (
         "drop unused slots (`slots list`), or raise max_replication_slots, which"
@@ -287,6 +288,12 @@ def _threshold_findings(
             yield Finding(kind, level, text, remedy)
 
 
+def _way_to_catch_up(slot: Slot) -> str:
+    if slot.relay_pid is not None or (slot.is_walferry and slot.active):
+        return "fix what its relay is waiting for (`cdc status`)"
+    return "unblock its consumer" if slot.active else "resume its consumer"
+
+
 def _states(found: Diagnosis, limits: Limits) -> Iterator[Finding]:
     """Yield the slot's problems that are not a simple threshold comparison.
 
@@ -299,7 +306,7 @@ def _states(found: Diagnosis, limits: Limits) -> Iterator[Finding]:
             Level.CRITICAL,
             "exceeds max_slot_wal_keep_size: the next checkpoint removes its WAL",
             "raise the limit now, if the disk has room:"
-            f" {found.higher_limit} or resume its consumer:"
+            f" {found.higher_limit} or {_way_to_catch_up(slot)}:"
             " it can still catch up until that checkpoint",
         )
     if ahead := found.reading.ahead_bytes(slot):
@@ -339,8 +346,26 @@ def _states(found: Diagnosis, limits: Limits) -> Iterator[Finding]:
 
 
 def _alarming_forecast_s(found: Diagnosis) -> float | None:
-    is_used = found.budget is not None and found.budget.share >= _FORECAST_SHARE
-    return found.time_to_loss_s if is_used else None
+    return None if _forecast_doubt(found) else found.time_to_loss_s
+
+
+def _forecast_doubt(found: Diagnosis) -> str:
+    """Return why a slot's forecast is no reason for an alarm, or nothing."""
+    left = found.budget
+    if left is None or left.share < _FORECAST_SHARE:
+        return f"the slot has used less than {show_share(_FORECAST_SHARE)} of its limit"
+    if left.safe_bytes > 0 and found.reading.awaits_full_segment(found.slot):
+        return "its consumer may confirm only whole WAL segments"
+    return ""
+
+
+def forecast_note(found: Diagnosis, limits: Limits) -> str:
+    """Explain a forecast that is beyond its threshold but raises no alarm, if it is."""
+    is_reported = any(finding.kind is Kind.TIME_TO_LOSS for finding in found.findings)
+    if is_reported or not limits.time_to_loss.level(found.time_to_loss_s):
+        return ""
+    doubt = _forecast_doubt(found) or "it rests on less than a minute of growth"
+    return f"`loss in` raises no alarm yet, because {doubt}"
 
 
 def _sizes(found: Diagnosis) -> Iterator[_Measured]:
@@ -359,7 +384,7 @@ def _sizes(found: Diagnosis) -> Iterator[_Measured]:
     if (found.gap_bytes or 0) > (lag or 0):
         remedy = f"{why} shows whether a transaction retains the WAL; or {more}"
     else:
-        remedy = f"resume its consumer or {more}"
+        remedy = f"{_way_to_catch_up(found.slot)} or {more}"
         remedy += f" in time; {why} shows what retains the WAL"
     used = f"{show_share(left.share)} of {left.source} used"
     text = f"{used}, {show_bytes(max(left.safe_bytes, 0))} left"

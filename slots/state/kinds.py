@@ -1,7 +1,7 @@
 """The kinds of alarm, with one record each. Other modules derive their lists from it.
 
-What raises an alarm is elsewhere: see :class:`Scope`. The Prometheus rules, the runbook
-and the settings cannot be derived, so ``tests/unit/slots/test_deploy.py`` compares them.
+What raises an alarm is elsewhere: see :class:`Scope`. The Prometheus rules and the
+runbook cannot be derived, so ``tests/unit/slots/test_deploy.py`` compares them.
 """
 
 from __future__ import annotations

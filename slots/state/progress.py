@@ -26,7 +26,7 @@ _LONGEST_BACKOFF: Final = timedelta(minutes=10)
 """Twice as long as Kubernetes waits before it restarts a crashing container."""
 
 _BEHIND_BYTES: Final = 16 * MB
-"""A silent consumer counts as stuck only once it is a WAL segment behind.
+"""A silent consumer counts as stuck only once it is this far behind.
 
 An idle server writes a little WAL, and some consumers confirm only their own changes.
 """
@@ -100,13 +100,14 @@ class Progress:
         lag = reading.lag_bytes(slot) or 0
         if has_moved or not lag or self.is_gone:
             self._attempts, self._stuck_from = 0, None
-        self._time_stall(lag, is_trying=has_connected and not has_moved)
+        is_trying = has_connected and not has_moved
+        self._time_stall(is_behind=_is_behind(reading, slot), is_trying=is_trying)
         self._time_absence(lag)
 
-    def _time_stall(self, lag: int, *, is_trying: bool) -> None:
+    def _time_stall(self, *, is_behind: bool, is_trying: bool) -> None:
         # Changes that are sent again and again show a stall, however small the lag.
         repeats = self.is_retrying and _has_decoded(self._slot_when_moved, self._slot)
-        if lag < _BEHIND_BYTES and not repeats:
+        if not (is_behind or repeats):
             self._stuck_from = None
         elif self._stuck_from is None and (self._slot.active or is_trying):
             self._stuck_from, self.lacks_start = self._now, False
@@ -121,6 +122,11 @@ class Progress:
             self.inactive_from = None
         elif self.moved_at == self._now or is_done or is_timed:
             self.inactive_from = self._now
+
+
+def _is_behind(reading: Reading, slot: Slot) -> bool:
+    is_far = (reading.lag_bytes(slot) or 0) >= _BEHIND_BYTES
+    return is_far and not reading.awaits_full_segment(slot)
 
 
 def _has_connected(before: Slot, slot: Slot) -> bool:
@@ -146,7 +152,7 @@ def _stuck_since(reading: Reading, slot: Slot) -> datetime | None:
     Returns None if the consumer is less than a segment behind, or has been disconnected
     ever since that segment was completed.
     """
-    if (reading.lag_bytes(slot) or 0) < _BEHIND_BYTES or reading.is_copy(slot):
+    if not _is_behind(reading, slot) or reading.is_copy(slot):
         return None
     since = reading.unconfirmed_since(slot) or reading.server.at
     if slot.active:

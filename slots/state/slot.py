@@ -198,6 +198,7 @@ class Server:
     sees_sessions: bool
     synchronous_standby_names: str = ""
     role_needs_quotes: bool = False
+    wal_segment_bytes: int = 16 << 20
     free_disk_bytes: int | None = None
     can_alter_system: bool | None = True
 
@@ -294,6 +295,16 @@ class Reading:
         if slot.is_lost:
             return None
         return _distance(self.server.wal_position, slot.position)
+
+    def awaits_full_segment(self, slot: Slot) -> bool:
+        """Whether a physical slot's connected consumer has every completed segment.
+
+        pg_receivewal confirms nothing else, and a segment can be as large as 1 GB.
+        """
+        position, end = slot.position, self.server.wal_position
+        if slot.is_logical or not slot.active or position is None or end is None:
+            return False
+        return position >= end - end % self.server.wal_segment_bytes
 
     def unconfirmed_since(self, slot: Slot) -> datetime | None:
         """Return when the slot's oldest unconfirmed WAL segment was completed.

@@ -24,9 +24,10 @@ from slots.state import (
     most_urgent,
     server_health,
 )
+from slots.state.alarm_rules import forecast_note
 from slots.state.limits import GB, MB
 from slots.state.wal_limit import higher_limit
-from tests.unit.slots.readings import BEGIN, at, behind, idle, reading, slot
+from tests.unit.slots.readings import BEGIN, at, behind, idle, reading, seen, slot
 
 GROWING = Trend(growth_bytes_s=1 * MB, is_settled=True)
 
@@ -374,3 +375,75 @@ def test_full_disk_remedy_does_not_suggest_raising_a_limit() -> None:
     assert "free up disk space" in found(one, look=look)[Kind.BUDGET].remedy
     remedies = [each.remedy for each in server_health(look, Limits())]
     assert not any("SLOTS_DISK" in remedy for remedy in remedies)
+
+
+def test_temporary_slot_in_the_last_free_place_raises_no_alarm() -> None:
+    def kinds(**changes: Any) -> list[Kind]:
+        look = reading(slot(), slot("b", **changes), max_replication_slots=2)
+        return [finding.kind for finding in server_health(look, Limits())]
+
+    assert (kinds(temporary=True), kinds()) == ([], [Kind.SLOT_COUNT])
+
+
+@pytest.mark.parametrize(("completed", "pages"), [(0, False), (1, True)])
+def test_consumer_of_whole_segments_is_stuck_only_behind_a_completed_one(
+    completed: int, *, pages: bool
+) -> None:
+    """For an hour, the server fills most of a segment of 1 GB."""
+    restart_lsn = Lsn(BEGIN - completed * GB)
+    readings = [
+        reading(
+            slot(
+                slot_type="physical",
+                confirmed_flush_lsn=None,
+                restart_lsn=restart_lsn,
+                safe_wal_bytes=4 * GB - (20 + minute * 15) * MB,
+            ),
+            seconds=minute * 60,
+            wal=BEGIN + (20 + minute * 15) * MB,
+            wal_segment_bytes=GB,
+        )
+        for minute in range(60)
+    ]
+
+    alarms = {alarm.kind for alarm in seen(*readings).alarms}
+
+    assert Kind.NO_PROGRESS in alarms if pages else not alarms
+
+
+@pytest.mark.parametrize(
+    ("changes", "advice"),
+    [
+        ({"is_walferry": True}, "cdc status"),
+        ({"relay_pid": 7, "active": False}, "cdc status"),
+        ({}, "unblock"),
+        ({"active": False}, "resume"),
+    ],
+)
+def test_only_an_absent_consumer_is_to_be_resumed(changes: Any, advice: str) -> None:
+    one = behind(900 * MB, wal_status=WalStatus.UNRESERVED, **changes)
+
+    findings = found(one, GROWING)
+
+    for kind in (Kind.UNRESERVED, Kind.BUDGET, Kind.TIME_TO_LOSS):
+        assert advice in findings[kind].remedy
+        assert ("resume" in findings[kind].remedy) == (advice == "resume")
+
+
+@pytest.mark.parametrize(
+    ("lag", "trend", "reason"),
+    [
+        (50 * MB, GROWING, "10%"),
+        (200 * MB, replace(GROWING, is_settled=False, is_still=True), "a minute"),
+        (200 * MB, GROWING, ""),
+        (200 * MB, Trend(), ""),
+    ],
+)
+def test_short_forecast_without_an_alarm_is_explained(
+    lag: int, trend: Trend, reason: str
+) -> None:
+    one = behind(lag)
+
+    note = forecast_note(diagnose(reading(one), one, trend, Limits()), Limits())
+
+    assert reason in note if reason else not note
