@@ -21,6 +21,9 @@ _FIGURES: Final = re.compile(
 )
 _EVENT_REFERENCE: Final = re.compile(r"\b[0-9A-Fa-f]+(?:-[0-9A-Fa-f]+){2,}")
 
+EVENTS_WAIT: Final = "walferryeventswait"
+"""The runbook's section on events that wait in a running relay."""
+
 
 class Key(NamedTuple):
     """Identifies an alarm among those of one relay or watch."""
@@ -75,9 +78,11 @@ class Notice:
     def cause(self) -> tuple[str, ...]:
         """Changes with the cause or the remedy, but not with a size, a count or an age.
 
-        A command for another event is another remedy.
+        A command for another event is another remedy. While events wait, only the
+        remedy counts: the details say how far the outage has spread, which changes.
         """
-        texts = (_FIGURES.sub("", text) for text in (self.detail, self.remedy))
+        detail = "" if self.runbook.endswith(EVENTS_WAIT) else self.detail
+        texts = (_FIGURES.sub("", text) for text in (detail, self.remedy))
         return *texts, *_EVENT_REFERENCE.findall(self.remedy)
 
 

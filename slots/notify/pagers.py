@@ -17,10 +17,6 @@ class Paging(enum.Enum):
     """It is a chat: it also gets warnings, and an all-clear is just a message."""
     SHARED = "an incident was opened, and resolved"
     """The alarm's key identifies an incident, so any process can join or resolve it."""
-    PER_PROCESS = (
-        "an incident was opened, and resolved; only the process that opens one can"
-        " resolve it, so after a restart, resolve it by hand"
-    )
     MANUAL = (
         "an incident was opened; walferry cannot resolve incidents here, so resolve"
         " this one and later ones by hand"
@@ -38,11 +34,15 @@ _PAGERS: Final = {
     **dict.fromkeys(("splunk", "victorops"), (Paging.SHARED, "entity_id")),
     "pagertree": (Paging.SHARED, "thirdparty"),
     "signl4": (Paging.SHARED, "external_id"),
-    # Apprise closes these by the id of its own request, which it keeps in memory.
-    **dict.fromkeys(("opsgenie", "jira"), (Paging.PER_PROCESS, "alias")),
+    # Apprise closes an alert here by the id of the request that created it, which is
+    # not the alert's id. The service accepts that with status 202, and closes nothing.
+    **dict.fromkeys(("opsgenie", "jira"), (Paging.MANUAL, "alias")),
     **dict.fromkeys(("betterstack", "spike", "xmatters"), (Paging.MANUAL, "")),
 }
 """By URL scheme: the kind of pager, and its plugin's attribute for the alarm's key."""
+
+_TITLE_LIMITS: Final = {"opsgenie": 130, "jira": 130}
+"""Apprise cuts these titles short of the limit that its plugins declare."""
 
 
 def paging_of(scheme: str, plugin: Any) -> Paging:
@@ -53,9 +53,17 @@ def paging_of(scheme: str, plugin: Any) -> Paging:
     return paging if hasattr(plugin, attribute) else Paging.MANUAL
 
 
+def title_limit_of(scheme: str, plugin: Any) -> int:
+    """Return how many characters of a title a service keeps; 0 if it has no titles."""
+    limit: int = plugin.title_maxlen
+    return min(limit, _TITLE_LIMITS.get(scheme, limit))
+
+
 def set_incident(scheme: str, plugin: Any, key: str) -> None:
     """Make a failure open the incident ``key``, and a success resolve it."""
-    setattr(plugin, _PAGERS[scheme][1], key)
+    if not (attribute := _PAGERS[scheme][1]):
+        return
+    setattr(plugin, attribute, key)
     # A fixed action in the URL would turn an all-clear into a new incident.
     plugin.action = "map"
     if scheme == "signl4":

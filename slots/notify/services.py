@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import html
 import logging
 import re
@@ -16,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 from pydantic import SecretStr
 
 from slots.errors import BadWebhook
-from slots.notify.pagers import Paging, paging_of, set_incident
+from slots.notify.pagers import Paging, paging_of, set_incident, title_limit_of
 from slots.notify.sent_files import digest
 from slots.notify.transport import Answer
 from slots.notify.urls import AS_JSON
@@ -26,7 +25,7 @@ from slots.state import Level
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from slots.notify.notice import Key, Message
+    from slots.notify.notice import Message
 
 _LOGGERS: Final = (
     "apprise",
@@ -52,47 +51,32 @@ class AppriseService:
         self._plugin = _plugin_for(url, what)
         self.name = str(self._plugin.service_name)
         self.paging = paging_of(self._scheme, self._plugin)
-        self._openers: dict[Key, Any] = {}
-        """The plugin that opened each incident, if no other can resolve it."""
 
     def send(self, message: Message, origin: str) -> Answer:
-        if self.paging is Paging.PER_PROCESS:
-            return self._send_per_process(message, origin)
+        notice = message.notice
         if self.paging is Paging.MANUAL and message.clears:
             return Answer("not sent", is_accepted=True)
-        if self.paging is Paging.SHARED:
-            incident = f"walferry-{digest(origin, *message.notice.key)}"
+        if self.paging is not Paging.NONE:
+            # An incident that nobody has resolved by hand must not swallow the next.
+            began = [notice.since.isoformat()] * (self.paging is Paging.MANUAL)
+            incident = f"walferry-{digest(origin, *notice.key, *began)}"
             set_incident(self._scheme, self._plugin, incident)
         return _notify(self._plugin, self._arguments(message))
-
-    def _send_per_process(self, message: Message, origin: str) -> Answer:
-        # A copy remembers only its own request, so it cannot close another incident.
-        key, plugin = message.notice.key, copy.copy(self._plugin)
-        if message.clears:
-            plugin = self._openers.get(key, plugin)
-        # An incident that a restart leaves open must not swallow the next one.
-        incident = digest(origin, *key, message.notice.since.isoformat())
-        set_incident(self._scheme, plugin, f"walferry-{incident}")
-        answer = _notify(plugin, self._arguments(message))
-        if answer.is_accepted and message.clears:
-            self._openers.pop(key, None)
-        elif answer.is_accepted:
-            self._openers.setdefault(key, plugin)
-        return answer
 
     def _arguments(self, message: Message) -> dict[str, Any]:
         plugin, title = self._plugin, ""
         # Plain text is valid Markdown already, and not every dialect has escapes.
         body_format = None if plugin.notify_format in ("markdown", "html") else "text"
         # The reserve covers a code block, or the separators between the lines.
-        body = text_of(message, plugin.body_maxlen - _RESERVE)
+        title_limit = title_limit_of(self._scheme, plugin)
+        body = text_of(message, plugin.body_maxlen - _RESERVE, title_limit)
         if self._scheme == "discord":
             # It would read the __ in the names of two settings as underlining.
             body, body_format = f"```\n{body}\n```", None
         elif self._scheme == "pagerduty":
             body = body.replace("\n", " | ")  # it becomes the incident's title
         else:
-            if plugin.title_maxlen >= body.find("\n") > 0:
+            if title_limit and "\n" in body:
                 title, _, body = body.partition("\n")
             if plugin.notify_format == "markdown":  # it ignores a single line break
                 body = body.replace("\n", "\n\n")

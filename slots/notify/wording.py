@@ -17,6 +17,9 @@ if TYPE_CHECKING:
 LONGEST_TEXT: Final = 4000
 """The length that Slack recommends as a message's limit."""
 
+_SHORTEST_NAME: Final = 16
+_SHORTEST_DETAILS: Final = 40
+
 HEADLINES: Final[Mapping[str, str]] = {
     **{kind: kind.record.headline for kind in Kind},
     "audit_findings": "the audit of {slot} has found problems",
@@ -25,12 +28,12 @@ HEADLINES: Final[Mapping[str, str]] = {
 """The problem behind each alarm, in a few words. They also become a subject line."""
 
 
-def text_of(message: Message, limit: int = LONGEST_TEXT) -> str:
+def text_of(message: Message, limit: int = LONGEST_TEXT, title_limit: int = 0) -> str:
     """Return the problem, the remedy and the context, each on a line of its own.
 
-    To fit into ``limit`` characters, the details are shortened first, and then the
-    context is cut off. No line but the first gets a full stop, which a person would
-    copy along with a command.
+    The text has at most ``limit`` characters, and its first line at most
+    ``title_limit``, if that is set. No line but the first gets a full stop, which a
+    person would copy along with a command.
     """
     notice, details, remedy = message.notice, "", ""
     if not message.clears:
@@ -40,20 +43,55 @@ def text_of(message: Message, limit: int = LONGEST_TEXT) -> str:
     if remedy.startswith("cdc ") and remedy.count(" ") == 1:
         remedy = f"run `{remedy}`"
     has_section = "#" in notice.runbook and not message.clears
+    headline = _headline(message, notice.slot_name)
+    title = _title(message, min(title_limit or limit, limit))
     labelled = {
         "Details": details,
         "To fix": remedy,
+        "Alarm": "" if title == headline else headline,
         "Server": "" if notice.server in details else notice.server,
         "Sent by": message.host,
         "Runbook": f"`{runbook_command(notice.runbook)}`" if has_section else "",
     }
+    return _fitted(title, labelled, limit)
+
+
+def _title(message: Message, limit: int) -> str:
+    """Return the headline; if it is too long, shorten the slot's name first."""
+    name = message.notice.slot_name
+    excess = len(_headline(message, name)) - limit
+    name = _shortened(name, max(len(name) - excess, _SHORTEST_NAME))
+    return _shortened(_headline(message, name), limit)
+
+
+def _fitted(title: str, labelled: dict[str, str], limit: int) -> str:
+    """Join the lines, giving up the least useful parts until the text fits."""
 
     def text() -> str:
         lines = (f"{label}: {value}" for label, value in labelled.items() if value)
-        return inert(_headline(message), *lines)
+        return inert(title, *lines)
 
-    excess = len(text()) - limit
-    labelled["Details"] = _shortened(details, max(len(details) - excess, limit // 4))
+    def shorten_details(least: int) -> None:
+        details, excess = labelled["Details"], len(text()) - limit
+        labelled["Details"] = _shortened(details, max(len(details) - excess, least))
+
+    def omit(*labels: str) -> None:
+        for label in labels:
+            if len(text()) > limit:
+                labelled[label] = ""
+
+    shorten_details(limit // 4)
+    omit("Sent by", "Server", "Alarm")
+    shorten_details(_SHORTEST_DETAILS)
+    # Whole steps only, because a partial command is worse than none.
+    steps = labelled["To fix"].split("; ")
+    while len(text()) > limit and len(steps) > 1:
+        steps.pop()
+        labelled["To fix"] = "; ".join([*steps, "..."])
+    omit("Details")
+    if len(inert(title, f"To fix: {labelled['To fix']}")) > limit:
+        omit("To fix")
+    omit("Runbook")
     return _shortened(text(), limit)
 
 
@@ -78,7 +116,7 @@ def document_of(message: Message) -> dict[str, Any]:
     }
 
 
-def _headline(message: Message) -> str:
+def _headline(message: Message, slot_name: str) -> str:
     notice = message.notice
     # An alarm that another release left open may be of an unknown kind.
     problem = HEADLINES.get(notice.kind, "{slot} has an alarm")
@@ -89,7 +127,7 @@ def _headline(message: Message) -> str:
         line = "CLEARED: {slot} is publishing events."
     else:
         line = f'CLEARED: the alarm "{problem}" has ended.'
-    return line.format(slot=notice.slot_name)
+    return line.format(slot=slot_name)
 
 
 def _shortened(text: str, limit: int) -> str:

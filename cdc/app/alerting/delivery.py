@@ -11,8 +11,11 @@ import math
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from cdc.errors import RecordRefused
+from cdc.parking.policy import WAY_PAST
 from cdc.relay_states import OPERATOR, State
 from slots.errors import runbook
+from slots.notify.notice import EVENTS_WAIT
 from slots.state import Kind, Level
 from slots.state.kinds import SLOT_GONE
 from slots.state.limits import show_seconds
@@ -192,7 +195,7 @@ class DeliveryWatch:
         elif self._late_for_s >= self._page_after_s:
             lasted = show_seconds(sample.oldest_event_s)
             headline = f"events of {{slot}} have been waiting for {lasted}"
-            wording = _Wording(headline, "is failing", "walferryeventswait")
+            wording = _Wording(headline, "is failing", EVENTS_WAIT)
         else:
             return
         self._raise(sample, level, wording, other_delivers=other_delivers)
@@ -210,11 +213,29 @@ class DeliveryWatch:
         elif self.incident:
             level = max(level, self.incident.level)
         obstacle = sample.obstacle
+        remedy = (obstacle and obstacle.remedy) or _INVESTIGATE
+        if sample.runbook.endswith(RecordRefused.section):
+            remedy = _parking_first(remedy)
         self.incident = Incident(
             level,
             headline,
             self._has_led,
             obstacle.reason if obstacle else "this process has seen no error",
-            (obstacle and obstacle.remedy) or _INVESTIGATE,
+            remedy,
             sample.runbook or runbook(wording.section),
         )
+
+
+def _parking_first(remedy: str) -> str:
+    """Reword the remedy for a rejected event for a person who has just been woken.
+
+    Parking resumes delivery and can be undone, so it comes before the repair. Skipping
+    the whole transaction cannot be undone, and is left to the log and the runbook.
+    """
+    repair, _, parking = remedy.partition(WAY_PAST)
+    if not parking:
+        return remedy
+    steps = [step for step in parking.split("; ") if "cdc adopt" not in step]
+    if repair:
+        steps.append(f"or {repair.removesuffix('; ')}")
+    return WAY_PAST + "; ".join(steps)

@@ -9,7 +9,7 @@ from slots.notify.notifier import Notifier
 from slots.notify.trial import send_test_alarm
 from slots.state import Level
 from tests.servers.alert_services import PAGERDUTY
-from tests.servers.alert_services.pagers import MANUAL, PER_PROCESS, SHARED
+from tests.servers.alert_services.pagers import BY_ALIAS, MANUAL, SHARED
 from tests.unit.slots.notify.notices import notice
 from tests.unit.slots.readings import at
 from tests.waiting import eventually
@@ -27,7 +27,7 @@ async def tell(notifier, *notices, judged=()):
     await notifier.flush(30)
 
 
-@each([*SHARED, *PER_PROCESS])
+@each(SHARED)
 async def test_all_clear_resolves_only_its_own_incident(services, pager):
     async with Notifier(SecretStr(pager.url), "relay") as notifier:
         await tell(notifier, BILLING, SEARCH, WARNING)
@@ -54,14 +54,38 @@ async def test_another_host_resolves_a_shared_incident(
     assert "search" in text
 
 
-async def test_incident_that_a_restart_left_open_does_not_hide_the_next(services):
-    url = SecretStr(PER_PROCESS[0].url)
-
-    for notices in ([BILLING], [], [replace(BILLING, since=at(3600))]):
-        async with Notifier(url, "relay", skips_repeats=True) as notifier:
-            await tell(notifier, *notices, judged=[BILLING.key])
+@each(BY_ALIAS)
+async def test_update_joins_an_unresolved_incident_but_the_next_alarm_does_not(
+    services, pager
+):
+    url = SecretStr(pager.url)
+    async with Notifier(url, "relay", page_after_s=0) as notifier:
+        await tell(notifier, BILLING)
+        await tell(notifier, replace(BILLING, detail="another cause"))
+        assert (len(services.requests), len(services.incidents)) == (2, 1)
+        await tell(notifier)
+        await tell(notifier, replace(BILLING, since=at(3600)))
 
     assert len(services.incidents) == 2
+
+
+@each([*SHARED, *MANUAL])
+async def test_long_page_keeps_its_problem_and_its_way_out(services, pager):
+    command = "cdc parked park 0000-0000000001753448-00000000"
+    page = notice(
+        "order_service_outbox_events_of_the_european_region",
+        kind="consumer",
+        detail="the event is too large" + " and more" * 5000,
+        remedy=f"to continue: {command}; or {'raise a limit, ' * 3000}",
+        runbook="docs/runbook.md#an-event-cannot-be-delivered",
+    )
+
+    async with Notifier(SecretStr(pager.url), "relay") as notifier:
+        await tell(notifier, page)
+
+    (text,) = services.incidents.values()
+    for part in ("is not publishing", "too large", command, "cdc runbook an-event"):
+        assert part in text
 
 
 @each(MANUAL)
@@ -74,7 +98,7 @@ async def test_all_clear_pages_nobody(services, pager):
     assert len(services.requests) == 1
 
 
-@each([SHARED[0], PER_PROCESS[0], MANUAL[0]])
+@each([SHARED[0], BY_ALIAS[0], MANUAL[-1]])
 async def test_command_says_what_must_be_resolved_by_hand(services, pager):
     (trial,) = await send_test_alarm(SecretStr(pager.url), None)
 

@@ -52,7 +52,6 @@ class AlertServices(contextlib.ExitStack):
     def __init__(self, tls=None):
         super().__init__()
         self._tls = tls
-        self._opened_by = {}
 
     def __enter__(self):
         self.texts, self.incidents, self.requests = defaultdict(list), {}, []
@@ -123,11 +122,11 @@ class AlertServices(contextlib.ExitStack):
         pager, request_id = PAGERS[self.requests[-1][0]], str(len(self.requests))
         key, (field, resolves) = body.get(pager.identity, request_id), pager.resolution
         if path.endswith("/close"):
-            self.incidents.pop(self._opened_by.get(path.split("/")[-2]), None)
-        elif body.get(field) == resolves:
+            return 202  # Opsgenie's answer, although a request's id names no alert
+        if body.get(field) == resolves:
             self.incidents.pop(key, None)
         elif key not in self.incidents:
-            self.incidents[key], self._opened_by[request_id] = str(body), key
+            self.incidents[key] = str(body)
         return 200
 
     def pagerduty(self, path, _query, body):

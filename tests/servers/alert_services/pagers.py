@@ -58,13 +58,14 @@ SHARED = [
         ("X-S4-Status", "resolved"),
     ),
 ]
-PER_PROCESS = [
+BY_ALIAS = [
     Pager(f"opsgenie://{KEY}?entity=shop", "api.opsgenie.com", "alias"),
     Pager(f"jira://{KEY}", "api.atlassian.com", "alias"),
 ]
 MANUAL = [
+    *BY_ALIAS,
     Pager(f"betterstack://{KEY}", "incidents.betterstack.com"),
     Pager(f"spike://{KEY}", "api.spike.sh"),
     Pager(f"xmatters://{KEY}@xmatters.test/abc", "xmatters.test"),
 ]
-PAGERS = {pager.host: pager for pager in (*SHARED, *PER_PROCESS, *MANUAL)}
+PAGERS = {pager.host: pager for pager in (*SHARED, *MANUAL)}

@@ -3,9 +3,11 @@
 import pytest
 
 from cdc.app.alerting.delivery import DeliveryWatch, Sample
+from cdc.errors import RecordRefused
 from cdc.relay.health import Problem
 from cdc.relay_states import State
 from slots.alarm_tracker import Alarm
+from slots.errors import runbook
 from slots.state import Kind, Level
 from tests.unit.slots.readings import at
 
@@ -159,3 +161,26 @@ def test_new_attempt_keeps_the_cause_of_the_last_one(relay):
 
     assert relay.spends(5, "starting") is Level.CRITICAL
     assert relay.watch.incident.detail == "refused"
+
+
+PARK = "to continue without this event: cdc parked park 1; then start the relay"
+ADOPT = "to skip the transaction: cdc adopt --accept-gap 0/1"
+
+
+@pytest.mark.parametrize(
+    ("logged", "paged"),
+    [
+        (f"raise the limit; {PARK}; {ADOPT}", f"{PARK}; or raise the limit"),
+        (f"{PARK}; {ADOPT}", PARK),
+        (ADOPT, ADOPT),
+    ],
+)
+def test_page_for_a_rejected_event_offers_parking_first(relay, logged, paged):
+    facts = {
+        "obstacle": Problem("no", logged),
+        "runbook": runbook(RecordRefused.section),
+    }
+
+    relay.watch.stopped(Sample(state=State.STOPPED, **facts))
+
+    assert relay.watch.incident.remedy == paged

@@ -11,7 +11,7 @@ from cdc.errors import OperatorNeeded
 from slots.alarm_tracker import AlarmState
 from slots.errors import runbook
 from slots.notify.markup import inert
-from slots.notify.notice import Message
+from slots.notify.notice import EVENTS_WAIT, Message
 from slots.notify.wording import HEADLINES, document_of, text_of
 from slots.state import Kind, Level
 from tests.unit.slots.notify.notices import MARKUP, notice
@@ -85,6 +85,49 @@ def test_long_details_give_way_to_the_remedy_and_the_context():
     assert len(text) <= 200
     assert "start it" in text
     assert "pod-1" in text
+
+
+@pytest.mark.parametrize("limit", range(60, 420, 10))
+def test_short_text_has_whole_commands_and_a_way_out(limit):
+    steps = [f"step {n}: cdc run --option-{n} {'x' * 40} end" for n in range(6)]
+    message = raised(
+        server="db",
+        detail="d" * 500,
+        remedy="; ".join(steps),
+        runbook="docs/runbook.md#a",
+    )
+
+    text = text_of(message, limit)
+
+    assert len(text) <= limit
+    assert text.count("step ") == sum(step in text for step in steps)
+    assert limit < 100 or steps[0] in text or "`cdc runbook a`" in text
+    assert limit < 200 or (steps[0] in text and "`cdc runbook a`" in text)
+
+
+def test_long_title_shortens_the_name_and_keeps_the_problem():
+    name = "order_service_outbox_events_of_the_european_region"
+    message = replace(raised(), notice=notice(name, kind="consumer"))
+
+    title, _, body = text_of(message, 400, 60).partition("\n")
+
+    assert len(title) <= 60
+    assert "order_service" in title
+    assert "is not publishing events" in title
+    assert name in body
+
+
+def test_outage_that_spreads_to_more_keys_is_not_a_new_cause():
+    first, later, other = (
+        notice(detail=detail, remedy=remedy, runbook=runbook(EVENTS_WAIT)).cause
+        for detail, remedy in (
+            ("retrying 4 keys: refused", "start it"),
+            ("every request fails, with 10 keys waiting: refused", "start it"),
+            ("retrying 4 keys: status 401", "check the secret"),
+        )
+    )
+
+    assert first == later != other
 
 
 @pytest.mark.parametrize("kind", Kind)
