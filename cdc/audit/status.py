@@ -15,7 +15,7 @@ from cdc.fallbacks import EXPLANATIONS
 from cdc.parking.store import ParkingStore
 from cdc.position import SlotGone
 from cdc.position.record import KnownLosses
-from cdc.relay.health import SLOT_GONE, Evidence, Problem, Readiness, assess
+from cdc.relay.health import Evidence, Problem, Readiness, assess
 from cdc.relay.leadership import PREPARED, parse_stored
 from cdc.relay.lock import command_lock, lock_holder
 from cdc.relay.monitoring import backlog_alarm
@@ -26,6 +26,7 @@ from cdc.sinks import remedies_of
 from slots.errors import SlotError, SlotLost
 from slots.postgres.connecting import connect_within, find_split_brains
 from slots.postgres.read_only import read_only_problem
+from slots.state.kinds import SLOT_GONE
 from slots.state.limits import show_seconds
 
 if TYPE_CHECKING:
