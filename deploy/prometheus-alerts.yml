@@ -241,6 +241,15 @@ groups:
           summary: 'Delayed events are overdue or cannot be published'
           description: 'The relay at {{ $labels.instance }} is not moving delayed events into the outbox when they are due. cdc status shows the cause and the remedy.'
           runbook: docs/runbook.md#walferrydelayedevents
+      - alert: WalferryChildTables
+        expr: max without (level) (walferry_slot_alarm{alarm="child_tables"}) == 1
+        for: 3m
+        labels:
+          severity: warning
+        annotations:
+          summary: 'Rows in child tables of the outbox are not published'
+          description: 'The relay at {{ $labels.instance }} does not read tables that inherit from the outbox, such as the chunks of a hypertable. cdc status names them.'
+          runbook: docs/runbook.md#walferrychildtables
       - alert: WalferryRetentionStalled
         expr: max without (level) (walferry_slot_alarm{alarm="retention_stalled"}) == 1
         for: 1h

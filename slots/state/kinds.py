@@ -21,7 +21,7 @@ class Scope(enum.Enum):
     MONITOR = enum.auto()
     """The watch itself, of the slots or of a polling relay's outbox."""
     OUTBOX = enum.auto()
-    """The events that a relay has yet to publish: the watch of its source."""
+    """Rows that a relay has not published: the watch of its source."""
     RELAY = enum.auto()
     """What only a relay knows: ``assess`` in :mod:`cdc.relay.health`."""
     CHECK = enum.auto()
@@ -297,6 +297,15 @@ class Kind(enum.StrEnum):
             Scope.RELAY,
             "WalferrySplitBrain",
             patience=1,
+        ),
+    )
+    CHILD_TABLES = (
+        "child_tables",
+        Record(
+            "{slot} is not publishing the rows of child tables",
+            Scope.OUTBOX,
+            "WalferryChildTables",
+            can_page=False,
         ),
     )
     RETENTION_STALLED = (
