@@ -8,11 +8,19 @@ from collections import deque
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+import structlog
+
 if TYPE_CHECKING:
     from collections.abc import Callable
     from typing import NoReturn
 
     from cdc.runtime_state import RuntimeState
+
+_PROGRESS_S: Final = 10.0
+"""How often progress is logged on a terminal."""
+
+_SILENT_S: Final = 2.0
+"""A terminal shows a warning once the sink has been unresponsive this long."""
 
 _ROUND_RATES_FROM: Final = 10
 """Lower rates are shown with one decimal place."""
@@ -20,6 +28,8 @@ _ROUND_RATES_FROM: Final = 10
 _SAMPLE_S: Final = 2.0
 _SAMPLES: Final = 150
 """How many samples are kept: the five minutes that the status page shows."""
+
+_log = structlog.get_logger("cdc.app")
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,3 +135,14 @@ class RecentProgress:
         """Return an ``(age in seconds, sample)`` pair per measurement, oldest first."""
         now = self._clock()
         return [(now - sample.at_s, sample) for sample in self._samples]
+
+
+async def log_progress(progress: Progress, runtime: RuntimeState) -> NoReturn:
+    """Periodically log progress, or a stalled sink; stay quiet while idle."""
+    while True:
+        await asyncio.sleep(_PROGRESS_S)
+        facts, waits_s = progress.step(), runtime.longest_in_flight_s()
+        if facts is not None:
+            _log.info("progress", **facts)
+        elif waits_s >= _SILENT_S and (window := runtime.window):
+            _log.warning("no_answer", waits_s=waits_s, events=window.events)

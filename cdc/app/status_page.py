@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from cdc.app.console import show_precise_seconds
 from cdc.app.mismatch_report import facts
@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
     from cdc.app.progress import Sample
+    from cdc.app.relay_status import RelayStatus
     from cdc.parking.entry import Entry
     from cdc.position import SourceMismatch
     from cdc.relay.health import Health
@@ -65,7 +66,7 @@ _LEAST_LATENCY_S: Final = 0.01
 
 
 def relay_page(  # noqa: PLR0913 - one argument per part of the page
-    status: Mapping[str, Any],
+    status: RelayStatus,
     health: Health,
     *,
     mismatch: SourceMismatch | None,
@@ -108,7 +109,7 @@ def relay_page(  # noqa: PLR0913 - one argument per part of the page
     if parked and is_leader:
         tables.insert(0, _parked(parked, status["parked_events"]))
     return Page(
-        name=str(status["name"]),
+        name=status["name"],
         level=level.word,
         sentence=sentence,
         reason=plain(reason),
@@ -139,7 +140,7 @@ def _findings_advice(health: Health, view: View | None) -> Iterator[Advice]:
 
 
 def _relay_advice(
-    status: Mapping[str, Any],
+    status: RelayStatus,
     reason: str,
     level: Level,
     mismatch: SourceMismatch | None,
@@ -169,7 +170,7 @@ def _relay_advice(
             )
 
 
-def _events(status: Mapping[str, Any], samples: list[tuple[float, Sample]]) -> Section:
+def _events(status: RelayStatus, samples: list[tuple[float, Sample]]) -> Section:
     oldest_s, reads = status["oldest_unacked_s"], status["state"] in _READING_STATES
     # Unless the relay is streaming, older events may exist that it has not read.
     oldest = (

@@ -45,6 +45,7 @@ if TYPE_CHECKING:
 
     from prometheus_client import Metric
 
+    from cdc.app.relay_status import RelayStatus
     from cdc.settings import Settings
 
 T = TypeVar("T")
@@ -249,8 +250,8 @@ class _Run(threading.Thread):
         has_settled = time.monotonic() - self._began_at > BEHIND_S
         return has_settled and runtime.oldest_event_age_s() < BEHIND_S
 
-    def status(self) -> dict[str, object]:
-        status = self._service.status()
+    def status(self) -> RelayStatus:
+        status = self._service.reports.status()
         if failure := self.failure:
             # The next attempt starts without a reason of its own.
             status |= {"ready": False, "healthy": False, "reason": str(failure)}
@@ -290,10 +291,10 @@ class _Run(threading.Thread):
         self._service = Service(
             self._settings, sink, self._runtime, waits_for_operator=True
         )
-        self.metrics = self._service.metrics
+        self.metrics = self._service.reports.metrics
 
     def _observe(self) -> Observation:
-        seen, failure = self._service.observation(), self.failure
+        seen, failure = self._service.reports.observation(), self.failure
         if seen.sample.obstacle or not isinstance(failure, Exception):
             return seen
         stop = stop_of(failure, term=0)

@@ -60,14 +60,14 @@ def test_a_relay_that_catches_up_with_old_commits_is_ready(
 ) -> None:
     runtime.window = window(100, sent_s_ago=0.1, committed_s_ago=HOUR_S)
 
-    assert service(runtime).ready() == (True, "streaming")
+    assert service(runtime).reports.ready() == (True, "streaming")
     assert runtime.oldest_event_age_s() >= HOUR_S
 
 
 def test_unresponsive_sink_makes_the_relay_not_ready(runtime: RuntimeState) -> None:
     runtime.window = window(100, sent_s_ago=70, committed_s_ago=70)
 
-    is_ready, reason = service(runtime).ready()
+    is_ready, reason = service(runtime).reports.ready()
 
     assert not is_ready
     assert reason == "the sink has not answered for 70 s"
@@ -80,7 +80,7 @@ def test_slow_sink_that_works_through_a_backlog_is_ready(runtime: RuntimeState) 
         SentBatch(events=1, size_bytes=1, sent_at=0), now_s=time.time()
     )
 
-    assert service(runtime).ready() == (True, "streaming")
+    assert service(runtime).reports.ready() == (True, "streaming")
 
 
 def test_full_window_is_reported_with_its_cause(
@@ -88,11 +88,11 @@ def test_full_window_is_reported_with_its_cause(
 ) -> None:
     subject = service(runtime, TroubledSink())
     runtime.window = window(100, sent_s_ago=5, committed_s_ago=5)
-    assert subject.ready() == (False, "topic 'typo' does not exist")
+    assert subject.reports.ready() == (False, "topic 'typo' does not exist")
 
     runtime.window = window(10, sent_s_ago=5, committed_s_ago=5)
 
-    status = subject.status()
+    status = subject.reports.status()
     assert status["reason"] == (
         "the window is full (CDC_WINDOW__BYTES), so reading is paused: topic 'typo'"
         " does not exist"
@@ -149,14 +149,14 @@ def test_a_standby_is_ready_and_says_who_leads(runtime: RuntimeState) -> None:
     subject.supervisor.state = State.STANDBY
     subject.supervisor.reason = "relay shop is led by pid 7 (walferry shop, 10.0.0.7)"
 
-    assert subject.ready() == (
+    assert subject.reports.ready() == (
         True,
         "standby: relay shop is led by pid 7 (walferry shop, 10.0.0.7)",
     )
 
 
 def test_in_flight_metrics_are_zero_while_disconnected(runtime: RuntimeState) -> None:
-    assert service(runtime).ready() == (True, "streaming")
+    assert service(runtime).reports.ready() == (True, "streaming")
     value = RelayMetrics(runtime).registry.get_sample_value
     for name in (
         "in_flight_events",
