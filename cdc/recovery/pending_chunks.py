@@ -150,6 +150,3 @@ class PendingChunks:
 
     def interrupt(self) -> None:
         """Do nothing, because :meth:`next_batch` never holds back queued events."""
-
-    def acknowledge(self, position: Lsn) -> None:
-        """Do nothing: a table has no position to confirm."""

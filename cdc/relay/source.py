@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 class Source(Protocol):
-    """Provides events in batches, and is told when they are acknowledged."""
+    """Provides events in batches."""
 
     async def next_batch(self, *, linger_s: float) -> EventBatch | None:
         """Wait for the next batch; return None when the source is exhausted.
@@ -27,10 +27,6 @@ class Source(Protocol):
 
     def interrupt(self) -> None:
         """Make a waiting :meth:`next_batch` return, possibly with an empty batch."""
-        ...
-
-    def acknowledge(self, position: Lsn) -> None:
-        """Record that all events before a position are delivered and checkpointed."""
         ...
 
 
