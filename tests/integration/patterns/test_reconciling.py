@@ -1,0 +1,98 @@
+"""The example of docs/reconciling.md corrects a projection under live traffic."""
+
+import asyncio
+from itertools import cycle
+
+import pytest
+
+from tests.guides import blocks
+from tests.servers.postgres import connect
+from tests.services.patterns import Programs, blocked, held, returns, traffic
+from walferry import Inbox, emit
+
+pytestmark = [pytest.mark.postgres, pytest.mark.kafka]
+
+PAGE = "docs/reconciling.md"
+TOTALS = "SELECT jsonb_object_agg(id, total) FROM {}"
+
+
+async def add_item(connection, key, *, is_lost=False):
+    await connection.execute(
+        "INSERT INTO orders VALUES (%s, 5)"
+        " ON CONFLICT (id) DO UPDATE SET total = orders.total + 5",
+        [key],
+    )
+    if not is_lost:
+        await emit(connection, "order", key, "ItemAdded", {"price": 5})
+
+
+@pytest.fixture
+async def running(service, source_of, tmp_path):
+    relay, reports = await service("order"), await source_of()
+    shop = relay.source
+    await shop.execute("CREATE TABLE orders (id text PRIMARY KEY, total int NOT NULL)")
+    await reports.execute(Inbox.create_table())
+    await reports.execute(*blocks(PAGE, "sql"))
+    programs = Programs(PAGE, ["reports.py", "reconcile.py"], tmp_path, relay)
+    programs.environment |= {"SHOP_URL": shop.dsn, "DATABASE_URL": reports.dsn}
+    async with relay.process(), programs.running("reports.py"):
+        yield shop, reports, programs
+
+
+async def caught_up(shop, reports):
+    events = await shop.value("SELECT count(*) FROM outbox")
+    await returns(reports, "SELECT count(*) FROM walferry_inbox", events)
+
+
+async def assert_equal(shop, reports):
+    await caught_up(shop, reports)
+    totals = await reports.value(TOTALS.format("order_total"))
+    assert totals == await shop.value(TOTALS.format("orders"))
+
+
+async def test_wrong_missing_and_surplus_rows_are_corrected(running):
+    shop, reports, programs = running
+    connection = await shop.open()
+    async with connection.transaction():
+        for key in ("right", "misapplied", "missed", "undone"):
+            await add_item(connection, key)
+        await add_item(connection, "missed", is_lost=True)
+        await add_item(connection, "absent", is_lost=True)
+        await connection.execute("DELETE FROM orders WHERE id = 'undone'")
+    await caught_up(shop, reports)
+    await reports.execute("UPDATE order_total SET total = 500 WHERE id = 'misapplied'")
+    busy = cycle(["misapplied", "missed", "busy"])
+
+    async with traffic(shop, lambda writer: add_item(writer, next(busy))):
+        # The consumer lags, so snapshots queue up between other events.
+        async with held(reports, "walferry_inbox"):
+            await blocked(reports)
+            printed = await programs.run("reconcile.py")
+        await caught_up_once(shop, reports)
+
+    assert set(printed) - {"busy"} == {"misapplied", "missed", "absent", "undone"}
+    await assert_equal(shop, reports)
+    assert await programs.run("reconcile.py") == []
+
+
+async def caught_up_once(shop, reports):
+    events = await shop.value("SELECT count(*) FROM outbox")
+    await returns(
+        reports, f"SELECT count(*) > {events} FROM walferry_inbox", expected=True
+    )
+
+
+@pytest.mark.parametrize("exists", [True, False], ids=["update", "insert"])
+async def test_snapshot_waits_for_a_concurrent_writer(running, exists):
+    shop, reports, programs = running
+    await reports.execute("INSERT INTO order_total VALUES ('42', 500)")
+    if exists:
+        await add_item(await shop.open(), "42", is_lost=True)
+
+    async with await connect(shop.dsn) as writer, writer.transaction():
+        await add_item(writer, "42")
+        script = asyncio.create_task(programs.run("reconcile.py"))
+        await blocked(shop)
+
+    assert await script == ["42"]
+    await assert_equal(shop, reports)
