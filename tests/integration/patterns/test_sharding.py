@@ -12,15 +12,17 @@ from itertools import cycle
 import pytest
 
 from tests.guides import blocks
+from tests.relays.harness import Relay
 from tests.servers.postgres import connect
+from tests.servers.receiver import Receiver
 from tests.services.patterns import KafkaRelay, returns, traffic
 from tests.waiting import eventually
 from walferry import emit
 
-pytestmark = [pytest.mark.postgres, pytest.mark.kafka]
+pytestmark = pytest.mark.postgres
 
 PAGE = "docs/sharding.md"
-LIMIT, PUBLICATIONS, SWITCH, HAS_FINISHED = blocks(PAGE, "sql")
+LIMIT, PUBLICATIONS, SWITCH, HAS_FINISHED, DELETE = blocks(PAGE, "sql")
 (INIT,) = blocks(PAGE, "sh")
 KEYS = [f"order-{number}" for number in range(12)]
 ROWS = "SELECT count(*) FROM outbox"
@@ -159,6 +161,7 @@ async def prunes(relay, expected):
     await eventually(is_pruned)
 
 
+@pytest.mark.kafka
 @pytest.mark.slow
 async def test_three_relays_recover_audit_and_prune(shop):
     database = shop.database
@@ -177,18 +180,21 @@ async def test_three_relays_recover_audit_and_prune(shop):
     left = await database.value(ROWS)
     assert sum(shares) == left
     assert all(shares)
-    for relay, share in zip((shop.first, *relays), shares, strict=True):
+    for relay, share in zip(relays, shares[1:], strict=True):
         left -= share
         await prunes(relay, left)
 
     assert await old.stop() == 0
     await shop.first.succeeds("destroy", "--yes")
+    await shop.psql(DELETE)
+    assert await database.value(ROWS) == 0
     slots = (
         "SELECT array_agg(slot_name::text ORDER BY slot_name) FROM pg_replication_slots"
     )
     assert await database.value(slots) == ["gen2_0", "gen2_1", "gen2_2"]
 
 
+@pytest.mark.kafka
 @pytest.mark.slow
 async def test_three_relays_become_two_while_one_has_a_backlog(shop):
     database = shop.database
@@ -214,3 +220,30 @@ async def test_three_relays_become_two_while_one_has_a_backlog(shop):
     await shop.assert_published_once_and_in_order()
     late = "SELECT generation FROM outbox WHERE aggregateid = 'late'"
     assert await database.value(late) == 3
+
+
+async def test_first_step_repeats_no_old_event_in_a_sink_without_read_back(source_of):
+    database = await source_of()
+    async with Receiver().listening() as receiver:
+        settings = {"CDC_SINK": "http", "CDC_HTTP_SINK__URL": receiver.url}
+        relay = Relay(source=database, overrides=settings)
+        await relay.succeeds("init", "--yes")
+        async with relay.process(CDC_STATUS_INTERVAL_S="0.2") as process:
+            await process.streaming()
+            old = await database.insert_event()
+
+            async def is_behind_the_horizon():
+                await database.execute("SELECT pg_current_xact_id()")
+                printed = await relay.succeeds("prune", "--keep", "1s", "--dry-run")
+                return "outbox: 1 row" in printed
+
+            await eventually(is_behind_the_horizon)
+            assert await process.stop() == 0
+        backlog = await database.insert_event()
+
+        await database.execute(LIMIT)
+        await relay.succeeds("recover", "--yes")
+        assert receiver.ids == [old, backlog]
+
+        await relay.succeeds("recover", "--yes")  # which the page warns against
+        assert receiver.ids == [old, backlog, old]
