@@ -15,7 +15,9 @@ import structlog
 from cdc.errors import (
     CdcError,
     DecodingFailed,
+    HandedOver,
     Paused,
+    SinkUnavailable,
     SinkUncertain,
     StreamLost,
     TableAltered,
@@ -245,7 +247,7 @@ class Pipeline:
         await self._source.finish(limit_s=max(1.0, grace_s / 2))
         is_saved = not self.unacknowledged and self.checkpointer.is_up_to_date
         if isinstance(reason, TableAltered | Paused) and not (is_saved or is_noted):
-            raise StreamLost(str(reason))
+            raise _undrained(reason)
         if reason is not None:
             raise reason
 
@@ -360,6 +362,13 @@ class Pipeline:
         # events will be redelivered.
         is_lost = isinstance(self._source.failure, StreamLost)
         self._set_deadline(LOST_GRACE_S if is_lost else grace_s)
+
+
+def _undrained(reason: TableAltered | Paused) -> CdcError:
+    """Return the error for a planned end of a session that has left events behind."""
+    if isinstance(reason, HandedOver):  # Postgres is not at fault
+        return SinkUnavailable(str(reason), hint=reason.hint)
+    return StreamLost(str(reason))
 
 
 def _first(group: ExceptionGroup[Exception]) -> Exception:

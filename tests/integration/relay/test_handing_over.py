@@ -81,6 +81,8 @@ async def test_leader_hands_over_only_once_it_is_cut_off(pair):
     await eventually(lambda: pair.accepted == ["1"], 60)
     await pair.routes[0].restore()
     await pair.leader.standing_by()
+    ended = await pair.leader.logged(event="retrying")
+    assert ended["runbook"].endswith("#the-broker-does-not-answer")
 
 
 @pytest.mark.slow
