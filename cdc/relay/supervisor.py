@@ -1,9 +1,8 @@
 """Runs one session after another, and decides what happens when one ends.
 
-A session is one attempt to connect, become the leader and publish. Depending on
-:func:`cdc.errors.disposition` and the state machine, the supervisor retries after a
-delay, waits for the slot, recovers automatically, waits for an operator, or exits. This
-is the only place that logs a session's exception.
+Depending on :func:`cdc.errors.disposition` and the state machine, the supervisor
+retries after a delay, waits for the slot, recovers automatically, waits for an
+operator, or exits. This is the only place that logs a session's exception.
 """
 
 from __future__ import annotations
@@ -80,7 +79,7 @@ class Recovery(Protocol):
 
 
 class Runnable(Recovery, Protocol):
-    """A session: one attempt to connect, become leader and publish until stopped."""
+    """What the supervisor needs of a :class:`cdc.relay.session.Session`."""
 
     @property
     def place(self) -> str:
@@ -94,8 +93,6 @@ class Runnable(Recovery, Protocol):
 
 class Supervisor:
     """Runs one session after another, until it is stopped or cannot continue.
-
-    A session is one attempt to connect, become the leader and publish.
 
     Args:
         new_session: creates a session, given a callback. The session calls the callback

@@ -42,8 +42,8 @@ class Connectable(Protocol):
 class StoredPosition(NamedTuple):
     """One relay's entry in a position store.
 
-    ``term`` is a fencing token, like a leader epoch: it increases each time the relay
-    starts. The highest term wins, so a late write by a stale relay is harmless.
+    ``term`` is a fencing token, which increases with each session that leads. The
+    highest term wins, so a late write by a stale relay is harmless.
     ``document`` is the position as JSON, a few kilobytes at most, and is opaque to the
     store.
     """
