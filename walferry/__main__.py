@@ -11,11 +11,12 @@ from contextlib import closing
 from datetime import timedelta
 from functools import partial
 from importlib import import_module
+from importlib.metadata import PackageNotFoundError, version
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from walferry.connections import run
-from walferry.errors import UsageError
+from walferry.errors import MissingTables, UsageError
 from walferry.inbox import Inbox, operating
 from walferry.inbox.pruning import KEEP, Pruning, duration
 from walferry.inbox.tables import SCHEMA, in_schema
@@ -60,7 +61,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         if not is_usage and not options.dsn:
             message += "; select the database with --dsn or DATABASE_URL"
         sys.stderr.write(f"error: {message}\n")
-        return 2 if is_usage else 1
+        return 2 if is_usage and not isinstance(exc, MissingTables) else 1
     if written:
         sys.stdout.write(f"{written}\n")
     return int(code)
@@ -73,6 +74,7 @@ def _parser() -> argparse.ArgumentParser:
         epilog=_OTHER_COMMANDS,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
+    parser.add_argument("--version", action="version", version=_version())
     inbox = parser.add_subparsers(metavar="command").add_parser(
         "inbox", help="manage a consumer's inbox tables"
     )
@@ -127,6 +129,13 @@ def _parser() -> argparse.ArgumentParser:
             help="schema of the tables (default: %(default)s)",
         )
     return parser
+
+
+def _version() -> str:
+    try:
+        return f"walferry {version('walferry')}"
+    except PackageNotFoundError:  # the package was copied, not installed
+        return "walferry, version unknown"
 
 
 def _prune(options: argparse.Namespace) -> tuple[int, str]:

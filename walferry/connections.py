@@ -9,6 +9,7 @@ connection or commits.
 from __future__ import annotations
 
 import re
+import shlex
 from collections.abc import Generator
 from functools import cache, lru_cache, partial
 from importlib import import_module
@@ -16,7 +17,12 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 from weakref import WeakKeyDictionary
 
 from walferry.callers import is_in_test, warn
-from walferry.errors import NoTransaction, NoTransactionWarning, UsageError
+from walferry.errors import (
+    MissingTables,
+    NoTransaction,
+    NoTransactionWarning,
+    UsageError,
+)
 from walferry.private_names import private
 
 if TYPE_CHECKING:
@@ -62,6 +68,7 @@ Steps = Generator[Query, Rows, T]
 _CACHED: Final[WeakKeyDictionary[Any, dict[Query, Rows]]] = WeakKeyDictionary()
 _IS_SQLITE: Final = Query("")
 _PARAMETER: Final = re.compile(r"\$(\d+)")
+_INBOX_TABLE: Final = re.compile(r"([^\s\"«»]+)\.walferry_inbox")
 IDLE: Final = 0
 """libpq's transaction status for a connection outside a transaction."""
 
@@ -241,6 +248,20 @@ def _forget_results() -> None:
     _CACHED.clear()
 
 
+def _explain_missing_inbox(error: Exception) -> None:
+    """Raise MissingTables if Postgres has not found one of the inbox's tables."""
+    for one in error, error.__cause__:  # SQLAlchemy and Django wrap the driver's error
+        code = getattr(one, "sqlstate", None) or getattr(one, "pgcode", None)
+        if code == "42P01" and (found := _INBOX_TABLE.search(str(one))):
+            option = (
+                "" if found[1] == "public" else f" --schema {shlex.quote(found[1])}"
+            )
+            raise MissingTables(
+                f"the inbox's tables are missing ({str(one).splitlines()[0]}). Create"
+                f' them with: walferry inbox sql{option} | psql "$DATABASE_URL"'
+            ) from error
+
+
 def _loop(steps: Steps[T], execute: Callable[[Query], Rows]) -> T:
     """Run the queries that ``steps`` yields, on a synchronous connection.
 
@@ -254,8 +275,9 @@ def _loop(steps: Steps[T], execute: Callable[[Query], Rows]) -> T:
     except StopIteration as end:
         result: T = end.value
         return result
-    except Exception:
+    except Exception as error:
         _forget_results()
+        _explain_missing_inbox(error)
         raise
 
 
@@ -274,8 +296,9 @@ async def _async_loop(
     except StopIteration as end:
         result: T = end.value
         return result
-    except Exception:
+    except Exception as error:
         _forget_results()
+        _explain_missing_inbox(error)
         raise
 
 

@@ -11,6 +11,10 @@ class NoTransaction(UsageError):
     """Raised when an event or task is sent outside the caller's transaction."""
 
 
+class MissingTables(UsageError):
+    """The inbox's tables do not exist in the consumer's database."""
+
+
 class NoTransactionWarning(UserWarning):
     """Only a test's own transaction keeps this call from raising NoTransaction.
 

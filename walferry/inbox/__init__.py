@@ -3,15 +3,25 @@
 Start with ``inbox.py``, the public class. ``processing.py`` has the retry loop,
 ``deduplication.py`` the id tracking and ``failures.py`` the parking, whose states are
 in ``states.py``. All state lives in the consumer's database, so any broker works.
-``kafka/`` adds a loop for Kafka.
+``loop.py`` is the loop of ``run()``, with a receiver from ``kafka/`` or ``queues/``.
 
 To *take* an event is to store its id. To *park* a message is to set it aside in a table
 after repeated failures, like a dead-letter queue.
 """
 
+from walferry.inbox.brokers import RabbitQueue, RedisStream, SqsQueue
 from walferry.inbox.failures import ParkedMessage
 from walferry.inbox.inbox import Inbox
 from walferry.inbox.message import Message
 from walferry.inbox.status import ParkedEvent, Status
 
-__all__ = ["Inbox", "Message", "ParkedEvent", "ParkedMessage", "Status"]
+__all__ = [
+    "Inbox",
+    "Message",
+    "ParkedEvent",
+    "ParkedMessage",
+    "RabbitQueue",
+    "RedisStream",
+    "SqsQueue",
+    "Status",
+]

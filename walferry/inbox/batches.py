@@ -1,7 +1,8 @@
-"""Does between two handlers of a batch what a commit would have done.
+"""Separates the events of a batch: flushes, and checks deferred constraints.
 
-A ``SET LOCAL`` stays in effect, because Postgres does not list custom settings, and
-undoes them only by a rollback.
+No order of calls to a session's commit hooks would be right for all of them, so such a
+session gets no batches. A ``SET LOCAL`` stays in effect, because Postgres does not list
+custom settings, and undoes them only by a rollback.
 """
 
 from __future__ import annotations
@@ -9,7 +10,6 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from walferry.connections import Query, is_session, is_sqlite, resolved, sync_session
-from walferry.tasks.session_hooks import BeforeCommit
 from walferry.transactions import ask, is_pool
 
 if TYPE_CHECKING:
@@ -27,6 +27,10 @@ FROM pg_catalog.pg_constraint WHERE condeferrable HAVING count(*) > 0
 _MAX_FLUSHES: Final = 100  # as in Session.commit()
 
 
+class CommitHooks(Exception):
+    """The session has a hook that expects a commit for each event."""
+
+
 class Boundary:
     """Separates the events of one transaction."""
 
@@ -42,10 +46,23 @@ class Boundary:
     @classmethod
     async def begin(cls, database: Any, connection: Any) -> Boundary:
         """Call this before the first handler."""
-        return cls(database, connection, await ask(connection, _deferred_check()))
+        boundary = cls(database, connection, await ask(connection, _deferred_check()))
+        boundary.require_no_hooks()
+        return boundary
+
+    def require_no_hooks(self) -> None:
+        """Raise CommitHooks if the application listens to the session's commits."""
+        if self._session is None:
+            return
+        events = sync_session(self._session).dispatch
+        for hook in (*events.before_commit, *events.after_commit):
+            if not getattr(hook, "__module__", "").startswith("walferry."):
+                name = getattr(hook, "__qualname__", None) or repr(hook)
+                raise CommitHooks(f"its session has the commit hook {name}")
 
     async def end_event(self) -> None:
         """Write an event's pending changes, and check its deferred constraints."""
+        self.require_no_hooks()  # the handler may have added one
         if hasattr(self._session, "run_sync"):
             await self._session.run_sync(self._reset)  # type: ignore[union-attr]
         elif self._session is not None:
@@ -55,8 +72,6 @@ class Boundary:
 
     def _reset(self, session: Any) -> None:
         """Keep the next handler from reading this one's objects, which go stale."""
-        # Such a hook may collect domain events from the objects.
-        BeforeCommit(session).run_hooks()
         for _ in range(_MAX_FLUSHES):
             session.flush()
             if not (session.new or session.dirty or session.deleted):

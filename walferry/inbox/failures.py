@@ -284,7 +284,8 @@ def find(tables: Tables, consumer: str, event_id: str) -> Steps[ParkedMessage | 
 
 
 def from_row(*row: Any) -> ParkedMessage:
-    event_id, attempts, error, ordered_by, topic, key, value, headers = row
+    event_id, attempts, error, ordered_by, topic, key, value, stored = row
+    headers, origin = states.load_headers(stored)
     return ParkedMessage(
         event_id=event_id,
         attempts=attempts,
@@ -293,8 +294,8 @@ def from_row(*row: Any) -> ParkedMessage:
         topic=topic,
         key=None if key is None else bytes(key),
         value=None if value is None else bytes(value),
-        headers=states.load_headers(headers),
-        place="parked",
+        headers=headers,
+        **origin._asdict(),
     )
 
 
@@ -303,6 +304,7 @@ def _values(
 ) -> tuple[object, ...]:
     message = arrival.message
     require_content(message)
+    origin = states.Origin(message.partition, message.offset, message.place)
     return (
         consumer,
         arrival.event_id,
@@ -311,6 +313,6 @@ def _values(
         message.key,
         message.value,
         states.dump_headers(
-            message.headers, time.time(), awaits_redelivery=awaits_redelivery
+            message.headers, origin, time.time(), awaits_redelivery=awaits_redelivery
         ),
     )

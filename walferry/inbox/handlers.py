@@ -58,6 +58,15 @@ async def call(
         _check_result(result, is_async=is_async)
 
 
+def require_open(connection: Any) -> None:
+    """Raise Misuse if a handler has closed Django's connection, as if by an outage."""
+    if getattr(connection, "closed_in_transaction", False):
+        raise Misuse(
+            "the handler closed its database connection, and was rolled back: remove"
+            " its close_old_connections() or close(), as the inbox reconnects by itself"
+        )
+
+
 def _check_result(result: object, *, is_async: bool) -> None:
     """Raise Misuse if the result comes from the wrong kind of function."""
     if inspect.isgenerator(result) or inspect.isasyncgen(result):

@@ -11,6 +11,7 @@ from walferry.connections import run
 from walferry.errors import UsageError
 from walferry.inbox import failures, handlers, retrying, tables, versions
 from walferry.inbox.aws import aws_message
+from walferry.inbox.brokers import receiver_for
 from walferry.inbox.deduplication import take, take_one
 from walferry.inbox.failures import ParkedMessage
 from walferry.inbox.message import (
@@ -20,8 +21,8 @@ from walferry.inbox.message import (
     read,
     with_ordering_key,
 )
-from walferry.inbox.processing import Outcome, Processor, Retries
-from walferry.inbox.pruning import KEEP, prune
+from walferry.inbox.processing import Outcome, Processor, Retries, outcome_of
+from walferry.inbox.pruning import KEEP, Pruning, prune
 from walferry.inbox.status import Status, Totals
 from walferry.transactions import complete, run_committed
 
@@ -33,7 +34,7 @@ if TYPE_CHECKING:
 
     from walferry.connections import Steps
     from walferry.inbox.handlers import Handlers
-    from walferry.inbox.kafka.loop import Loop
+    from walferry.inbox.loop import Loop
     from walferry.outbox import AsyncConnection
 
 T = TypeVar("T")
@@ -126,15 +127,17 @@ class Inbox:
         retry_delay_s: float | None = None,
         stop: threading.Event | asyncio.Event | None = None,
     ) -> Any:
-        """Process records from Kafka until a signal, a cancellation or ``stop``.
+        """Process a broker's messages until a signal, a cancellation or ``stop``.
 
-        It commits the offsets of finished records, and waits out outages. A message
-        that fails waits in a table for its retries, and holds up only its own key.
+        It acknowledges finished messages, and waits out outages. A message that fails
+        waits in a table for its retries, and holds up only its own key. With an
+        asynchronous database, await the call.
 
         Args:
-            consumer: a subscribed consumer of confluent-kafka or aiokafka, without
-                automatic commits. With aiokafka, await the call; it starts and stops a
-                consumer that has not been started.
+            consumer: a :class:`RabbitQueue`, :class:`RedisStream` or
+                :class:`SqsQueue`, or a subscribed consumer of confluent-kafka or
+                aiokafka without automatic commits. The call starts and stops an
+                aiokafka consumer that has not been started.
             database: as for :meth:`process`.
             handler: as for :meth:`process`.
             batch_size: the most events in one transaction.
@@ -144,8 +147,11 @@ class Inbox:
             stop: an event that makes the call return.
 
         """
-        from walferry.inbox.kafka.loop import Loop
+        from walferry.inbox.loop import Loop
 
+        if type(batch_size) is not int or batch_size < 1:
+            raise UsageError(f"batch_size must be 1 or more, not {batch_size!r}")
+        pruning = None if keep is None else Pruning(self._tables, keep, self._consumer)
         processor = replace(
             self._processor(database, handler),
             parks_without_id=True,
@@ -153,11 +159,11 @@ class Inbox:
         )
         processor.require_no_transaction()
         loop = Loop(
-            consumer,
+            receiver_for(consumer, database, self._consumer),
             processor,
             batch_size=batch_size,
             retry_delay_s=retry_delay_s,
-            keep=keep,
+            pruning=pruning,
             stop=stop,
         )
         self._loops = [*(other for other in self._loops if not other.has_ended), loop]
@@ -224,8 +230,12 @@ class Inbox:
 
         """
         retries = Retries(retry_delay_s, transient_timeout_s)
-        work = self._processor(database, handler).process(_whole(message), retries)
-        return complete(database, work)
+        processor, whole = self._processor(database, handler), _whole(message)
+
+        async def work() -> Outcome:
+            return outcome_of(await processor.process(whole, retries))
+
+        return complete(database, work())
 
     @overload
     def process_many(
@@ -260,8 +270,9 @@ class Inbox:
     ) -> Any:
         """Apply messages in one transaction, and return the outcome of each.
 
-        If that fails, they go through :meth:`process` one at a time, with the same
-        arguments. Acknowledge all of them when this returns, and none if it raises.
+        If one fails, the batch is split there, and that one goes through
+        :meth:`process` with the same arguments. Acknowledge all of them when this
+        returns, and none if it raises.
         """
         if isinstance(messages, Mapping):
             raise UsageError(
@@ -270,8 +281,12 @@ class Inbox:
             )
         batch = [_whole(message) for message in messages]
         retries = Retries(retry_delay_s, transient_timeout_s)
-        work = self._processor(database, handler).process_many(batch, retries)
-        return complete(database, work)
+        processor = self._processor(database, handler)
+
+        async def work() -> list[Outcome]:
+            return [*map(outcome_of, await processor.process_many(batch, retries))]
+
+        return complete(database, work())
 
     @overload
     def retry_due(

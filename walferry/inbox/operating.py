@@ -1,4 +1,4 @@
-"""What an operator does with stored messages: list, retry and discard them."""
+"""What an operator does with stored messages: count, list, retry and discard them."""
 
 # ruff: noqa: S608 - statements are composed from constants
 from __future__ import annotations
@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from walferry.connections import Query
 from walferry.inbox import states
-from walferry.inbox.status import ParkedEvent
+from walferry.inbox.status import ParkedEvent, Stored
 
 if TYPE_CHECKING:
     from walferry.connections import Steps
@@ -26,6 +26,24 @@ SELECT consumer, topic, event_id, attempts, error, {states.age_s("oldest")} FROM
     )
     ORDER BY attempts = 0, number LIMIT $2
 ) AS oldest ORDER BY number
+"""
+_FIRST: Final = f"""
+SELECT consumer, topic, event_id, attempts, error, {states.age_s("oldest")} FROM (
+    SELECT * FROM {{failed}} AS f WHERE consumer = $1 AND {states.is_stored("f")}
+    ORDER BY number LIMIT 1
+) AS oldest
+"""
+# A key is on the move if its first message has not failed, or has only lately begun to.
+_COUNT_WAITING: Final = f"""
+SELECT topic, count(*) FROM (
+    SELECT topic, attempts, first_value(
+        attempts = 0
+        OR {states.is_retrying("f")} AND {states.age_s("f")} < CAST($2 AS float8)
+    ) OVER (PARTITION BY ordered_by ORDER BY number) AS is_moving
+    FROM {{failed}} AS f WHERE consumer = $1 AND {states.is_stored("f")}
+        AND (CAST($3 AS boolean) OR {states.is_retrying("f")})
+) AS stored
+WHERE attempts = 0 AND is_moving GROUP BY topic
 """
 _REQUEST_RETRY: Final = f"""
 WITH requested AS (
@@ -85,6 +103,27 @@ def summarize(
         values = consumer, limit, with_retrying
         rows = yield Query(_OLDEST.format(**tables._asdict()), values)
     return Summary(parked, retrying, [ParkedEvent(*row) for row in rows])
+
+
+def survey(tables: Tables, consumer: str) -> Steps[Stored]:
+    """Describe a consumer's stored messages, for its status."""
+    parked, retrying, oldest = yield from summarize(tables, consumer, 1)
+    rows = []
+    if parked or retrying:
+        rows = yield Query(_FIRST.format(**tables._asdict()), (consumer,))
+    first = ParkedEvent(*rows[0]) if rows else None
+    return Stored(parked, retrying, next(iter(oldest), None), first)
+
+
+def count_waiting(
+    tables: Tables, consumer: str, patience_s: float, *, by_key: bool
+) -> Steps[dict[str, int]]:
+    """Count each topic's messages that wait behind others, and may soon be applied.
+
+    That excludes keys that are parked, or have been failing for over ``patience_s``.
+    """
+    sql = _COUNT_WAITING.format(**tables._asdict())
+    return dict((yield Query(sql, (consumer, patience_s, by_key))))
 
 
 def request_retry(tables: Tables, consumer: str, event_id: str | None) -> Steps[int]:

@@ -9,14 +9,17 @@ from __future__ import annotations
 import logging
 import random
 import time
-from contextlib import nullcontext
+from collections import deque
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass
+from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
 from walferry.connections import Query, is_sqlite
-from walferry.errors import PermanentError, UsageError
+from walferry.errors import MissingTables, PermanentError, UsageError
 from walferry.inbox import failures, handlers
-from walferry.inbox.batches import Boundary
+from walferry.inbox.batch_sizes import BatchSizes
+from walferry.inbox.batches import Boundary, CommitHooks
 from walferry.inbox.deduplication import is_taken, take, take_id, take_one, taken_among
 from walferry.inbox.failures import ParkedMessage
 from walferry.inbox.message import (
@@ -41,7 +44,7 @@ from walferry.transactions import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
+    from collections.abc import Awaitable, Callable, Iterable, Sequence
     from contextlib import AbstractContextManager
 
     from walferry.connections import Steps
@@ -50,8 +53,10 @@ if TYPE_CHECKING:
     from walferry.inbox.tables import Tables
 
 Outcome = Literal["applied", "duplicate", "parked", "skipped"]
-Result = Outcome | Literal["retrying"]
-"""With "retrying", the handler has failed and the message has attempts left."""
+Result = Outcome | Literal["retrying", "waiting"]
+"""With "retrying", the handler has failed and the message has attempts left. With
+"waiting", the message is stored behind an earlier one of its key, or was stored before.
+"""
 
 _FIRST_BACKOFF_S: Final = 1.0
 _MIN_BACKOFF_S: Final = 0.05
@@ -73,6 +78,14 @@ _ROLLED_BACK: Final = (
     " savepoint"
 )
 _log: Final = logging.getLogger("walferry.inbox")
+
+
+def outcome_of(result: Result) -> Outcome:
+    """Return what ``Inbox.process()`` calls a result."""
+    match result:
+        case "retrying" | "waiting":
+            return "parked"
+    return result
 
 
 class Retries(NamedTuple):
@@ -141,32 +154,57 @@ class Processor:
 
     async def process_many(
         self, messages: Sequence[Message], retries: Retries
+    ) -> list[Result]:
+        """Apply messages in as few transactions as their failures allow."""
+        pending, sizes = deque(messages), BatchSizes(len(messages))
+        results: list[Result] = []
+        while pending:
+            for result in await self.process_next(pending, sizes, retries):
+                results.append(result)
+                pending.popleft()
+        return results
+
+    async def process_next(
+        self, pending: deque[Message], sizes: BatchSizes, retries: Retries
     ) -> Sequence[Result]:
-        """Apply messages in one transaction, or else one at a time."""
-        return await self.try_batch(messages) or [
-            await self.process(message, retries) for message in messages
-        ]
+        """Process the first messages as a batch, or the first one alone.
 
-    async def try_batch(self, messages: Sequence[Message]) -> list[Outcome] | None:
-        """Try several messages in one transaction; None if each needs its own.
-
-        A failure counts against no message, because any of them may have caused it.
+        Returns their results, which are none if the batch has failed. That counts
+        against no message, because the one that failed may succeed alone.
         """
-        if len(messages) <= 1:
-            return None
+        size = 1 if self.totals.has_commit_hooks else min(sizes.next(), len(pending))
+        arrivals = self._batch_of(islice(pending, size)) if size > 1 else []
+        if len(arrivals) <= 1:
+            result = await self.process(pending[0], retries)
+            sizes.finished(1, has_failed=result in {"retrying", "parked"})
+            return [result]
         self.require_no_transaction()
+        results: list[Result] = []
         try:
-            arrivals = [self._arrival(message) for message in messages]
-            batch = [arrival for arrival in arrivals if arrival]
-            if any(a.defect or isinstance(a.message, ParkedMessage) for a in batch):
-                return None
-            results = iter(await self._apply_batch(batch) if batch else ())
+            await self._apply_batch(arrivals, results)
+        except CommitHooks as hooks:
+            self.totals.has_commit_hooks = True
+            _log.warning("consumer %r does not use batches: %s", self.consumer, hooks)
+            return []
         except Exception as error:  # noqa: BLE001 - process() deals with it, if it recurs
             _log.warning("consumer %r failed on a batch: %r", self.consumer, error)
-            return None
-        outcomes: list[Outcome] = [next(results) if a else "skipped" for a in arrivals]
-        self.totals.count(*outcomes)
-        return outcomes
+            # Any of them may have failed the commit, so continue with the first.
+            sizes.failed(len(results) if len(results) < len(arrivals) else 0)
+            return []
+        sizes.finished(len(results))
+        self.totals.count(*results)
+        return results
+
+    def _batch_of(self, messages: Iterable[Message]) -> list[Arrival | None]:
+        """Identify messages, up to the first that needs a transaction of its own."""
+        arrivals: list[Arrival | None] = []
+        with suppress(Exception):  # process() raises it again
+            for message in messages:
+                arrival = self._arrival(message)
+                if isinstance(message, ParkedMessage) or (arrival and arrival.defect):
+                    break
+                arrivals.append(arrival)
+        return arrivals
 
     def _arrival(self, message: Message) -> Arrival | None:
         """Identify a message; None if it is skipped."""
@@ -231,7 +269,7 @@ class Processor:
         A lost connection is such an error if it can be replaced: at once with
         ``needs_database``, and otherwise at any time.
         """
-        if not is_transient(error):
+        if isinstance(error, UsageError) or not is_transient(error):
             raise error
         names = self.consumer, f" on event {event_id!r}" if event_id else ""
         _log.warning("consumer %r hit a transient error%s: %r", *names, error)
@@ -253,6 +291,8 @@ class Processor:
                 result: Result = await self._apply(arrival)
         except handlers.Misuse as misuse:
             raise UsageError(str(misuse)) from None
+        except MissingTables:
+            raise
         except Exception as error:
             if any(_COMMIT_REFUSED in str(cause) for cause in causes(error)):
                 raise UsageError(
@@ -301,14 +341,14 @@ class Processor:
         name = f"process {message.topic or self.consumer}"
         return consumer_span(name, message.headers, attributes)
 
-    async def _apply(self, arrival: Arrival) -> Outcome:
+    async def _apply(self, arrival: Arrival) -> Result:
         if arrival.defect:
             raise PermanentError(arrival.defect)
         steps = take_one(self.tables, self.consumer, arrival, by_key=self.by_key)
         async with transaction(self.database) as connection:
             if not await ask(connection, steps):
                 is_duplicate = await self._is_taken(connection, arrival)
-                return "duplicate" if is_duplicate else "parked"
+                return "duplicate" if is_duplicate else "waiting"
             if await self._has_other_taken_id(connection, arrival):
                 return "duplicate"
             await ask(connection, _execute(_FORBID_COMMIT))
@@ -317,30 +357,38 @@ class Processor:
             return "applied"
         raise RuntimeError(_ROLLED_BACK)  # psycopg's block swallows psycopg.Rollback
 
-    async def _apply_batch(self, batch: Sequence[Arrival]) -> list[Outcome]:
-        inbox = self.tables, self.consumer
-        outcomes: list[Outcome] = []
+    async def _apply_batch(
+        self, arrivals: Sequence[Arrival | None], results: list[Result]
+    ) -> None:
+        """Add to ``results`` after each message, so that they show which one failed."""
+        inbox, batch = (self.tables, self.consumer), list(filter(None, arrivals))
+        if not batch:
+            results.extend("skipped" for _ in arrivals)
+            return
         async with transaction(self.database) as connection:
+            boundary = await Boundary.begin(self.database, connection)
             new = await ask(connection, take(*inbox, batch, by_key=self.by_key))
             refused = {str(arrival.event_id) for arrival in batch} - new
-            parked = refused - await ask(connection, taken_among(*inbox, refused))
-            boundary = await Boundary.begin(self.database, connection)
+            stored = refused - await ask(connection, taken_among(*inbox, refused))
             await ask(connection, _execute(_FORBID_COMMIT))
-            for arrival in batch:
-                if (event_id := str(arrival.event_id)) not in new:
-                    outcomes.append("parked" if event_id in parked else "duplicate")
-                    continue
-                new.remove(event_id)  # the batch may contain duplicates
-                with self._span(arrival):
-                    await self._call_handler(connection, arrival.message)
-                    # After a rollback, each later statement could commit by itself.
-                    if not is_open(connection):
-                        raise RuntimeError(_ROLLED_BACK)
-                    if new:
-                        await boundary.end_event()
-                outcomes.append("applied")
+            for arrival in arrivals:
+                if arrival is None:
+                    results.append("skipped")
+                elif (event_id := str(arrival.event_id)) not in new:
+                    results.append("waiting" if event_id in stored else "duplicate")
+                else:
+                    new.remove(event_id)  # the batch may contain duplicates
+                    with self._span(arrival):
+                        await self._call_handler(connection, arrival.message)
+                        # After a rollback, each later statement could commit by itself.
+                        if not is_open(connection):
+                            raise RuntimeError(_ROLLED_BACK)
+                        if new:
+                            await boundary.end_event()
+                    results.append("applied")
             await _allow_commit(connection)
-            return outcomes
+            boundary.require_no_hooks()
+            return
         raise RuntimeError(_ROLLED_BACK)
 
     async def _is_taken(self, connection: Any, arrival: Arrival) -> bool:
@@ -358,7 +406,10 @@ class Processor:
 
     async def _call_handler(self, connection: Any, message: Message) -> None:
         awaits = is_async(self.database)
-        await handlers.call(self.handler, connection, message, is_async=awaits)
+        try:
+            await handlers.call(self.handler, connection, message, is_async=awaits)
+        finally:
+            handlers.require_open(connection)
 
 
 async def _allow_commit(connection: Any) -> None:

@@ -240,6 +240,6 @@ async def _retry_pass(processor: Processor, blocked: set[tuple[str, str]]) -> in
                 await processor.tolerate(error, event_id, needs_database=True)
                 result = "parked"
             applied += result == "applied"
-            if result in {"parked", "retrying"}:
+            if result in {"parked", "retrying", "waiting"}:
                 blocked.add(queue)
     return applied

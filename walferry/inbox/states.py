@@ -16,7 +16,7 @@ takes a ``row`` returns an SQL expression on the table of that name or alias.
 from __future__ import annotations
 
 import json
-from typing import Final
+from typing import Final, NamedTuple
 
 Headers = tuple[tuple[str, bytes | None], ...]
 
@@ -28,23 +28,39 @@ _PERMANENT: Final = "PermanentError: "
 _REQUESTED: Final = "Retry requested: "
 
 
-def dump_headers(headers: Headers, now_s: float, *, awaits_redelivery: bool) -> str:
-    """Return the stored form of a message's headers."""
+class Origin(NamedTuple):
+    """The fields of a message that have no column. Releases before 0.8.0 lost them."""
+
+    partition: int | None = None
+    offset: int | None = None
+    place: str = "parked"
+
+
+def dump_headers(
+    headers: Headers, origin: Origin, now_s: float, *, awaits_redelivery: bool
+) -> str:
+    """Return the stored form of a message's headers and origin."""
     pairs = [
         (name, None if value is None else value.decode("utf-8", "surrogateescape"))
         for name, value in headers
     ]
     marks = [_AWAITS_REDELIVERY] if awaits_redelivery else []
-    return json.dumps([*pairs, (_STORED_AT, f"{now_s:.0f}"), *marks])
+    # Earlier releases hide every header of this name from their handlers.
+    own = (_STORED_AT, f"{now_s:.0f}"), (_STORED_AT, json.dumps(origin))
+    return json.dumps([*pairs, *own, *marks])
 
 
-def load_headers(stored: str) -> Headers:
-    """Return the headers as the broker delivered them."""
-    return tuple(
-        (name, None if text is None else text.encode("utf-8", "surrogateescape"))
-        for name, text in json.loads(stored)
-        if (name, text) != _AWAITS_REDELIVERY and name != _STORED_AT
-    )
+def load_headers(stored: str) -> tuple[Headers, Origin]:
+    """Return the headers as the broker delivered them, and the message's origin."""
+    headers, origin = [], Origin()
+    for name, text in json.loads(stored):
+        if name == _STORED_AT:
+            if (text or "").startswith("["):
+                origin = Origin(*json.loads(text))
+        elif (name, text) != _AWAITS_REDELIVERY:
+            value = None if text is None else text.encode("utf-8", "surrogateescape")
+            headers.append((name, value))
+    return tuple(headers), origin
 
 
 def as_permanent(error: str) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from collections import Counter
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 
 _COUNTING: Final = threading.Lock()
 _MAX_TYPES: Final = 1000
@@ -13,7 +13,7 @@ _MAX_TYPES: Final = 1000
 
 @dataclass(frozen=True, slots=True)
 class ParkedEvent:
-    """Describes a parked message, without its content.
+    """Describes a stored message, without its content.
 
     Attributes:
         attempts: how often it has failed; 0 if it only waits for an earlier message.
@@ -35,7 +35,7 @@ class Status:
     """A snapshot of an inbox. The four counters cover only this ``Inbox`` object.
 
     Attributes:
-        is_alive: whether ``run()`` is running, and has polled Kafka within five
+        is_alive: whether ``run()`` is running, and has polled its broker within five
             minutes. It stays true during an outage, which a restart would not end.
         error: what ``run()`` is waiting for, or what has ended it.
         applied: counts the events that were applied.
@@ -47,6 +47,8 @@ class Status:
         oldest_parked: the first of them.
         retrying: how many have failed and have attempts left, or wait behind such a
             message; None until ``run()`` has looked.
+        oldest_stored: the first message that is parked or retrying. Its age is how far
+            behind the slowest key is, apart from the broker's lag.
 
     """
 
@@ -59,6 +61,16 @@ class Status:
     parked: int | None
     oldest_parked: ParkedEvent | None
     retrying: int | None = None
+    oldest_stored: ParkedEvent | None = None
+
+
+class Stored(NamedTuple):
+    """The fields of a :class:`Status` that come from the table of failures."""
+
+    parked: int | None = None
+    retrying: int | None = None
+    oldest_parked: ParkedEvent | None = None
+    oldest_stored: ParkedEvent | None = None
 
 
 class Totals:
@@ -66,9 +78,8 @@ class Totals:
 
     def __init__(self) -> None:
         self.counts = Counter[str]()
-        self.parked: int | None = None
-        self.oldest_parked: ParkedEvent | None = None
-        self.retrying: int | None = None
+        self.stored = Stored()
+        self.has_commit_hooks = False
         self._skipped_types: set[str | None] = set()
 
     def is_newly_skipped(self, name: str | None) -> bool:
@@ -91,7 +102,5 @@ class Totals:
             duplicates=self.counts["duplicate"],
             skipped=self.counts["skipped"],
             failures=self.counts["failed"],
-            parked=self.parked,
-            oldest_parked=self.oldest_parked,
-            retrying=self.retrying,
+            **self.stored._asdict(),
         )

@@ -11,7 +11,7 @@ from __future__ import annotations
 import sys
 import weakref
 from functools import cache
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from walferry.callers import calling_object
 from walferry.connections import is_session, resolved, sync_session
@@ -51,23 +51,12 @@ def keep_for_hooks(connection: Any) -> None:
         _outlived[session] = weakref.ref(transaction), weakref.ref(connection)
 
 
-class BeforeCommit(NamedTuple):
-    """Runs a session's ``before_commit`` hooks between the events of an inbox batch."""
-
-    session: Any
-
-    def run_hooks(self) -> None:
-        self.session.dispatch.before_commit(self.session)
-
-
 def session_in_hook() -> Any:
     """Return the SQLAlchemy ``Session`` whose event hook is running, or None."""
     if not hasattr(sys.modules.get("sqlalchemy.orm"), "SessionTransaction"):
         return None
     _require_hook_runners()
     caller = calling_object(_MODULE, _RUN_HOOKS)
-    if caller is None:
-        caller = calling_object(__name__, {BeforeCommit.run_hooks.__name__})
     return getattr(caller, "session", caller)  # a SessionTransaction has one
 
 

@@ -15,7 +15,7 @@ from tests.integration.walferry.test_inbox_process import (
 )
 from tests.services.shop import OUTBOX, make_app
 from tests.services.transactions import result
-from walferry import Inbox, Message
+from walferry import Inbox, Message, emit
 from walferry.celery import tasks_in
 from walferry.connections import Query, is_session, resolved
 from walferry.transactions import ask, complete
@@ -218,26 +218,76 @@ async def test_session_that_keeps_its_objects_gets_fresh_ones_in_a_batch(databas
     assert db.execute("SELECT total FROM orders WHERE id = 1").fetchone() == (2015,)
 
 
-def test_session_hooks_see_each_event(database, db):
-    sessions, committing = orm.sessionmaker(engine(database.dsn)), []
+def place(session, message):
+    session.add(Order(id=message.json()["order"]))
 
-    @event.listens_for(sessions, "before_commit")
+
+@pytest.mark.parametrize("when", ["before_commit", "after_commit"])
+@pytest.mark.parametrize("is_added_by_handler", [False, True])
+def test_session_with_a_commit_hook_gets_single_events(
+    database, db, caplog, when, is_added_by_handler
+):
+    sessions, inbox, commits = orm.sessionmaker(engine(database.dsn)), Inbox("shop"), []
+
+    def handler(session, message):
+        session.info.setdefault("changes", []).append(message.id)
+        if is_added_by_handler:
+            event.listen(session, when, collect)
+        place(session, message)
+
     def collect(session):
-        committing.append([one.id for one in session.new])
-        session.info["copies"] = [Order(id=-one.id) for one in session.new]
+        commits.append(session.info["changes"])
+
+    if not is_added_by_handler:
+        event.listen(sessions, when, collect)
+    for orders in (1, 2), (3, 4):
+        inbox.process_many(sessions, [message(n, "place", n) for n in orders], handler)
+
+    assert commits == [["e1"], ["e2"], ["e3"], ["e4"]]
+    assert db.execute("SELECT count(*) FROM orders").fetchone() == (4,)
+    assert [record.levelname for record in caplog.records] == ["WARNING"]
+
+
+def test_flush_hooks_and_walferry_s_own_keep_the_batch(database, db):
+    sessions = orm.sessionmaker(engine(database.dsn))
+
+    @event.listens_for(sessions, "after_flush")
+    def collect(session, _context):
+        session.info["copies"] = [Order(id=-o.id) for o in session.new if o.id > 0]
 
     @event.listens_for(sessions, "after_flush_postexec")
     def add_copies(session, _context):
         session.add_all(session.info.pop("copies", []))
 
-    def place(session, message):
-        session.add(Order(id=message.json()["order"]))
+    def handler(session, message):
+        emit(session, "order", 1, "Placed", {})
+        place(session, message)
 
     batch = [message(n, "place", n) for n in (1, 2)]
-    Inbox("shop").process_many(sessions, batch, place)
+    Inbox("shop").process_many(sessions, batch, handler)
 
-    assert committing == [[1], [2]]
-    assert db.execute("SELECT count(*) FROM orders").fetchone() == (4,)
+    counts = "SELECT count(*), count(DISTINCT xmin::text) FROM orders"
+    assert db.execute(counts).fetchone() == (4, 1)
+
+
+def test_failure_splits_the_batch_and_counts_once(db):
+    batch, inbox = (
+        [message(n, "place", n) for n in range(40)],
+        Inbox("shop", attempts=1),
+    )
+
+    def handler(connection, message):
+        n = message.json()["n"]
+        connection.execute(
+            "INSERT INTO orders (id) VALUES (%s + 0 / (%s - 25))", [n, n]
+        )
+
+    outcomes = inbox.process_many(db, batch, handler)
+
+    assert outcomes == ["applied"] * 25 + ["parked"] + ["applied"] * 14
+    sizes = "SELECT count(*) FROM orders GROUP BY xmin::text ORDER BY min(id)"
+    assert db.execute(sizes).fetchall() == [(25,), (14,)]
+    assert inbox.status().failures == 1
 
 
 def test_task_from_a_commit_hook_goes_to_the_outbox(database, db, topic):

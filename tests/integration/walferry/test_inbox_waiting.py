@@ -3,6 +3,7 @@
 import asyncio
 import json
 from collections import Counter
+from dataclasses import fields
 
 import pytest
 from confluent_kafka import DeserializingConsumer
@@ -11,7 +12,7 @@ from tests.integration.walferry.test_inbox_run import shop  # noqa: F401 - a fix
 from tests.services.kafka_consumers import EFFECTS, apply, send
 from tests.services.transactions import opened
 from tests.waiting import eventually
-from walferry import Inbox, TransientError, UsageError
+from walferry import Inbox, Message, TransientError, UsageError
 from walferry import __main__ as program
 
 # ruff: noqa: F811 - the fixture
@@ -138,6 +139,44 @@ async def test_topic_whose_events_all_fail_stays_in_kafka_while_others_go_on(
         handler.errors.clear()
         await shop.database.execute(MAKE_DUE)
         await shop.applies("customer1", *names)
+
+
+async def test_each_attempt_has_the_same_message(shop, topics):
+    await topics.create(shop.topic, partitions=2)
+    await shop.send("a1", "a2", partition=1)
+    seen = []
+
+    def handler(connection, event):
+        seen.append({one.name: getattr(event, one.name) for one in fields(Message)})
+        if len(seen) == 1:
+            raise KeyError
+        return apply(connection, event)
+
+    async with shop.running(handler):
+        await shop.applies("a1", "a2")
+
+    assert seen[1] == seen[0]
+    assert [(one["partition"], one["offset"]) for one in seen[1:]] == [(1, 0), (1, 1)]
+
+
+@one_client
+async def test_other_topics_keep_their_batches_beside_a_broken_one(shop, topics):
+    other, names = f"{shop.topic}-other", [f"{n}x" for n in range(50)]
+    await topics.create(shop.topic, partitions=1)
+    await topics.create(other, partitions=1)
+    await asyncio.gather(*[await send(shop.producer, shop.topic, n) for n in names])
+    # With no pause between attempts, the broken topic is slowed down but never paused.
+    shop.inbox, handler = Inbox("billing"), Handler(**dict.fromkeys(names, KeyError))
+    consumer, healthy = shop.consumer(), [f"{n}y" for n in range(400)]
+    consumer.subscribe([shop.topic, other])
+
+    async with shop.running(handler, consumer, batch_size=100, retry_delay_s=0):
+        await has(shop, parked=50, retrying=0)
+        await asyncio.gather(*[await send(shop.producer, other, n) for n in healthy])
+        await shop.applies(*healthy)
+
+    count = "SELECT count(DISTINCT xmin::text) FROM effect"
+    assert await shop.database.value(count) < 100
 
 
 async def is_committed(shop, offset):

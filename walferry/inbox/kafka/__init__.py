@@ -1,1 +1,1 @@
-"""``Inbox.run()``. Start with ``loop.py``; ``client.py`` is its view of Kafka."""
+"""The receiver for Kafka, with an adapter for each client library."""

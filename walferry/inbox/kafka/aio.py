@@ -171,7 +171,7 @@ class Aiokafka(Client):
             await self._consumer._fetcher.close()  # the remaining steps of stop()
             await self._connections.close()
 
-    async def release(self) -> None:
+    async def close(self) -> None:
         if self._fetch:
             self._fetch.cancel()
             await asyncio.gather(self._fetch, return_exceptions=True)
@@ -179,6 +179,6 @@ class Aiokafka(Client):
         if not self._was_started:
             await self._stop()
             return
-        self.pause(set())
+        self.stop_fetching(set())
         for partition, offset in self.first_pending().items():
             self._consumer.seek(TopicPartition(*partition), offset)

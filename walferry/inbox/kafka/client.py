@@ -1,17 +1,26 @@
-"""What the loop needs from the application's Kafka consumer, whatever its library."""
+"""The receiver for Kafka, whatever the library of the application's consumer.
+
+It needs no rebalance listener. Every owner of a partition starts at an offset below
+which all is finished, and proceeds in order.
+"""
 
 from __future__ import annotations
 
-from abc import ABC, abstractmethod
-from collections import deque
+import logging
+from abc import abstractmethod
 from dataclasses import fields
+from time import monotonic
 from typing import Any, Final
 
 from walferry.inbox.message import Message, Undecodable
+from walferry.inbox.receiver import Receiver
 
 Partition = tuple[str, int]
 
 REQUEST_TIMEOUT_S: Final = 5.0
+_COMMIT_EVERY_S: Final = 1.0
+_FIND_TOPICS_EVERY_S: Final = 3.0
+_log: Final = logging.getLogger("walferry.inbox")
 
 
 def partition_of(message: Message) -> Partition:
@@ -27,33 +36,71 @@ def undecodable(message: Message, error: BaseException) -> Undecodable:
     return Undecodable(**content, error=error, is_malformed=is_malformed)
 
 
-class Client(ABC):
-    """Wraps a consumer. With a synchronous library, no coroutine ever suspends.
+class Client(Receiver):
+    """Wraps a consumer. Every record below its position is pending, held or finished.
 
     Attributes:
-        pending: the records that were fetched and are not yet finished, in order.
-        held: the same for paused topics. Every record below the consumer's position is
-            pending, held or finished.
         missing_topics: the subscribed topics that are not known to exist.
 
     """
 
     def __init__(self, consumer: Any) -> None:
+        super().__init__()
         self._consumer = consumer
-        self.pending: deque[Message] = deque()
-        self.held: list[Message] = []
         self.missing_topics: set[str] = set()
-        self._paused: set[Partition] = set()
+        self._reported_missing: set[str] = set()
+        self._paused_partitions: set[Partition] = set()
+        self._uncommitted: set[Partition] = set()
+        self._commit_at = self._find_topics_at = monotonic()
 
-    def hold(self, topics: set[str]) -> None:
-        """Set aside the unfinished records of these topics, and of no others."""
-        if topics or self.held:
-            records = [*self.held, *self.pending]
-            self.held = [one for one in records if one.topic in topics]
-            self.pending.clear()
-            self.pending.extend(one for one in records if one.topic not in topics)
+    @property
+    def error(self) -> str | None:
+        topics = ", ".join(sorted(self._reported_missing))
+        return f"cannot find the topic {topics}" if topics else None
 
-    def drop_revoked(self) -> None:
+    def source_of(self, topic: str) -> str:
+        return topic
+
+    def topics(self) -> set[str]:
+        return {topic for topic, _ in self.assignment()}
+
+    async def receive(self, limit: int, timeout_s: float) -> None:
+        self.stop_fetching(self.paused)
+        await self._poll(limit, timeout_s)
+        if self.held:
+            self._drop_revoked()
+
+    async def keep_alive(self, wait_s: float) -> None:
+        # Pausing makes librdkafka discard what it has prefetched. So between two
+        # transactions, it is cheaper to accept one more record.
+        self.stop_fetching(None if wait_s else self.paused)
+        await self._poll(1, wait_s)
+        self._drop_revoked()
+
+    def finish(self) -> Message:
+        record = self.pending.popleft()
+        self._uncommitted.add(partition_of(record))
+        return record
+
+    async def acknowledge(self) -> None:
+        self._uncommitted &= self.assignment()
+        if self._uncommitted and await self.commit(self._uncommitted):
+            self._uncommitted.clear()
+        self._commit_at = monotonic() + _COMMIT_EVERY_S
+
+    async def _poll(self, limit: int, timeout_s: float) -> None:
+        if monotonic() >= self._commit_at:
+            await self.acknowledge()
+        if monotonic() >= self._find_topics_at:
+            await self.find_topics()
+            for topic in self.missing_topics - self._reported_missing:
+                _log.warning("waiting for topic %r, which Kafka has not listed", topic)
+            self._reported_missing = set(self.missing_topics)
+            self._find_topics_at = monotonic() + _FIND_TOPICS_EVERY_S
+        await self.poll(limit, timeout_s)
+        self.pause(self.paused)  # a newly assigned partition is not yet paused
+
+    def _drop_revoked(self) -> None:
         """Leave the records of revoked partitions to their new owner."""
         assigned = self.assignment()
         self.held = [one for one in self.held if partition_of(one) in assigned]
@@ -61,17 +108,17 @@ class Client(ABC):
         self.pending.clear()
         self.pending.extend(kept)
 
-    def pause(self, topics: set[str] | None) -> None:
+    def stop_fetching(self, topics: set[str] | None) -> None:
         """Stop fetching from these topics, or all of them; resume the others."""
         wanted = set()
         if topics is None or topics:
             assigned = self.assignment()
             wanted = {one for one in assigned if topics is None or one[0] in topics}
-        if others := self._paused - wanted:
+        if others := self._paused_partitions - wanted:
             self._resume(others)
         if wanted:  # also those paused before, as a rebalance may have resumed them
             self._pause(wanted)
-        self._paused = wanted
+        self._paused_partitions = wanted
 
     def first_pending(self) -> dict[Partition, int]:
         """Return the lowest unfinished offset of each assigned partition with one."""
@@ -105,5 +152,5 @@ class Client(ABC):
         """Commit each partition up to its first pending record; False on a failure."""
 
     @abstractmethod
-    async def release(self) -> None:
+    async def close(self) -> None:
         """Hand the consumer back, so that its next poll returns the pending records."""

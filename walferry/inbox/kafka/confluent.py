@@ -103,8 +103,8 @@ class Confluent(Client):
             return False
         return wanted == {(one.topic, one.partition): one.offset for one in stored}
 
-    async def release(self) -> None:
-        self.pause(set())
+    async def close(self) -> None:
+        self.stop_fetching(set())
         for partition, offset in self.first_pending().items():
             # This fails if fetching has yet to start, at the committed offset.
             with suppress(KafkaException):

@@ -1,6 +1,6 @@
 """The work between polls: retrying stored messages, counting them, and pruning.
 
-It is done in short slices, and gets a third of the time while new records are waiting.
+It is done in short slices, and gets a third of the time while new messages are waiting.
 """
 
 from __future__ import annotations
@@ -10,15 +10,14 @@ from time import monotonic
 from typing import TYPE_CHECKING, Final
 
 from walferry.inbox import operating
-from walferry.inbox.pruning import Pruning
+from walferry.inbox.backpressure import PATIENCE_S
 from walferry.inbox.retrying import DueMessages
 from walferry.transactions import committed
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-    from datetime import timedelta
-
+    from walferry.inbox.backpressure import Backpressure
     from walferry.inbox.processing import Processor
+    from walferry.inbox.pruning import Pruning
 
 _SLICE_S: Final = 0.1
 _REST_FACTOR: Final = 2
@@ -32,24 +31,22 @@ _DAY_S: Final = 86_400.0
 
 
 class Upkeep:
-    """The periodic work of one loop. It tells ``on_applied`` each success's topic."""
+    """The periodic work of one loop. It tells ``pressure`` what the table holds."""
 
     def __init__(
         self,
         processor: Processor,
-        keep: timedelta | None,
+        pruning: Pruning | None,
         retry_delay_s: float | None,
-        on_applied: Callable[[str], None],
+        pressure: Backpressure,
     ) -> None:
         self._processor = processor
         self._due = DueMessages(processor, retry_delay_s)
-        self._on_applied = on_applied
+        self._pressure = pressure
         self._started_at = monotonic()
         self._scan_at = self._no_scan_until = self._rest_until = -inf
-        self._pruning, self._prune_at = None, inf
-        if keep is not None:
-            self._pruning = Pruning(processor.tables, keep, processor.consumer)
-            self._prune_at = -inf
+        self._pruning = pruning
+        self._prune_at = -inf if pruning else inf
         self._error: str | None = None
         self._retry_at = -inf
 
@@ -60,7 +57,7 @@ class Upkeep:
 
     def has_work(self) -> bool:
         now = monotonic()
-        has_work = bool(self._due) or now >= min(self._scan_at, self._prune_at)
+        has_work = bool(self._due) or now >= min(self._next_scan(), self._prune_at)
         return has_work and now >= self._retry_at
 
     def is_due(self, *, is_idle: bool) -> bool:
@@ -71,31 +68,36 @@ class Upkeep:
         soon = max(monotonic() + _SCAN_WHILE_RETRYING_S, self._no_scan_until)
         self._scan_at = min(self._scan_at, soon)
 
-    async def run(self, topics: set[str]) -> None:
+    def _next_scan(self) -> float:
+        return self._no_scan_until if self._pressure.needs_count() else self._scan_at
+
+    async def run(self, topics: set[str] | None) -> None:
         """Do a slice of the work; other topics' messages may need other handlers."""
         began = monotonic()
         try:
-            if began >= self._scan_at:
+            if began >= self._next_scan():
                 await self._scan(topics)
             if monotonic() >= self._prune_at:
                 await self._prune()
             deadline = monotonic() + _SLICE_S
             while self._due and monotonic() < deadline:
                 if message := await self._due.retry_next():
-                    self._on_applied(message.topic)
+                    self._pressure.note_retried(message.topic, monotonic())
             self._error = None
         except Exception as error:  # noqa: BLE001 - raised again, unless it is transient
             await self._processor.tolerate(error)
             self._error, self._retry_at = repr(error), monotonic() + _SCAN_EVERY_S
         self._rest_until = monotonic() + (monotonic() - began) * _REST_FACTOR
 
-    async def _scan(self, topics: set[str]) -> None:
+    async def _scan(self, topics: set[str] | None) -> None:
         processor, began = self._processor, monotonic()
-        steps = operating.summarize(processor.tables, processor.consumer, 1)
-        summary = await committed(processor.database, steps)
-        totals = processor.totals
-        totals.parked, totals.retrying = summary.parked, summary.retrying
-        totals.oldest_parked = next(iter(summary.oldest), None)
+        inbox = processor.tables, processor.consumer
+        summary = await committed(processor.database, operating.survey(*inbox))
+        processor.totals.stored = summary
+        if self._pressure.needs_count():
+            steps = operating.count_waiting(*inbox, PATIENCE_S, by_key=processor.by_key)
+            waiting = await committed(processor.database, steps)
+            self._pressure.note_waiting(waiting, monotonic())
         if summary.parked or summary.retrying:
             # Whatever failed before the start is due: this may be the fixed code.
             await self._due.load(_QUEUE_LENGTH, topics, began - self._started_at)

@@ -1,0 +1,133 @@
+"""A queue on RabbitMQ, Redis or SQS, and consumers that run in the test's process.
+
+An event's key is its id without the trailing digits, as in ``kafka_consumers.py``.
+"""
+
+import asyncio
+import threading
+import warnings
+from contextlib import asynccontextmanager, contextmanager
+
+import pika
+import redis
+import redis.asyncio
+
+from tests.services.kafka_consumers import apply, run_async, run_sync
+from walferry.inbox import RabbitQueue, RedisStream, SqsQueue
+
+
+def key_of(name):
+    return name.rstrip("0123456789")
+
+
+class Rabbit:
+    def __init__(self, url, name, arguments=None):
+        self.url, self.name = url, name
+        arguments = {"x-queue-type": "quorum"} if arguments is None else arguments
+        with self.channel() as channel:
+            channel.queue_declare(name, durable=True, arguments=arguments)
+
+    @contextmanager
+    def channel(self):
+        with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
+            connection = pika.BlockingConnection(pika.URLParameters(self.url))
+        with connection:
+            yield connection.channel()
+
+    def send(self, *names, value=b"{}"):
+        with self.channel() as channel:
+            channel.confirm_delivery()
+            for name in names:
+                headers = {"type": "Placed", "cdc.key": key_of(name), "note": "é"}
+                properties = pika.BasicProperties(message_id=name, headers=headers)
+                channel.basic_publish("", self.name, value, properties)
+
+    def left(self):
+        """Count the messages, once no consumer has any."""
+        with self.channel() as channel:
+            return channel.queue_declare(self.name, passive=True).method.message_count
+
+    @asynccontextmanager
+    async def source(self, *, is_async):  # noqa: ARG002 - the same for both
+        yield RabbitQueue(self.url, self.name)
+
+
+class Redis:
+    def __init__(self, url, name, **options):
+        self.url, self.name, self.options = url, name, options
+
+    def client(self):
+        return redis.Redis.from_url(self.url)
+
+    def send(self, *names, value=b"{}"):
+        with self.client() as client:
+            for name in names:
+                fields = {"cdc.key": key_of(name), "cdc.payload": value}
+                client.xadd(self.name, fields | {"id": name, "type": "Placed"})
+
+    def left(self):
+        with self.client() as client:
+            [group] = client.xinfo_groups(self.name)
+            return group["pending"] + group["lag"]
+
+    @asynccontextmanager
+    async def source(self, *, is_async):
+        if is_async:
+            async with redis.asyncio.Redis.from_url(self.url, **self.options) as client:
+                yield RedisStream(client, self.name)
+        else:
+            with redis.Redis.from_url(self.url, **self.options) as client:
+                yield RedisStream(client, self.name)
+
+
+class Sqs:
+    def __init__(self, client, name, **attributes):
+        self.client = client
+        self.url = client.create_queue(
+            QueueName=f"{name}.fifo", Attributes={"FifoQueue": "true", **attributes}
+        )["QueueUrl"]
+        self._sent = 0
+
+    def send(self, *names, value=b"{}"):
+        for name in names:
+            self._sent += 1
+            named = {"id": name, "type": "Placed", "cdc.key": key_of(name)}
+            self.client.send_message(
+                QueueUrl=self.url,
+                MessageBody=value.decode(),
+                MessageGroupId=key_of(name),
+                MessageDeduplicationId=str(self._sent),
+                MessageAttributes={
+                    one: {"DataType": "String", "StringValue": text}
+                    for one, text in (named | {"cdc.topic": "orders"}).items()
+                },
+            )
+
+    def left(self):
+        names = ["ApproximateNumberOfMessages", "ApproximateNumberOfMessagesNotVisible"]
+        found = self.client.get_queue_attributes(
+            QueueUrl=self.url, AttributeNames=names
+        )
+        return sum(map(int, found["Attributes"].values()))
+
+    @asynccontextmanager
+    async def source(self, *, is_async):  # noqa: ARG002 - the same for both
+        yield SqsQueue(self.client, self.url)
+
+
+@asynccontextmanager
+async def consuming(inbox, queue, dsn, handler=apply, *, is_async, **options):
+    """Consume during the block, and then stop gracefully."""
+    stop = options["stop"] = threading.Event()
+    async with queue.source(is_async=is_async) as source:
+        arguments = inbox, source, dsn, handler
+        task = asyncio.create_task(
+            run_async(*arguments, **options)
+            if is_async
+            else asyncio.to_thread(run_sync, *arguments, **options)
+        )
+        try:
+            yield task
+        finally:
+            stop.set()
+            await asyncio.wait_for(task, 60)

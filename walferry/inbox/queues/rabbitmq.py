@@ -1,0 +1,144 @@
+"""Receives from a RabbitMQ queue, with pika or aio-pika.
+
+Two consumers of a queue would split a key's events, so an instance subscribes only
+while the queue has no other. It leaves by closing its connection: the broker then
+requeues the unacknowledged messages, in order, before another consumer gets any. After
+a nack or a cancelled subscription, a later message could overtake them.
+"""
+
+from __future__ import annotations
+
+import logging
+from contextlib import suppress
+from importlib import import_module
+from importlib.util import find_spec
+from itertools import cycle
+from math import inf
+from time import monotonic
+from typing import TYPE_CHECKING, Any, Final, Protocol
+from urllib.parse import urlsplit
+
+from walferry.errors import UsageError
+from walferry.inbox.queues.receiver import Deliveries, QueueReceiver
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+_MIN_PREFETCH: Final = 100
+_MAX_PREFETCH: Final = 2000  # the most that a quorum queue allows
+_CHECK_EVERY_S: Final = 5.0
+_log: Final = logging.getLogger("walferry.inbox")
+
+
+class Channel(Protocol):
+    """A connection with one channel, for one queue. Its receipts are delivery tags."""
+
+    async def open(self, url: str) -> None: ...
+
+    async def count_consumers(self) -> int: ...
+
+    async def subscribe(self, prefetch: int) -> None: ...
+
+    async def get(self, timeout_s: float) -> Deliveries:
+        """Return what has arrived, waiting only for the first message."""
+
+    def require_open(self) -> None:
+        """Raise the client's error if the channel has been closed."""
+
+    async def acknowledge(self, up_to: int) -> None: ...
+
+    async def close(self) -> None:
+        """Close without cancelling the subscription; raise nothing."""
+
+
+class RabbitReceiver(QueueReceiver):
+    """Stands by while the queue has another consumer."""
+
+    def __init__(self, url: str, queue: str, *, is_async: bool) -> None:
+        library = "aio_pika" if is_async else "pika"
+        if not find_spec(library):
+            raise UsageError(
+                f"RabbitQueue needs {library} with this kind of database: pip install"
+                f" {library.replace('_', '-')}"
+            )
+        self._client = import_module(f"walferry.inbox.queues.with_{library}")
+        super().__init__(queue, self._client.ERRORS, is_async=is_async)
+        self._urls = cycle(node_urls(url))
+        self._channel: Channel | None = None
+        self._is_subscribed = self._has_reported_other = False
+        self._check_at = inf
+
+    async def _receive(self, limit: int, timeout_s: float) -> Deliveries:
+        if self._channel is None:
+            self._channel = self._client.Channel(self._name)
+            await self._channel.open(next(self._urls))
+        channel = self._channel
+        if not self._is_subscribed or monotonic() >= self._check_at:
+            await self._subscribe_alone(channel, limit)
+        if not self._is_subscribed:
+            self._retry_later()
+            return []
+        deliveries = await channel.get(timeout_s)
+        if deliveries and deliveries[0][0].header("x-stream-offset") is not None:
+            raise UsageError(
+                f"{self._name!r} is a stream, and RabbitMQ does not remember a"
+                " consumer's place in it: use a quorum queue"
+            )
+        return deliveries
+
+    async def _subscribe_alone(self, channel: Channel, limit: int) -> None:
+        """Subscribe if nobody else has, or check that the subscription still exists."""
+        count = await channel.count_consumers()
+        if not self._is_subscribed and not count:
+            await channel.subscribe(min(max(2 * limit, _MIN_PREFETCH), _MAX_PREFETCH))
+            self._is_subscribed = True
+            if await channel.count_consumers() > 1:  # another instance was as quick
+                await self._reset()
+        elif not count:
+            await self._reset()  # the broker has cancelled it, as with a deleted queue
+        has_other = count > self._is_subscribed
+        if has_other and not self._has_reported_other:
+            _log.warning(
+                "queue %r has a second consumer, which reorders a key's events unless"
+                " the queue has a single active consumer"
+                if self._is_subscribed
+                else "standing by: queue %r has another consumer",
+                self._name,
+            )
+        self._has_reported_other = has_other
+        self._check_at = monotonic() + _CHECK_EVERY_S
+
+    async def _acknowledge(self, receipts: Sequence[Any]) -> None:
+        if self._channel:  # otherwise the broker has requeued them
+            await self._channel.acknowledge(receipts[-1])
+
+    async def _keep_alive(self, receipts: Sequence[Any]) -> None:  # noqa: ARG002
+        if self._channel:
+            self._channel.require_open()
+
+    async def _reset(self) -> None:
+        channel, self._channel, self._is_subscribed = self._channel, None, False
+        if channel:
+            await channel.close()
+
+    async def _close(self, receipts: Sequence[Any]) -> None:  # noqa: ARG002
+        await self._reset()
+
+
+def node_urls(url: str) -> list[str]:
+    """Return a URL for each host of a comma-separated list, with all its options."""
+    with suppress(ValueError):  # its text could quote a part of the password
+        parts = urlsplit(str(url).strip())
+        login, at, hosts = parts.netloc.rpartition("@")
+        path = "/" if parts.path in {"", "//"} else parts.path  # Celery writes //
+        nodes = [
+            parts._replace(netloc=login + at + host.strip(), path=path)
+            for host in hosts.split(",")
+        ]
+        has_addresses = all(node.hostname and node.port != 0 for node in nodes)
+        if has_addresses and parts.scheme in {"amqp", "amqps"}:
+            return [node.geturl() for node in nodes]
+    raise UsageError(
+        "RabbitQueue needs a URL such as amqp://user:password@host:5672/vhost, with any"
+        " special characters in the password percent-encoded"
+    )

@@ -1,0 +1,150 @@
+"""What the receivers for one queue share: receipts, and waiting out errors.
+
+After an error, the pending messages are still processed, and nothing is received until
+they are finished. A database outage of any length therefore costs a message at most one
+delivery per instance, which matters where the broker limits its deliveries.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+import time
+from abc import abstractmethod
+from collections import deque
+from math import inf
+from typing import TYPE_CHECKING, Any, Final
+
+from walferry.inbox.receiver import Receiver
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Sequence
+
+    from walferry.inbox.message import Message
+
+Deliveries = list[tuple["Message", Any]]
+"""Messages in order, each with what acknowledges it."""
+
+REQUEST_TIMEOUT_S: Final = 15.0
+CLOSE_TIMEOUT_S: Final = 5.0
+_ACKNOWLEDGE_EVERY_S: Final = 1.0
+_RETRY_S: Final = 1.0
+_log: Final = logging.getLogger("walferry.inbox")
+
+
+class QueueReceiver(Receiver):
+    """A subclass has the broker's requests, and lets their errors through.
+
+    Args:
+        name: the queue's name, for the log.
+        errors: what the client raises for a request that failed.
+        is_async: whether the loop runs in an event loop.
+
+    """
+
+    def __init__(
+        self, name: str, errors: tuple[type[Exception], ...], *, is_async: bool
+    ) -> None:
+        super().__init__()
+        self._name = name
+        self._errors: tuple[type[Exception], ...] = (*errors, OSError)
+        self._is_async = is_async
+        self._receipts: deque[Any] = deque()  # of the held or pending messages
+        self._finished: list[Any] = []
+        self._acknowledge_at = self._retry_at = -inf
+        self._error: str | None = None
+
+    @property
+    def error(self) -> str | None:
+        return self._error
+
+    def source_of(self, topic: str) -> str:  # noqa: ARG002 - they share the queue
+        return self._name
+
+    def topics(self) -> set[str] | None:
+        return None
+
+    async def receive(self, limit: int, timeout_s: float) -> None:
+        async def request() -> None:
+            await self._acknowledge_finished()
+            for message, receipt in await self._receive(limit, timeout_s):
+                self.pending.append(message)
+                self._receipts.append(receipt)
+
+        if self.paused:
+            await self.keep_alive(timeout_s)
+        elif time.monotonic() < self._retry_at:
+            await self._sleep(timeout_s)
+        else:
+            await self._try(request)
+
+    async def keep_alive(self, wait_s: float) -> None:
+        async def request() -> None:
+            if wait_s or time.monotonic() >= self._acknowledge_at:
+                await self._acknowledge_finished()
+            await self._keep_alive(self._receipts)
+
+        if time.monotonic() >= self._retry_at:
+            await self._try(request)
+        await self._sleep(wait_s)
+
+    def finish(self) -> Message:
+        self._finished.append(self._receipts.popleft())
+        return self.pending.popleft()
+
+    async def acknowledge(self) -> None:
+        await self._try(self._acknowledge_finished)
+
+    async def close(self) -> None:
+        await self._try(lambda: self._close(self._receipts))
+
+    async def _acknowledge_finished(self) -> None:
+        if self._finished:
+            await self._acknowledge(self._finished)
+            self._finished = []
+        self._acknowledge_at = time.monotonic() + _ACKNOWLEDGE_EVERY_S
+
+    async def _try(self, request: Callable[[], Awaitable[None]]) -> None:
+        try:
+            if self._is_async:
+                async with asyncio.timeout(REQUEST_TIMEOUT_S):
+                    await request()
+            else:  # only the client's own time limits can end a blocking call
+                await request()
+        except self._errors as error:
+            problem = f"cannot read from {self._name!r}: {error!r}"
+            if problem != self._error:
+                _log.warning("%s; trying again", problem)
+            self._error = problem
+            self._retry_later()
+            await self._reset()
+        else:
+            self._error = None
+
+    def _retry_later(self) -> None:
+        # Jitter keeps the instances from connecting at the same moment.
+        self._retry_at = time.monotonic() + _RETRY_S * random.uniform(0.5, 1.5)  # noqa: S311
+
+    async def _sleep(self, seconds: float) -> None:
+        if self._is_async:
+            await asyncio.sleep(seconds)
+        elif seconds:
+            time.sleep(seconds)  # noqa: ASYNC251 - runs without an event loop
+
+    @abstractmethod
+    async def _receive(self, limit: int, timeout_s: float) -> Deliveries:
+        """Return the next messages; all earlier ones are finished and acknowledged."""
+
+    @abstractmethod
+    async def _acknowledge(self, receipts: Sequence[Any]) -> None:
+        """Acknowledge the oldest messages. After an error, they are passed again."""
+
+    async def _keep_alive(self, receipts: Sequence[Any]) -> None:
+        """Keep the unfinished messages. This is called several times per second."""
+
+    async def _reset(self) -> None:
+        """Forget the state that an error may have outdated; raise nothing."""
+
+    async def _close(self, receipts: Sequence[Any]) -> None:
+        """Give the unfinished messages back, in order."""

@@ -1,0 +1,119 @@
+"""Receives from a Redis stream, with redis-py in either form.
+
+All instances are one consumer of the group, and process only its pending entries. They
+thus go through one list in one order. Processing the reply to ``>`` instead would split
+a key's events between them.
+"""
+
+from __future__ import annotations
+
+import inspect
+import logging
+from typing import TYPE_CHECKING, Any, Final
+
+from redis import RedisError, ResponseError
+
+from walferry.errors import UsageError
+from walferry.inbox.message import read
+from walferry.inbox.queues.receiver import Deliveries, QueueReceiver
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+_CONSUMER: Final = "main"
+_MIN_COUNT: Final = 100
+_log: Final = logging.getLogger("walferry.inbox")
+
+
+class RedisReceiver(QueueReceiver):
+    """Its receipts are entry ids."""
+
+    def __init__(self, redis: Any, stream: str, group: str, *, is_async: bool) -> None:
+        super().__init__(stream, (RedisError,), is_async=is_async)
+        command = getattr(redis, "execute_command", None)
+        if command is None or inspect.iscoroutinefunction(command) != is_async:
+            raise UsageError(
+                "RedisStream needs a redis.Redis with a synchronous database, or a"
+                " redis.asyncio.Redis with an asynchronous one"
+            )
+        self._redis = redis
+        self._group = group
+        self._has_group = False
+
+    def topics(self) -> set[str]:
+        return {self._name}
+
+    async def _receive(self, limit: int, timeout_s: float) -> Deliveries:
+        if not self._has_group:
+            await self._join_group()
+        count = max(limit, _MIN_COUNT)
+        entries = await self._read("0", count)
+        if not entries and await self._read(">", count, timeout_s):
+            entries = await self._read("0", count)
+        if lost := [entry_id for entry_id, fields in entries if not fields]:
+            message = "%d entries of %r were deleted before they were acknowledged"
+            _log.warning(message, len(lost), self._name)
+            await self._acknowledge(lost)
+        return [
+            (read((self._name, entry_id, fields)), entry_id)
+            for entry_id, fields in entries
+            if fields
+        ]
+
+    async def _acknowledge(self, receipts: Sequence[Any]) -> None:
+        await self._result(self._redis.xack(self._name, self._group, *receipts))
+
+    async def _reset(self) -> None:
+        self._has_group = False  # Redis may have lost it
+
+    async def _join_group(self) -> None:
+        group = self._name, self._group
+        try:
+            await self._result(self._redis.xgroup_create(*group, "0", mkstream=True))
+        except ResponseError as error:
+            if "BUSYGROUP" not in str(error):
+                raise
+        for other in await self._result(self._redis.xinfo_consumers(*group)):
+            if other["pending"] and other["name"] not in {
+                _CONSUMER,
+                _CONSUMER.encode(),
+            }:
+                _log.warning(
+                    "consumer %r of group %r has entries of %r that run() will not see."
+                    " Two consumer names cannot keep a key's order: let it finish them,"
+                    " and stop it",
+                    *(other["name"], self._group, self._name),
+                )
+        self._has_group = True
+
+    async def _read(self, start: str, count: int, wait_s: float = 0) -> list[Any]:
+        # BLOCK 0 would wait forever. Payloads stay bytes, even with decode_responses.
+        block = ("BLOCK", max(round(wait_s * 1000), 1)) if wait_s else ()
+        reply = await self._result(
+            self._redis.execute_command(
+                *(
+                    "XREADGROUP",
+                    "GROUP",
+                    self._group,
+                    _CONSUMER,
+                    "COUNT",
+                    count,
+                    *block,
+                ),
+                *("STREAMS", self._name, start),
+                NEVER_DECODE=True,
+            )
+        )
+        return _entries(reply)
+
+    async def _result(self, reply: Any) -> Any:
+        return await reply if self._is_async else reply
+
+
+def _entries(reply: Any) -> list[Any]:
+    """Return the one stream's entries, whose nesting depends on the protocol."""
+    if not reply:
+        return []
+    [(_, entries)] = reply.items() if isinstance(reply, dict) else reply
+    is_nested = bool(entries) and isinstance(entries[0], list)
+    return list(entries[0] if is_nested else entries)

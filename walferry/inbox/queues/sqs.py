@@ -1,0 +1,118 @@
+"""Receives from an SQS queue with boto3, which runs in a thread for an event loop.
+
+A FIFO queue delivers nothing of a message group while one of its messages is in flight.
+Each receive counts toward the queue's ``maxReceiveCount``, so unfinished messages have
+their visibility timeout renewed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+from math import ceil, inf
+from time import monotonic
+from typing import TYPE_CHECKING, Any, Final
+
+from botocore.exceptions import BotoCoreError, ClientError
+
+from walferry.errors import UsageError
+from walferry.inbox.message import read
+from walferry.inbox.queues.receiver import Deliveries, QueueReceiver
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+_PER_REQUEST: Final = 10
+# How long to go on collecting messages for one batch.
+_COLLECT_S: Final = 0.5
+_log: Final = logging.getLogger("walferry.inbox")
+
+
+class SqsReceiver(QueueReceiver):
+    """Its receipts are receipt handles."""
+
+    def __init__(self, sqs: Any, url: str, *, is_async: bool) -> None:
+        if not hasattr(sqs, "receive_message") or inspect.iscoroutinefunction(
+            getattr(sqs, "close", None)
+        ):
+            raise UsageError("SqsQueue needs a client from boto3.client('sqs')")
+        if "://" not in str(url):
+            raise UsageError(
+                f"SqsQueue needs the queue's URL, not {url!r}: pass"
+                " sqs.get_queue_url(QueueName=name)['QueueUrl']"
+            )
+        name = url.rstrip("/").rpartition("/")[2]
+        super().__init__(name, (BotoCoreError, ClientError), is_async=is_async)
+        self._sqs = sqs
+        self._url = url
+        self._visibility_s: int | None = None
+        self._renew_at = inf
+        if not name.endswith(".fifo"):
+            _log.warning(
+                "%r is not a FIFO queue, so events can arrive in any order", name
+            )
+
+    async def _receive(self, limit: int, timeout_s: float) -> Deliveries:
+        if self._visibility_s is None:
+            names = ["VisibilityTimeout"]
+            reply = await self._call("get_queue_attributes", AttributeNames=names)
+            self._visibility_s = int(reply["Attributes"]["VisibilityTimeout"])
+        messages = latest = await self._receive_some(ceil(timeout_s))
+        self._renew_at = monotonic() + self._visibility_s / 3
+        deadline = monotonic() + _COLLECT_S
+        while latest and len(messages) < limit and monotonic() < deadline:
+            try:
+                latest = await self._receive_some(0)
+            except self._errors:  # it recurs, unless it has passed
+                break
+            messages = messages + latest
+        return [(read(message), message["ReceiptHandle"]) for message in messages]
+
+    async def _receive_some(self, wait_s: int) -> list[Any]:
+        reply = await self._call(
+            "receive_message",
+            MessageAttributeNames=["All"],
+            MaxNumberOfMessages=_PER_REQUEST,
+            WaitTimeSeconds=wait_s,
+        )
+        return list(reply.get("Messages", []))
+
+    async def _acknowledge(self, receipts: Sequence[Any]) -> None:
+        for failure in await self._call_for_each("delete_message_batch", receipts):
+            _log.warning("a message of %r will arrive again: %s", self._name, failure)
+
+    async def _keep_alive(self, receipts: Sequence[Any]) -> None:
+        if self._visibility_s and monotonic() >= self._renew_at:
+            await self._acknowledge_finished()
+            await self._set_visibility(receipts, self._visibility_s)
+            self._renew_at = monotonic() + self._visibility_s / 3
+
+    async def _close(self, receipts: Sequence[Any]) -> None:
+        await self._set_visibility(receipts, 0)
+
+    async def _set_visibility(self, receipts: Sequence[Any], seconds: int) -> None:
+        # This fails for a message that has expired. That only causes a duplicate.
+        operation = "change_message_visibility_batch"
+        await self._call_for_each(operation, receipts, VisibilityTimeout=seconds)
+
+    async def _call_for_each(
+        self, operation: str, receipts: Sequence[Any], **further: int
+    ) -> list[str]:
+        """Make a batch request; return the error codes of the entries that failed."""
+        entries = [
+            {"Id": str(number), "ReceiptHandle": receipt, **further}
+            for number, receipt in enumerate(receipts)
+        ]
+        failures: list[str] = []
+        for start in range(0, len(entries), _PER_REQUEST):
+            some = entries[start : start + _PER_REQUEST]
+            reply = await self._call(operation, Entries=some)
+            failures += [failure["Code"] for failure in reply.get("Failed", [])]
+        return failures
+
+    async def _call(self, operation: str, **arguments: object) -> Any:
+        method = getattr(self._sqs, operation)
+        if self._is_async:
+            return await asyncio.to_thread(method, QueueUrl=self._url, **arguments)
+        return method(QueueUrl=self._url, **arguments)
