@@ -127,6 +127,8 @@ class SinkContract:
     with ``wal_level = logical``. Each test creates and drops its own database and slot.
     """
 
+    _deployment_type = Deployment
+
     @pytest_asyncio.fixture
     async def deployment(
         self, postgres_dsn: str, destination: Destination, tmp_path: Path
@@ -139,7 +141,9 @@ class SinkContract:
             "CDC_SLOT__NAME": name,
             "CDC_HTTP__LISTEN": "127.0.0.1:0",
         }
-        deployment = Deployment({**destination.settings, **settings}, tmp_path)
+        deployment = self._deployment_type(
+            {**destination.settings, **settings}, tmp_path
+        )
         await server.sql(f"CREATE DATABASE {name}")
         try:
             await deployment.cdc("init", "--yes")

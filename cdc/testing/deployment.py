@@ -16,7 +16,7 @@ import psycopg
 from prometheus_client.parser import text_string_to_metric_families
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+    from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
     from pathlib import Path
 
 LIMIT_S: Final = 90.0
@@ -154,15 +154,9 @@ class Deployment:
         inherited = {k: v for k, v in os.environ.items() if not k.startswith("CDC_")}
         # A custom sink is importable wherever the tests can import it.
         inherited["PYTHONPATH"] = os.pathsep.join(map(os.path.abspath, sys.path))
+        environment = {**inherited, **self.settings, **settings}
         with log.open("wb") as output:
-            process = await asyncio.create_subprocess_exec(
-                *(sys.executable, "-m", "cdc.cli", *arguments),
-                cwd=self._folder,
-                env={**inherited, **self.settings, **settings},
-                stdin=asyncio.subprocess.DEVNULL,
-                stdout=output,
-                stderr=output,
-            )
+            process = await self._spawn(arguments, environment, output.fileno())
         command = Command(process, log)
         try:
             yield command
@@ -173,6 +167,18 @@ class Deployment:
             with suppress(ProcessLookupError):
                 process.kill()
             await process.wait()
+
+    async def _spawn(
+        self, arguments: Sequence[str], environment: Mapping[str, str], output: int
+    ) -> asyncio.subprocess.Process:
+        return await asyncio.create_subprocess_exec(
+            *(sys.executable, "-m", "cdc.cli", *arguments),
+            cwd=self._folder,
+            env=environment,
+            stdin=asyncio.subprocess.DEVNULL,
+            stdout=output,
+            stderr=output,
+        )
 
     async def drop_slot(self) -> None:
         """Drop the relay's slot as soon as its last reader is gone."""

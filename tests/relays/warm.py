@@ -86,6 +86,9 @@ class WarmProcess:
             with suppress(ProcessLookupError):
                 os.kill(self.pid, number)
 
+    def terminate(self) -> None:
+        self.send_signal(signal.SIGTERM)
+
     def kill(self) -> None:
         self.send_signal(signal.SIGKILL)
 
@@ -97,11 +100,13 @@ async def start(
     *,
     folder: Path | None = None,
     terminal: int | None = None,
+    output: int | None = None,
 ) -> WarmProcess | asyncio.subprocess.Process:
     """Start ``python -m module`` with these arguments and exactly this environment.
 
     The working directory defaults to ours. With a terminal, the program reads and
-    writes there, and its pipes stay empty.
+    writes there, and its pipes stay empty. So they do with ``output``, a descriptor
+    that takes both stdout and stderr.
     """
     # macOS has no SOCK_SEQPACKET, and its system libraries do not survive a fork.
     if must_be_cold(settings) or sys.platform != "linux":
@@ -111,8 +116,8 @@ async def start(
             env=dict(settings),
             cwd=folder,
             stdin=asyncio.subprocess.DEVNULL,
-            stdout=asyncio.subprocess.PIPE,
-            stderr=asyncio.subprocess.PIPE,
+            stdout=asyncio.subprocess.PIPE if output is None else output,
+            stderr=asyncio.subprocess.PIPE if output is None else output,
             limit=_LONGEST_LINE,
             preexec_fn=log_in,
         )
@@ -122,7 +127,8 @@ async def start(
     theirs = [writing for _, writing in pipes]
     try:
         starter, _ = _starter()
-        given = theirs if terminal is None else [*theirs, terminal]
+        given = theirs if output is None else [output, output, theirs[-1]]
+        given = given if terminal is None else [*given, terminal]
         socket.send_fds(starter, [request], given)
     finally:
         for end in theirs:
@@ -133,10 +139,18 @@ async def start(
     return process
 
 
+class _PipeProtocol(asyncio.StreamReaderProtocol):
+    """Closes a pipe at its end, which uvloop would otherwise leave open."""
+
+    def eof_received(self) -> bool:
+        super().eof_received()
+        return False
+
+
 async def _reader(end: int) -> asyncio.StreamReader:
     reader = asyncio.StreamReader(limit=_LONGEST_LINE)
     await asyncio.get_running_loop().connect_read_pipe(
-        lambda: asyncio.StreamReaderProtocol(reader), os.fdopen(end, "rb", 0)
+        lambda: _PipeProtocol(reader), os.fdopen(end, "rb", 0)
     )
     return reader
 

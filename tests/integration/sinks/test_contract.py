@@ -11,7 +11,8 @@ from urllib.parse import urlsplit
 import aio_pika
 import pytest
 
-from cdc.testing.contract import Destination, SinkContract
+from cdc.testing.contract import Destination
+from tests.relays.contract import SinkContract
 
 pytestmark = pytest.mark.postgres
 

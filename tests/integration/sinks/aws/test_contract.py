@@ -4,7 +4,8 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from cdc.testing.contract import Destination, SinkContract
+from cdc.testing.contract import Destination
+from tests.relays.contract import SinkContract
 
 pytestmark = [pytest.mark.postgres, pytest.mark.aws]
 

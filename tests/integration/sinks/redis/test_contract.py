@@ -5,7 +5,8 @@ from contextlib import asynccontextmanager
 import pytest
 from redis.asyncio import Redis
 
-from cdc.testing.contract import Destination, SinkContract
+from cdc.testing.contract import Destination
+from tests.relays.contract import SinkContract
 from tests.servers.redis import redis_server
 
 pytestmark = [pytest.mark.postgres, pytest.mark.redis]
