@@ -1,7 +1,7 @@
 # Every target installs what it needs. PYTHON=python3.12 selects the interpreter for a new
 # .venv; run `make clean` first if one exists.
 PYTHON ?= python3
-NEWEST_PYTHON := 3.14
+NEWEST_PYTHON := 3.15
 SINK := kafka
 VENV := .venv
 BIN := $(VENV)/bin
@@ -9,6 +9,11 @@ INPUTS := pyproject.toml constraints.txt hatch_build.py $(wildcard cdc/outbox/_*
 # Tests mostly wait for servers, so they run in parallel, each worker with its own
 # servers. ARGS="-n 0" runs them serially, for --pdb and -s.
 WORKERS := -p xdist -n 3 --dist worksteal
+# SHARD=2/3 runs the second third of a suite. WITHOUT_UNIT=1 omits the unit tests, for use
+# after `make check`, which runs them.
+SHARD :=
+WITHOUT_UNIT :=
+PYTEST = $(BIN)/python -m pytest $(WORKERS) $(if $(SHARD),--shard=$(SHARD)) $(if $(WITHOUT_UNIT),--ignore-glob='tests/unit/*')
 QUICK = $(shell sed '/^\#/d; s/.*/"&"/' tests/quick.txt)
 # Without the bytecode cache, every pytest worker recompiles all tests.
 unexport PYTHONDONTWRITEBYTECODE
@@ -31,24 +36,24 @@ types: $(BIN)/.for-dev ## Check types for Linux and macOS, and the library's for
 	$(BIN)/mypy --platform win32 --cache-dir .mypy_cache/win32 --follow-imports silent walferry
 
 test: $(BIN)/.for-dev ## Run the quick tests on real servers, as listed in tests/quick.txt
-	$(BIN)/python -m pytest $(WORKERS) -m "not slow" $(QUICK) $(ARGS)
+	$(PYTEST) -m "not slow" $(QUICK) $(ARGS)
 
 test-newest: $(BIN)/.for-dev ## Run the unit tests on the newest Python, from conda-forge
 	programs=$$($(BIN)/python -m tests.servers.conda_forge python $(NEWEST_PYTHON)) && \
-	$(MAKE) test PYTHON="$$programs/python3" VENV=.cache/venv-$(NEWEST_PYTHON) QUICK=tests/unit
+	$(MAKE) test PYTHON="$$programs/python3" VENV=.cache/venv-$(NEWEST_PYTHON) QUICK=tests/unit WITHOUT_UNIT=
 
 test-rest: $(BIN)/.for-dev ## Run what test-all adds to the quick tests
-	sh tests/servers/install.sh && $(BIN)/python -m pytest $(WORKERS) -m "not slow" --without-quick $(ARGS)
+	sh tests/servers/install.sh && $(PYTEST) -m "not slow" --without-quick --ignore=tests/unit $(ARGS)
 
 test-all: $(BIN)/.for-dev ## Run all tests but the slow ones; ARGS go to pytest
-	sh tests/servers/install.sh && $(BIN)/python -m pytest $(WORKERS) -m "not slow" $(ARGS)
+	sh tests/servers/install.sh && $(PYTEST) -m "not slow" $(ARGS)
 
-test-matrix: $(BIN)/.for-dev ## Run the tests on Postgres 14, 16, 17, 19 and Kafka 3.9 too
-	sh tests/servers/install.sh && WALFERRY_TEST_MATRIX=1 $(BIN)/python -m pytest $(WORKERS) -m "not slow" $(ARGS)
-	WALFERRY_TEST_KAFKA_VERSION=3.9.1 $(BIN)/python -m pytest $(WORKERS) -m "not slow" tests/integration/sinks tests/faults
+test-matrix: $(BIN)/.for-dev ## Run the tests on Postgres 14, 16, 17, 19 and Kafka 3.9 too, and with other library versions
+	sh tests/servers/install.sh && WALFERRY_TEST_MATRIX=1 $(PYTEST) -m "not slow" $(ARGS)
+	WALFERRY_TEST_KAFKA_VERSION=3.9.1 $(PYTEST) -m "not slow" tests/integration/sinks tests/faults
 
 faults: $(BIN)/.for-dev ## Run the slow tests: long and repeated fault runs; ARGS go to pytest
-	sh tests/servers/install.sh && $(BIN)/python -m pytest $(WORKERS) -m slow $(ARGS)
+	sh tests/servers/install.sh && $(PYTEST) -m slow $(ARGS)
 
 soak: $(BIN)/.for-dev ## Run the randomized system test with new seeds; ARGS=--help
 	sh tests/servers/install.sh && $(BIN)/python -m tests.system $(ARGS)

@@ -45,6 +45,7 @@ from tests.servers.postgres import DevelopersServer, Server, Source
 from tests.servers.postgres_template import TemplatePostgres
 from tests.servers.proxy import Proxy
 from tests.servers.rabbitmq import Queues
+from tests.shards import Shard
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
@@ -89,6 +90,13 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--without-quick", action="store_true", help="omit what tests/quick.txt lists"
     )
+    parser.addoption(
+        "--shard", default="1/1", help="run one part of the tests, such as 2/3"
+    )
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    Shard.parse(config.getoption("shard"))  # fail before the workers collect
 
 
 def pytest_report_header() -> list[str]:
@@ -115,11 +123,13 @@ def pytest_collection_modifyitems(
 ) -> None:
     items.sort(key=lambda item: item.path.name not in LONG)
     quick = _quick() if config.getoption("without_quick") else ()
+    shard = Shard.parse(config.getoption("shard"))
     left_out = {
         item
         for item in items
         if f"{item.nodeid}/".startswith(quick)
         or (item.get_closest_marker("matrix") and not HAS_MATRIX)
+        or not shard.has(item.nodeid)
     }
     if left_out:
         config.hook.pytest_deselected(items=list(left_out))

@@ -1,12 +1,14 @@
 """Installs the checkout with one extra into this environment: with uv, or else pip.
 
 ``WALFERRY_UNPINNED=1`` takes the newest dependencies instead of ``constraints.txt``.
+``WALFERRY_UNPINNED=beyond-bounds`` also ignores the upper bounds in ``pyproject.toml``.
 """
 
 # ruff: noqa: T201
 import ast
 import importlib.util
 import os
+import re
 import subprocess
 import sys
 import tomllib
@@ -73,20 +75,35 @@ def pip_command(base_python):
     return [base_python, *module, "--python", sys.executable]
 
 
-def main(extra, base_python):
-    project = tomllib.loads(Path("pyproject.toml").read_text("utf-8"))["project"]
-    extras = project["optional-dependencies"]
-    if extra not in extras:
-        sinks = [one.removeprefix("demo-") for one in extras if one.startswith("demo-")]
-        return f"walferry has no extra {extra}; SINK is one of {', '.join(sinks)}"
-    pins = [] if os.environ.get("WALFERRY_UNPINNED") else ["-c", "constraints.txt"]
-    pip, target = pip_command(base_python), ["pip", "-e", f".[{extra}]"]
+def bounded(extras):
+    """Return the dependencies that have an upper bound, without their versions."""
+    versions = [one.partition(";")[0] for listed in extras.values() for one in listed]
+    capped = [one for one in versions if re.search(r"<|==|~=", one)]
+    return sorted({re.split(r"[<>=~! ]", one)[0] for one in capped})
+
+
+def install(pip, pins, extra):
+    target = ["pip", "-e", f".[{extra}]"]
     print(f"installing walferry[{extra}]", flush=True)
     # The demo imports few of the installed modules, and each only once.
     if install_with_uv(pip, pins, target, compiles=extra == "dev"):
         return 0
     print("uv cannot be used here; installing with pip, which is slower", flush=True)
     return subprocess.call([*pip, "install", *pins, *target])
+
+
+def main(extra, base_python):
+    project = tomllib.loads(Path("pyproject.toml").read_text("utf-8"))["project"]
+    extras = project["optional-dependencies"]
+    if extra not in extras:
+        sinks = [one.removeprefix("demo-") for one in extras if one.startswith("demo-")]
+        return f"walferry has no extra {extra}; SINK is one of {', '.join(sinks)}"
+    unpinned, pip = os.environ.get("WALFERRY_UNPINNED"), pip_command(base_python)
+    code = install(pip, [] if unpinned else ["-c", "constraints.txt"], extra)
+    if code or unpinned != "beyond-bounds":
+        return code
+    # pip only warns of a conflict with an installed package.
+    return subprocess.call([*pip, "install", "--upgrade", *bounded(extras)])
 
 
 if __name__ == "__main__":

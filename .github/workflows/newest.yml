@@ -1,4 +1,5 @@
-# Users install the newest dependencies, not those of constraints.txt.
+# Users install the newest dependencies, not those of constraints.txt. `beyond-bounds` also
+# tries the releases that pyproject.toml excludes, to show what raising a bound would break.
 name: newest dependencies
 
 on:
@@ -11,17 +12,22 @@ permissions:
 
 jobs:
   tests:
-    name: All tests without pins
+    name: ${{ matrix.unpinned }}, shard ${{ matrix.shard }}
     runs-on: ubuntu-24.04
     timeout-minutes: 90
+    strategy:
+      fail-fast: false
+      matrix:
+        unpinned: [within-bounds, beyond-bounds]
+        shard: [1/3, 2/3, 3/3]
     container:
-      image: python:3.14-bookworm
+      image: python:3.15-bookworm
       options: --init # reaps the children of killed servers
     env:
       WALFERRY_TEST_STRICT: "1"
-      WALFERRY_UNPINNED: "1"
+      WALFERRY_UNPINNED: ${{ matrix.unpinned }}
     steps:
       - uses: actions/checkout@08c6903cd8c0fde910a37f88322edcfb5dd907a8 # v5.0.0
         with:
           persist-credentials: false
-      - run: make test-all
+      - run: make test-all SHARD=${{ matrix.shard }}

@@ -26,14 +26,35 @@ jobs:
       - run: make demo
       - run: make test
 
-  tests:
-    name: Python ${{ matrix.python }}
+  check:
+    name: Linters and unit tests, Python ${{ matrix.python }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 30
     strategy:
       fail-fast: false
       matrix:
-        python: ["3.11", "3.12", "3.13", "3.14"]
+        python: ["3.11", "3.12", "3.13", "3.14", "3.15"]
+    container:
+      image: python:${{ matrix.python }}-bookworm
+      options: --init
+    env:
+      WALFERRY_TEST_STRICT: "1"
+    steps:
+      - uses: actions/checkout@08c6903cd8c0fde910a37f88322edcfb5dd907a8 # v5.0.0
+        with:
+          persist-credentials: false
+      - run: sh tests/servers/install.sh
+      - run: make check
+
+  tests:
+    name: Python ${{ matrix.python }}, shard ${{ matrix.shard }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    strategy:
+      fail-fast: false
+      matrix:
+        python: ["3.11", "3.12", "3.13", "3.14", "3.15"]
+        shard: [1/3, 2/3, 3/3]
     # Debian 12 has the Postgres 15 and the wal2json that the tests install for themselves.
     container:
       image: python:${{ matrix.python }}-bookworm
@@ -44,17 +65,33 @@ jobs:
       - uses: actions/checkout@08c6903cd8c0fde910a37f88322edcfb5dd907a8 # v5.0.0
         with:
           persist-credentials: false
-      - run: make check
-      - run: make test-all
+      - run: make test-all WITHOUT_UNIT=1 SHARD=${{ matrix.shard }}
+
+  # The matrix below runs on Python 3.11, which Django 6 does not support.
+  django:
+    name: Django 6
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    container:
+      image: python:3.14-bookworm
+      options: --init
+    env:
+      WALFERRY_TEST_STRICT: "1"
+    steps:
+      - uses: actions/checkout@08c6903cd8c0fde910a37f88322edcfb5dd907a8 # v5.0.0
+        with:
+          persist-credentials: false
+      - run: WALFERRY_TEST_MATRIX=1 make test-all ARGS="tests/integration/walferry/test_releases.py -k Django"
 
   long:
-    name: make ${{ matrix.target }}
+    name: make ${{ matrix.target }}, shard ${{ matrix.shard }}
     runs-on: ubuntu-24.04
     timeout-minutes: 180
     strategy:
       fail-fast: false
       matrix:
         target: [faults, test-matrix]
+        shard: [1/3, 2/3, 3/3]
     container:
       image: python:3.11-bookworm
       options: --init
@@ -68,4 +105,4 @@ jobs:
         run: |
           apt-get update -qq
           apt-get install -qq -y --no-install-recommends npm default-jdk-headless maven
-      - run: make ${{ matrix.target }}
+      - run: make ${{ matrix.target }} SHARD=${{ matrix.shard }}

@@ -162,5 +162,10 @@ def test_ci_runs_the_readme_test_command_and_then_the_rest() -> None:
     ]
     tests = (ROOT / "README.md").read_text().partition("\n## Tests\n")[2]
 
-    assert commands == ["make check", "make test", "make test-rest", "make test-newest"]
-    assert f"```\n{commands[1]}\n```" in tests
+    assert commands == [
+        "make check",
+        "make test WITHOUT_UNIT=1",
+        "make test-rest",
+        "make test-newest",
+    ]
+    assert "```\nmake test\n```" in tests

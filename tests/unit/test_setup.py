@@ -3,13 +3,15 @@
 import os
 import subprocess
 import sys
+import tomllib
 from pathlib import Path
 
 import pytest
 import yaml
 
-from tests.install import pip_settings, uv_environment
+from tests.install import bounded, pip_settings, uv_environment
 from tests.optional import require
+from tests.shards import Shard
 
 ROOT = Path(__file__).parents[2]
 PIP_CONF = """
@@ -77,3 +79,45 @@ def test_release_waits_for_the_tests():
     called = [release[name].get("uses") for name in release["publish"]["needs"]]
 
     assert "./.github/workflows/tests.yml" in called
+
+
+def test_every_test_is_in_exactly_one_shard_of_a_workflow():
+    every_job = [*jobs("tests.yml").values(), *jobs("newest.yml").values()]
+    matrices = [job.get("strategy", {}).get("matrix", {}) for job in every_job]
+    splits = [[*map(Shard.parse, one["shard"])] for one in matrices if "shard" in one]
+    ids = [f"tests/test_a.py::test_b[{number}]" for number in range(300)]
+
+    assert splits
+    for shards in splits:
+        parts = [[one for one in ids if shard.has(one)] for shard in shards]
+        assert sorted(one for part in parts for one in part) == sorted(ids)
+        assert min(map(len, parts)) > len(ids) / len(parts) / 2
+
+
+@pytest.mark.parametrize("text", ["0/3", "4/3", "1/0", "2", "a/b", ""])
+def test_shard_that_would_run_nothing_is_refused(text):
+    with pytest.raises(pytest.UsageError, match="2/3"):
+        Shard.parse(text)
+
+
+def test_workflow_and_wheels_cover_every_supported_python():
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())
+    classifiers = project["project"]["classifiers"]
+    pythons = [one.split()[-1] for one in classifiers if "Python :: 3." in one]
+    wheels = project["tool"]["cibuildwheel"]["build"].split()
+
+    for name in ("check", "tests"):
+        assert jobs("tests.yml")[name]["strategy"]["matrix"]["python"] == pythons
+    assert wheels == [f"cp{one.replace('.', '')}-*" for one in pythons]
+    assert f"\nNEWEST_PYTHON := {pythons[-1]}\n" in (ROOT / "Makefile").read_text()
+
+
+def test_weekly_run_goes_beyond_every_upper_bound():
+    extras = {
+        "a": ["psycopg[binary]>=3.3.2,<4", "orjson>=3.10", "walferry[b,c]"],
+        "b": ["aiokafka~=0.14", "uvloop>=0.21; python_version < '3.16'"],
+    }
+    matrix = jobs("newest.yml")["tests"]["strategy"]["matrix"]
+
+    assert bounded(extras) == ["aiokafka", "psycopg[binary]"]
+    assert "beyond-bounds" in matrix["unpinned"]
