@@ -76,7 +76,9 @@ async def publish_unproven(
     proven = with_gaps_published(
         position, tables, written=written, xmin=xmin, next_xid=snapshot.xmax
     )
-    return run.annotate(proven), progress
+    # Rows that were left to the stream now count as published once it passes them, so
+    # it must not drop them. The note covers events that were only parked or skipped.
+    return run.annotate(replace(proven, delivery_note=None)), progress
 
 
 async def publish_before_backlog(
