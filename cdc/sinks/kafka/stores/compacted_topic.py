@@ -31,16 +31,13 @@ PARTITION: Final = 0
 COMPACTION_LAG: Final = "max.compaction.lag.ms"
 _SEGMENT_AGE: Final = "segment.ms"
 _HOUR_MS: Final = 3_600_000
-_PROMPT_COMPACTION: Final = {
+CONFIGS: Final = {
+    CLEANUP: "compact",
     # Kafka never cleans the active segment, which by default takes a gigabyte or a
     # week. It also tolerates a topic that is half stale, for any length of time.
     "segment.bytes": str(16 * 1024 * 1024),
     _SEGMENT_AGE: str(_HOUR_MS),
     COMPACTION_LAG: str(_HOUR_MS),
-}
-CONFIGS: Final = {
-    CLEANUP: "compact",
-    **_PROMPT_COMPACTION,
     "min.cleanable.dirty.ratio": "0.1",
     # Otherwise the broker's default codec applies, whose library we may lack.
     "compression.type": "producer",
@@ -48,6 +45,11 @@ CONFIGS: Final = {
 
 _TOLERATED_MS: Final = 24 * _HOUR_MS
 """``cdc check`` accepts this delay, because managed services reject shorter ones."""
+
+_TIMELY: Final = f"{COMPACTION_LAG}={_TOLERATED_MS}"
+"""All that ``cdc check`` needs. A printed command sets no more than that, because a
+managed service rejects the whole command if one setting breaks its policy.
+"""
 
 _MANAGED: Final = {
     # Confluent Cloud wants segments of at least 50 MiB.
@@ -132,11 +134,10 @@ class CompactedTopic:
                     break
             if not isinstance(answer, NoError | TopicAlreadyExistsError):
                 error = named(answer, f"creating topic {topic}")
-                wanted = _assignments({CLEANUP: "compact", **_PROMPT_COMPACTION})
                 error.hint = (
                     "have an administrator run"
                     f" {create_topic(self._settings.bootstrap_servers, topic)}"
-                    f" --partitions 1 --config {' --config '.join(wanted)}"
+                    f" --partitions 1 --config {CLEANUP}=compact --config {_TIMELY}"
                 )
                 raise error
             await client.await_topic(topic)
@@ -179,7 +180,7 @@ class CompactedTopic:
                 name,
                 f"topic {topic} can go uncompacted for over a day"
                 f" ({', '.join(limits)}): {self.stale}",
-                self.with_config(",".join(_assignments(_PROMPT_COMPACTION))),
+                self.with_config(_TIMELY),
             )
         return ok(name, f"topic {topic} is compacted")
 
@@ -245,7 +246,3 @@ class CompactedTopic:
         producer, self._producer = self._producer, None
         if producer is not None:
             await producer.discard()
-
-
-def _assignments(configs: dict[str, str]) -> list[str]:
-    return [f"{key}={value}" for key, value in configs.items()]

@@ -55,6 +55,8 @@ async def test_check_warns_of_late_compaction_and_its_remedy_works(
 
     (found,) = await checked.check()
     assert found.status is Status.WARNING
+    # Confluent Cloud rejects a shorter lag, and small segments.
+    assert found.remedy.endswith("--add-config max.compaction.lag.ms=86400000")
     await asyncio.to_thread(run_as_printed, local_kafka, found.remedy)
 
     async def passes():
