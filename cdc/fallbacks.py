@@ -22,9 +22,9 @@ class Fallback(StrEnum):
 
 EXPLANATIONS: Final[dict[str, str]] = {
     Fallback.AT_LEAST_ONCE: (
-        "delivery is at least once, because Kafka's transaction coordinator is"
-        " unavailable or an ACL is missing (`cdc check` says which); the relay returns"
-        " to exactly once by itself after that is fixed"
+        "delivery is at least once, because the relay has found no transaction"
+        " coordinator in Kafka, or an ACL is missing (`cdc check` says which); it"
+        " returns to exactly once by itself after that is fixed"
     ),
     Fallback.NO_FENCING: (
         "delivery is at least once, because the broker cannot fence producers or a"

@@ -269,16 +269,16 @@ class System(contextlib.AsyncExitStack):
             self.note(f"  create topic {self.missing_topics[-1]}")
             await self.broker.create_topic(self.missing_topics.pop())
 
-    async def start_relay(self, changes=None):
+    async def start_relay(self, changes=None, program=None):
         await self._note_checkpoint()
         self.relays.append(
-            await self.spawn_relay(changes or {}, self._note_interruption)
+            await self.spawn_relay(changes or {}, self._note_interruption, program)
         )
 
-    async def spawn_relay(self, changes, on_interruption):
+    async def spawn_relay(self, changes, on_interruption, program=None):
         settings = self.environment | changes
         relay = Relay(settings, self.note, on_interruption, with_http=self.is_observed)
-        relay.program = self._program
+        relay.program = program or self._program
         await relay.start()
         return relay
 

@@ -22,7 +22,7 @@ from cdc.sinks.kafka.client.packer import spread
 from cdc.sinks.kafka.client.producer import Producer
 from cdc.sinks.kafka.client.topics import IllegalTopic, TopicDirectory
 from cdc.sinks.kafka.exactly_once import fallback
-from cdc.sinks.kafka.exactly_once.takeover import ExactlyOnce
+from cdc.sinks.kafka.exactly_once.takeover import ExactlyOnce, is_refusal
 from cdc.sinks.kafka.sender import Sender
 from cdc.sinks.kafka.stores.published_offsets import PublishedOffsets
 from cdc.sinks.kafka.topic_queues import fail
@@ -37,9 +37,10 @@ if TYPE_CHECKING:
     from cdc.sinks.kafka.stores.positions import KafkaPositions
 
 COORDINATOR_TIMEOUT_S: Final = 40.0
-"""Fall back to at-least-once if the transaction coordinator is unavailable for this
-long. Kafka replaces a frozen one within 30 s. This time plus one more attempt must stay
-below ``CDC_STARTUP_TIMEOUT_S``, or the relay would exit before it falls back.
+"""A relay that has never fenced on this cluster falls back to at-least-once if it finds
+no transaction coordinator for this long: a single broker with Kafka's defaults never
+has one. This time plus one more attempt must stay below ``CDC_STARTUP_TIMEOUT_S``, or
+the relay would exit before it falls back.
 """
 
 _INLINE_FENCE_LIMIT_S: Final = 1.0
@@ -276,8 +277,8 @@ async def _take_over(
     """Set up exactly-once delivery by fencing the relay's earlier producers.
 
     The first result is None if the session must use at-least-once delivery. That
-    happens if exactly-once is not configured, or if fencing fails and the settings
-    allow a fallback. The second result then names that fallback.
+    happens if exactly-once is not configured, or if the relay cannot fence on this
+    cluster and the settings allow a fallback. The second result then names it.
     """
     if state.settings.delivery != "exactly_once":
         return None, None
@@ -291,9 +292,13 @@ async def _take_over(
         stored = await topics.existing(list(positions.offsets.topics))
         await once.take_over_topics(stored, limit_s=FENCE_LIMIT_S)
     except (SinkDenied, SinkUnavailable) as exc:
+        # Where fencing has worked, any failure but a refusal is an outage, after which
+        # events of unknown outcome must be read back. The producer ids are stored, so
+        # a restarted relay and a standby know that too.
+        has_fenced = bool(positions.offsets.producer_ids)
         is_early = clock() - state.unfenced_since < COORDINATOR_TIMEOUT_S
-        is_worth_retrying = isinstance(exc, SinkUnavailable) and is_early
-        if state.settings.require_exactly_once or is_worth_retrying:
+        is_outage = has_fenced or (isinstance(exc, SinkUnavailable) and is_early)
+        if state.settings.require_exactly_once or (is_outage and not is_refusal(exc)):
             raise
         _log.warning("delivery_at_least_once", reason=str(exc), remedy=exc.hint)
         is_final = isinstance(exc, FenceUnsupported)

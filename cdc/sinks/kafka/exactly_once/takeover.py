@@ -72,6 +72,13 @@ _MS: Final = 1000
 _log = structlog.get_logger("cdc.sinks.kafka")
 
 
+def is_refusal(error: Exception) -> bool:
+    """Return whether Kafka has answered that the relay cannot or may not fence."""
+    return isinstance(error, FenceUnsupported) or isinstance(
+        error.__cause__, (TransactionalIdAuthorizationFailed, *_NOT_IMPLEMENTED)
+    )
+
+
 class ExactlyOnce:
     """Prevents a restarted relay from writing duplicate events to Kafka.
 
@@ -127,16 +134,17 @@ class ExactlyOnce:
             raise SinkUnavailable(
                 "Kafka's transaction coordinator has not answered for"
                 f" {TAKE_OVER_LIMIT_S:g} s",
-                hint="check that the topic __transaction_state exists and has enough"
-                " in-sync replicas (one broker needs"
-                " transaction.state.log.replication.factor=1);"
-                " CDC_KAFKA__DELIVERY=at_least_once does not need it",
+                hint="check that the topic __transaction_state has enough in-sync"
+                " replicas (a single broker needs"
+                " transaction.state.log.replication.factor=1); to publish without it"
+                " and accept duplicates, restart with"
+                " CDC_KAFKA__DELIVERY=at_least_once",
             ) from exc
         except TransactionalIdAuthorizationFailed as exc:
             settings = self._producer.settings
             raise without_transactional_id(settings, fence.transactional_id) from exc
         except (KafkaError, NotImplementedError) as exc:
-            # Transient errors were already retried, so this cluster has no
+            # Transient errors were already retried, so this cluster probably has no
             # transactions.
             raise SinkDenied(
                 f"the cluster gives no producer id for a transactional id: {exc!r}",

@@ -1,4 +1,4 @@
-"""A fallback to at-least-once delivery ends when its cause does."""
+"""When the sink falls back to at-least-once delivery, and how that ends."""
 
 import asyncio
 import struct
@@ -6,7 +6,7 @@ import struct
 import pytest
 from pydantic import SecretStr
 
-from cdc.errors import Paused, StreamLost
+from cdc.errors import Paused, SinkDenied, SinkUnavailable, StreamLost
 from cdc.fallbacks import Fallback
 from tests.integration.sinks.kafka.events import batch, options
 from tests.integration.sinks.kafka.exactly_once.relay import (
@@ -21,7 +21,9 @@ from tests.waiting import eventually
 pytestmark = pytest.mark.kafka
 
 INIT_PRODUCER_ID = 22
+UNKNOWN_SERVER_ERROR = -1
 COORDINATOR_NOT_AVAILABLE = 15
+TRANSACTIONAL_ID_AUTHORIZATION_FAILED = 53
 
 
 class Coordinator(Gateway):
@@ -54,6 +56,43 @@ async def coordinator(kafka, topics, topic, monkeypatch):
             "cdc.sinks.kafka.exactly_once.takeover.TAKE_OVER_LIMIT_S", 0.5
         )
         yield running
+
+
+@pytest.fixture
+async def has_fenced(coordinator, topic, monkeypatch):
+    """Return the settings of a relay that has published an event exactly once."""
+    settings, coordinator.error = await prepared(coordinator.address, topic), 0
+    with monkeypatch.context() as patient:
+        patient.setattr("cdc.sinks.kafka.exactly_once.takeover.TAKE_OVER_LIMIT_S", 30)
+        assert await publish(Relay(settings), event(topic, 100))
+    return settings
+
+
+@pytest.mark.parametrize(
+    ("error", "raised"),
+    [(COORDINATOR_NOT_AVAILABLE, SinkUnavailable), (UNKNOWN_SERVER_ERROR, SinkDenied)],
+)
+async def test_new_process_of_a_relay_that_has_fenced_waits_unless_told_otherwise(
+    has_fenced, coordinator, topics, topic, error, raised
+):
+    coordinator.error = error
+
+    with pytest.raises(raised) as waiting:
+        await publish(Relay(has_fenced), event(topic, 200))
+
+    chosen = waiting.value.hint.partition("CDC_KAFKA__DELIVERY=")[2].partition(",")[0]
+    weaker = has_fenced.model_copy(update={"delivery": chosen})
+    assert not await publish(Relay(weaker), event(topic, 300))
+    assert [one.value for one in await topics.read_to_end(topic)] == [b"100", b"300"]
+
+
+async def test_relay_that_has_fenced_falls_back_when_its_acl_is_revoked(
+    has_fenced, coordinator
+):
+    coordinator.error = TRANSACTIONAL_ID_AUTHORIZATION_FAILED
+
+    async with Relay(has_fenced).leading() as sink:
+        assert sink.active_fallbacks == {Fallback.AT_LEAST_ONCE}
 
 
 async def test_sink_asks_to_reconnect_once_the_coordinator_is_back(

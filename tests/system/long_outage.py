@@ -1,0 +1,105 @@
+"""A step in which the broker is out for longer than the relay's time limits.
+
+The limits are shortened for this step, so that it takes seconds instead of minutes.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import signal
+import struct
+
+from tests.servers.kafka_gateway import PRODUCE, Gateway
+from tests.servers.proxy import Direction
+from tests.system.steps import step
+from tests.system.waiting import Violation, until
+
+_PROGRAM = "tests.relays.short_limits"
+_SHORT_LIMITS = {
+    "CDC_KAFKA__DELIVERY_TIMEOUT_S": "2",
+    "CDC_KAFKA__REQUIRE_EXACTLY_ONCE": "false",
+    "CDC_RABBITMQ__DELIVERY_TIMEOUT_S": "2",
+    "CDC_REDIS__TIMEOUT_S": "2",
+}
+_INIT_PRODUCER_ID = 22
+_COORDINATOR_NOT_AVAILABLE = 15
+_NOT_ENOUGH_REPLICAS_AFTER_APPEND = 20
+
+
+class _TooFewReplicas(Gateway):
+    """While ``is_out``, Kafka appends without acknowledging, and has no coordinator."""
+
+    is_out = False
+
+    async def respond(self, request):
+        is_fencing = request.api == _INIT_PRODUCER_ID and b"walferry" in request.body
+        if self.is_out and is_fencing:
+            return struct.pack(">ihqh", 0, _COORDINATOR_NOT_AVAILABLE, -1, -1)
+        response = await request.forward()
+        if self.is_out and request.api == PRODUCE:
+            return request.produced(_NOT_ENOUGH_REPLICAS_AFTER_APPEND)
+        return response
+
+
+@step("fault", 2, sink=("kafka", "stream", "redis"))
+async def long_outage(system):
+    """Time out with events in flight, and again while reconnecting or restarting."""
+    await system.stop_relays()
+    async with contextlib.AsyncExitStack() as stack:
+        changes, kafka = dict(_SHORT_LIMITS), None
+        if system.settings["sink"] == "kafka":
+            gateway = _TooFewReplicas(system.broker.proxy.address)
+            kafka = await stack.enter_async_context(gateway)
+            changes["CDC_KAFKA__BOOTSTRAP_SERVERS"] = kafka.address
+        relays = []
+
+        async def start():
+            await system.start_relay(changes, _PROGRAM)
+            relays.append(system.relays[-1])
+
+        for _ in range(system.relay_count):
+            await start()
+        await system.settle()
+        with _out(system.broker.proxy, kafka):
+            await system.write()
+            await system.application.emit("probe")
+            await _next_failure(relays)
+            if system.rng.random() < 0.5:
+                await system.stop_relays(signal.SIGKILL)
+                relays.clear()
+                await start()
+            await _next_failure(relays)
+        await system.settle()
+        await system.stop_relays()
+
+
+@contextlib.contextmanager
+def _out(proxy, kafka):
+    """Let requests reach the broker, but acknowledge none."""
+    if kafka:
+        kafka.is_out = True
+    else:
+        proxy.stall(Direction.TO_CLIENT)
+    try:
+        yield
+    finally:
+        if kafka:
+            kafka.is_out = False
+        proxy.resume()
+
+
+async def _next_failure(relays):
+    """Wait until a session fails, or a relay stops, as at a rejected event."""
+    before = _count(relays, "retrying")
+
+    async def has_failed():
+        if _count(relays, "delivery_at_least_once"):
+            raise Violation("weakened by a time-out", "a relay delivers at least once")
+        has_ended = any(relay.has_ended for relay in relays)
+        return has_ended or _count(relays, "retrying") > before
+
+    await until(has_failed, "a time limit ends a session")
+
+
+def _count(relays, event):
+    return sum(line.get("event") == event for relay in relays for line in relay.log)
