@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from cdc.position import inheritance
 from cdc.position.diagnosis import MismatchCause, Step
 from slots.text import counted
 
@@ -164,10 +165,12 @@ def _unknown(plan: RecoveryPlan) -> Iterator[str]:
 
 def _notes(plan: RecoveryPlan) -> Iterator[str]:
     found = plan.assessment
-    if plan.unproven.rows and Step.REPLAY not in plan.steps:
+    stored = found.stored
+    if plan.unproven.rows and stored and inheritance.has_inherited_rows(stored):
+        yield f"{inheritance.REASON}; {inheritance.ACCEPT} instead of recovering them"
+    elif plan.unproven.rows and Step.REPLAY not in plan.steps:
         rows = counted(plan.unproven.rows, "earlier row")
         yield f"{rows} may never have been published; for those, run this again later"
-    stored = found.stored
     if stored is None:
         if not plan.steps:
             yield "this relay has not run yet, or uses other settings, files or roles"

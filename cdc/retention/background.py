@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Final
 import structlog
 
 from cdc.retention.prune import PAUSES, prune, require_same_server
-from cdc.retention.result import REMEDY
 from cdc.retention.stall import Stall
 from slots.postgres import connect
 from slots.state import Finding, Kind, Level
@@ -136,5 +135,5 @@ class Pruning:
                 table=str(table),
                 rows=done.unproven,
                 reason=done.unproven_text(),
-                remedy=REMEDY,
+                remedy=done.remedy,
             )

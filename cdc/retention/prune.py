@@ -19,6 +19,7 @@ from psycopg import errors as pg_errors
 from psycopg import sql
 
 from cdc.errors import OperatorNeeded, RequirementMissing
+from cdc.position import inheritance
 from cdc.retention.blocks import count_blocks, in_blocks, scan
 from cdc.retention.null_ids import changed_in, may_be_one_of, warning_for
 from cdc.retention.other_relays import OtherRelay, other_relays
@@ -189,6 +190,8 @@ class _TablePruner:
     ) -> TablePruned:
         """Drop whole partitions where possible, and delete old rows from the others."""
         began_at = time.monotonic()
+        if inheritance.has_inherited_rows(position):
+            self._done.remedy = inheritance.REMEDY
         for rows in await self._rows(retention, position):
             if await self._drop(rows, dry_run=dry_run):
                 continue

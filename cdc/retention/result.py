@@ -36,6 +36,7 @@ class TablePruned:
         warnings: one-line messages for the operator.
         awaited: set if rows were kept because another relay has yet to publish them. It
             holds an explanation and a remedy for the operator.
+        remedy: what to do about the ``unproven`` rows.
         worked_s: how long the pruning kept Postgres busy.
 
     """
@@ -50,6 +51,7 @@ class TablePruned:
     oldest: datetime | None = None
     warnings: list[str] = field(default_factory=list)
     awaited: tuple[str, str] | None = None
+    remedy: str = REMEDY
     worked_s: float = field(default=0.0, compare=False)
 
     @property
@@ -67,7 +69,7 @@ class TablePruned:
             )
         most = max(self.unproven, self.held, self.ageless)
         if most == self.unproven:
-            return self.unproven_text(), REMEDY
+            return self.unproven_text(), self.remedy
         if most == self.held:
             return self._held_text(), _LIST_HELD
         return (
@@ -113,7 +115,7 @@ class TablePruned:
                 " acknowledged; they stay"
             )
         if self.unproven:
-            facts.append(f"{self.unproven_text()}; {REMEDY}")
+            facts.append(f"{self.unproven_text()}; {self.remedy}")
         if self.held:
             facts.append(f"{self._held_text()}; {_LIST_HELD}")
         if self.oldest:
@@ -140,7 +142,7 @@ class TablePruned:
             "unacknowledged": self.unacknowledged,
             "unproven": self.unproven,
             "held": self.held,
-            "remedy": REMEDY if self.unproven else None,
+            "remedy": self.remedy if self.unproven else None,
             "oldest": self.oldest and self.oldest.isoformat(),
             "warnings": self.warnings,
         }

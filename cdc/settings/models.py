@@ -95,8 +95,9 @@ class SlotSettings(Group):
     )
     takeover: bool = Field(
         default=False,
-        description="at the first start on another publisher's slot, count the rows"
-        " before the slot's position as published. `cdc init --from-debezium` sets it",
+        description="count the rows that the relay found when it started without a"
+        " position as published, as on another publisher's slot or a new Kafka cluster."
+        " `cdc init --from-debezium` sets it",
     )
     wait_s: Seconds = Field(
         0.0,

@@ -261,6 +261,8 @@ class Coverage:
         slot_takeover: set if the relay took its slot over from another publisher, such
             as Debezium. The earlier rows count as published, although this relay never
             sent them.
+        inherited: set if the relay started without a position and found rows, which an
+            operator has not yet accepted as published.
         old_additions: the transactions that added a partition over two billion
             transactions ago. The catalog has only the low 32 bits of their xids, which
             will look recent again after a wraparound.
@@ -279,6 +281,7 @@ class Coverage:
     resnapshots: tuple[PastResnapshot, ...] = ()
     restored_seq: int = 0
     slot_takeover: SlotTakeover | None = None
+    inherited: SlotTakeover | None = None
     old_additions: tuple[int, ...] = ()
 
     @cached_property

@@ -79,7 +79,8 @@ class LostTopic(NamedTuple):
             )
         return (
             f"topic {self.topic} was found deleted, recreated or truncated at"
-            f" {at}: events that were published to it are gone"
+            f" {at}: unless it is a complete copy, events that were published to it are"
+            " gone"
         )
 
     @property

@@ -22,7 +22,8 @@ _SENTENCES: Final = {
     "producer_not_renewed": "Kafka did not renew the relay's producer; retrying in"
     " {retry_in_s}",
     "records_deleted": "Records of topic {topic}, partition {partition} were deleted",
-    "topic_lost": "Topic {topic} {reason}: events published to it earlier are gone",
+    "topic_lost": "Topic {topic} {reason}: earlier events may be missing from it",
+    "kafka_cluster_changed": "The relay has moved: {reason}",
     "broker_throttles": _DELAYED,
     "topic_missing": _DELAYED,
     "topic_denied": _DELAYED,

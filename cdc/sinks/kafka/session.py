@@ -21,6 +21,7 @@ from cdc.sinks.kafka.client.errors import FenceUnsupported
 from cdc.sinks.kafka.client.packer import spread
 from cdc.sinks.kafka.client.producer import Producer
 from cdc.sinks.kafka.client.topics import IllegalTopic, TopicDirectory
+from cdc.sinks.kafka.cluster_move import follow_move
 from cdc.sinks.kafka.exactly_once import fallback
 from cdc.sinks.kafka.exactly_once.takeover import ExactlyOnce, is_refusal
 from cdc.sinks.kafka.sender import Sender
@@ -97,9 +98,12 @@ class Session:
         producer.before_send = state.before_send
         await producer.start()
         topics, once, unfenced = TopicDirectory(producer), None, None
-        topic_ids = {} if positions is None else positions.offsets.topic_ids
-        watch = TopicWatch(topic_ids, state.lost_topics)
         try:
+            cluster_id, topic_ids = producer.connections.cluster_id, {}
+            if positions is not None:
+                follow_move(positions, cluster_id)
+                topic_ids = positions.offsets.topic_ids
+            watch = TopicWatch(topic_ids, state.lost_topics)
             await topics.require(required_topics)
             if positions is not None:
                 once, unfenced = await _take_over(
@@ -109,7 +113,7 @@ class Session:
                 if once is None:
                     # Reset the offsets, or a later exactly-once run would read back
                     # everything that was published since they were stored.
-                    positions.offsets = PublishedOffsets()
+                    positions.offsets = PublishedOffsets(cluster_id=cluster_id)
                     positions.offsets.topic_ids = topic_ids
         except BaseException:
             await producer.discard()

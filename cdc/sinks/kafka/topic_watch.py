@@ -102,7 +102,7 @@ class TopicWatch:
             self._ids.setdefault(name, "")
         elif topic_id not in self._obsolete_ids:
             if before and before != topic_id:
-                self._report(name, "was deleted and recreated")
+                self._report(name, "was recreated, or is a copy")
                 self._obsolete_ids.add(before)
             self._ids[name] = topic_id
 

@@ -4,7 +4,15 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from cdc.position import Position, covering, uncovered_tables, with_attachments
+import structlog
+
+from cdc.position import (
+    Position,
+    covering,
+    inheritance,
+    uncovered_tables,
+    with_attachments,
+)
 from cdc.position.record.coverage import SlotTakeover
 from cdc.table.catalog.partition_trees import read_partition_trees
 from cdc.table.catalog.server_state import (
@@ -19,6 +27,8 @@ if TYPE_CHECKING:
 
     from cdc.outbox import TableName
     from slots.postgres import Connection
+
+_log = structlog.get_logger("cdc.relay")
 
 
 async def cover(
@@ -82,3 +92,11 @@ async def take_over(
     return covering(first, tables, whole=tables, next_xid=end).with_coverage(
         slot_takeover=SlotTakeover(first.identity.system_id, end)
     )
+
+
+def warn_of_inherited_rows(position: Position) -> None:
+    """Warn if the operator has yet to say whether the rows found were published."""
+    if inheritance.has_inherited_rows(position):
+        _log.warning(
+            "rows_not_in_stream", reason=inheritance.REASON, remedy=inheritance.REMEDY
+        )

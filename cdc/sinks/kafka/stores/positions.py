@@ -77,6 +77,7 @@ class KafkaPositions(CompactedTopic):
             once a second is enough, because a write only lets Postgres free WAL.
         offsets: the Kafka offsets from which a restarted relay searches for events that
             it has already sent. They are stored along with the position.
+        document: the position that was last read; empty if there was none.
         max_throttle_s: the longest that a position write waits when Kafka throttles the
             client, for example because events used up the quota. The wait is short
             because another relay may take over if position writes stop.
@@ -100,6 +101,7 @@ class KafkaPositions(CompactedTopic):
         self._index: Index | None = None  # to be stored with the next position
         self._indexing: asyncio.Task[None] | None = None
         self.offsets = PublishedOffsets()
+        self.document = b""
 
     def set_pace(self, *, appends_once: bool) -> None:
         """Write often only if a crash would duplicate the events since the last write.
@@ -118,6 +120,7 @@ class KafkaPositions(CompactedTopic):
             documents, offsets = await self._read(producer, name)
             self.offsets = parse_offsets(offsets[max(offsets)] if offsets else None)
             self._latest = name, max(documents, default=0)
+            self.document = documents.get(self._latest[1], b"")
             self._offsets_term = max(offsets, default=0)
         if not documents:
             return None

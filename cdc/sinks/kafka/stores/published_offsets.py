@@ -54,6 +54,7 @@ class PublishedOffsets:
             first.
         topic_ids: the Kafka topic id of each topic that the relay has published to.
             These ids are kept under both exactly-once and at-least-once delivery.
+        cluster_id: the Kafka cluster to which all of these belong; empty if unknown.
         sent: the latest transaction with an event that this run has sent, or has found
             in Kafka.
         position: the transaction at the relay's checkpoint. All earlier transactions
@@ -66,10 +67,12 @@ class PublishedOffsets:
         topics: dict[str, TopicOffsets] | None = None,
         producer_ids: list[int] | None = None,
         topic_ids: dict[str, str] | None = None,
+        cluster_id: str = "",
     ) -> None:
         self.topics = topics or {}
         self.producer_ids = producer_ids or []
         self.topic_ids = topic_ids or {}
+        self.cluster_id = cluster_id
         self.sent = self.position = b""
         self._acknowledged: dict[str, list[int]] = {}
         self._sample: dict[str, list[int]] = {}
@@ -173,6 +176,8 @@ class PublishedOffsets:
             if self.topic_ids.get(name) != implied.get(name)
         }:
             members["topic_ids"] = others
+        if self.cluster_id:
+            members["cluster_id"] = self.cluster_id
         return json.dumps(members, separators=(",", ":")).encode()
 
 
@@ -212,6 +217,7 @@ def parse(document: bytes | None) -> PublishedOffsets:
             topics,
             [int(producer_id) for producer_id in found["producer_ids"]],
             {name: topic_id for name, topic_id in ids.items() if topic_id is not None},
+            found.get("cluster_id", ""),
         )
     except (ValueError, KeyError, TypeError, AttributeError):
         return PublishedOffsets()

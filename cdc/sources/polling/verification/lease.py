@@ -11,6 +11,7 @@ import structlog
 
 from cdc.errors import PollMismatch
 from cdc.outbox.event_position import EventPosition
+from cdc.position import inheritance
 from cdc.position.identity import Change
 from cdc.position.record import Covered, DeletedRows
 from cdc.relay.leadership import acquire, store_position
@@ -31,7 +32,7 @@ from cdc.sources.polling.verification.state import (
     load_state,
     open_connection,
 )
-from cdc.table.published.preexisting_rows import cover
+from cdc.table.published.preexisting_rows import cover, warn_of_inherited_rows
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -148,6 +149,13 @@ class PollLease(LeaderLease):
         position = await cover(
             state.connection, position, state.outbox.oids, column, is_quiet=True
         )
+        has_lost_position = state.stored is None and oldest.confirmed
+        if has_lost_position:
+            position = inheritance.inheriting(position)
+        if state.config.source.is_takeover:
+            position = inheritance.taken_over(position)
+        if has_lost_position:
+            warn_of_inherited_rows(position)
         return position, newest
 
     def _with_dropped_tables(self, position: Position, last: Poll) -> Position:

@@ -18,6 +18,7 @@ from cdc.position import (
     ResumeFilter,
     SourceMismatch,
     history_end,
+    inheritance,
     sampled,
     verify,
 )
@@ -37,6 +38,7 @@ from cdc.relay.lock import (
 )
 from cdc.relay.ownership import require_stopped
 from cdc.retention import REMEDY
+from cdc.sinks.stores.no_positions import NoPositions
 from cdc.sources.slot.verification.added_tables import new_tables, warn_of_earlier_rows
 from cdc.sources.slot.verification.ownership import require_own_slot
 from cdc.sources.slot.verification.requirements import require
@@ -50,7 +52,8 @@ from cdc.sources.slot.verification.state import (
     slot_in_use,
 )
 from cdc.table.catalog.identity import read_catalog
-from cdc.table.published.preexisting_rows import take_over
+from cdc.table.catalog.slot_use import read_slot_use
+from cdc.table.published.preexisting_rows import take_over, warn_of_inherited_rows
 from slots.catalog import get_slot
 from slots.errors import SlotBusy
 from slots.lsn import ZERO, Lsn
@@ -78,6 +81,8 @@ class Lease(SlotState, LeaderLease):
     lock: SessionLock
     keeping: asyncio.Task[None]
     """Keeps the lock's connection alive."""
+    has_predecessor: bool = False
+    """Whether the slot has been read before, although no position is stored."""
 
     def check(self) -> None:
         """Raise StreamLost if another relay may have the lock by now."""
@@ -226,6 +231,12 @@ class Lease(SlotState, LeaderLease):
         if is_inherited and self.config.source.is_takeover:
             position = await take_over(self.connection, position, tables.values())
         position = await self.cover(position, tables)
+        if self.config.source.is_takeover:
+            position = inheritance.taken_over(position)
+        elif is_inherited and not isinstance(self.positions, NoPositions):
+            position = inheritance.inheriting(position)
+            if self.has_predecessor:
+                warn_of_inherited_rows(position)
         warn_of_earlier_rows(position, new_tables(self.position(), tables))
         if left_out:
             _log.warning("rows_not_in_stream", reason=left_out, remedy=REMEDY)
@@ -326,4 +337,8 @@ async def _leading(
     lock = SessionLock(replication)
     async with alongside(lock.keep()) as keeping, positions:
         kind = partial(Lease, lock=lock, keeping=keeping)
-        yield await read_state(kind, config, positions, connection, replication)
+        lease = await read_state(kind, config, positions, connection, replication)
+        if lease.stored is None:
+            use = await read_slot_use(connection, config.source)
+            lease = replace(lease, has_predecessor=bool(use and use.slot.was_read))
+        yield lease

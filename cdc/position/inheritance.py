@@ -1,0 +1,69 @@
+"""Tracks the rows that a relay found in the outbox when it started without a position.
+
+A relay that moves to an empty Kafka cluster leaves its position behind, while its slot
+or its polls continue. The rows that it finds were probably published, but only the
+operator knows. They are therefore kept as a gap, and the position remembers which gap
+that is, so that ``CDC_SLOT__TAKEOVER`` can still remove it at a later start.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from cdc.position.record.coverage import SlotTakeover
+
+if TYPE_CHECKING:
+    from cdc.position.record import Gap, Position
+
+REASON: Final = (
+    "the relay started without a stored position, so the rows that the outbox already"
+    " had do not count as published, and retention keeps them"
+)
+ACCEPT: Final = (
+    "if they were published before, for example to another Kafka cluster, restart the"
+    " relay with CDC_SLOT__TAKEOVER=true"
+)
+REMEDY: Final = f"{ACCEPT}; only if they were not: cdc recover --yes"
+
+
+def inheriting(first: Position) -> Position:
+    """Return a relay's first position, with its gaps marked as inherited."""
+    ends = [gap.end for table in first.coverage.covered for gap in table.gaps]
+    if not ends:
+        return first
+    return first.with_coverage(
+        inherited=SlotTakeover(first.identity.system_id, max(ends))
+    )
+
+
+def has_inherited_rows(position: Position) -> bool:
+    """Return whether an inherited gap is left, which a takeover would remove."""
+    return any(
+        _is_inherited(gap, position)
+        for table in position.coverage.covered
+        for gap in table.gaps
+    )
+
+
+def taken_over(position: Position) -> Position:
+    """Return a position that counts the inherited rows as published."""
+    if not has_inherited_rows(position):
+        return position
+    return position.with_coverage(
+        covered=tuple(
+            table._replace(
+                gaps=tuple(
+                    gap for gap in table.gaps if not _is_inherited(gap, position)
+                )
+            )
+            for table in position.coverage.covered
+        ),
+        slot_takeover=position.coverage.inherited,
+        inherited=None,
+    )
+
+
+def _is_inherited(gap: Gap, position: Position) -> bool:
+    # A gap that has grown since also holds rows that this relay has missed.
+    own = position.identity.system_id, gap.end
+    return gap.first == 0 and position.coverage.inherited == own

@@ -1,0 +1,44 @@
+"""A takeover accepts the rows that the relay found, and none that it missed later."""
+
+from cdc.position import Gap, covering, gaps_of, interrupted, parse
+from cdc.position.gaps import with_gaps
+from cdc.position.inheritance import has_inherited_rows, inheriting, taken_over
+from tests.unit.cdc.position.positions import SYSTEM, position
+
+FULL, EMPTY, ADDED = 1, 2, 3
+
+
+def first_start():
+    first = covering(position(), [FULL, EMPTY], whole=[EMPTY], next_xid=100)
+    return parse(inheriting(first).document())
+
+
+def test_takeover_removes_only_the_inherited_gap():
+    later = covering(first_start(), [FULL, EMPTY, ADDED], whole=[], next_xid=400)
+    later = with_gaps(later, {FULL: [Gap(200, 300)]})
+
+    accepted = taken_over(later)
+
+    assert has_inherited_rows(later)
+    assert not has_inherited_rows(accepted)
+    assert gaps_of(accepted, FULL) == (Gap(200, 300),)
+    assert gaps_of(accepted, ADDED) == (Gap(0, 400),)
+    assert accepted.coverage.slot_takeover == (SYSTEM, 100)
+
+
+def test_gap_that_a_skip_has_widened_stays():
+    skipped = interrupted(first_start().with_coverage(horizon=90))
+
+    assert taken_over(skipped) == skipped
+
+
+def test_gap_stays_on_another_postgres_cluster():
+    restored = first_start().with_identity(system_id="1")
+
+    assert taken_over(restored) == restored
+
+
+def test_empty_outbox_has_nothing_to_inherit():
+    first = covering(position(), [EMPTY], whole=[EMPTY], next_xid=100)
+
+    assert inheriting(first) == first
