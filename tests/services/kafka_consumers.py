@@ -1,20 +1,18 @@
-"""Runs ``Inbox.run()`` with either Kafka client: in a test, or as a process.
+"""Runs ``Inbox.run()`` in a test, with either Kafka client.
 
 The handler inserts each event into ``effect``. It fails on the payload ``bug`` or
 ``invalid``, and while the table ``outage`` has a row.
 """
 
 import asyncio
-import json
-import sys
 import threading
-from contextlib import asynccontextmanager, closing
+from contextlib import asynccontextmanager
 
 from aiokafka import AIOKafkaConsumer
 from confluent_kafka import Consumer
 from psycopg_pool import AsyncConnectionPool, ConnectionPool
 
-from walferry import Inbox, PermanentError
+from walferry import PermanentError
 
 CLIENTS = ("confluent-kafka", "aiokafka")
 TABLES = "CREATE TABLE effect (n serial, key text, id text); CREATE TABLE outage ()"
@@ -87,21 +85,3 @@ async def running(inbox, consumer, dsn, handler=apply, **options):
         await asyncio.wait([task], timeout=60)
         if not task.cancelled():
             task.result()
-
-
-def main(client, servers, topic, dsn, options):
-    inbox, options = Inbox("billing", attempts=2), json.loads(options)
-
-    async def consume():
-        consumer = subscribed(client, servers, topic)
-        await run_async(inbox, consumer, dsn, apply, **options)
-
-    if client == "aiokafka":
-        asyncio.run(consume())
-    else:
-        with closing(subscribed(client, servers, topic)) as consumer:
-            run_sync(inbox, consumer, dsn, apply, **options)
-
-
-if __name__ == "__main__":
-    main(*sys.argv[1:])

@@ -1,0 +1,184 @@
+"""A service that consumes with ``Inbox.run()``; its argument is a JSON object.
+
+It imports nothing from the tests, so that it also runs on an earlier release's library.
+"""
+
+# ruff: noqa: PLC0415, T201 - each process imports only its own clients
+import asyncio
+import json
+import logging
+import signal
+import sys
+import threading
+import time
+from contextlib import AsyncExitStack, ExitStack, closing
+from datetime import timedelta
+from types import SimpleNamespace
+
+import walferry
+from walferry import Inbox, PermanentError
+
+INBOX = "billing"
+RUNNING = "running on "
+# The effect is stored before any error, so that only a rollback removes it. The pause
+# makes it likely that a fault finds a consumer inside a transaction.
+TABLES = """
+CREATE TABLE effect (n serial, id text, key text, payload jsonb, process text);
+CREATE TABLE fixed (cause text);
+CREATE TABLE dependency_outage ();
+CREATE FUNCTION apply(id text, key text, body text, process text) RETURNS text AS $$
+DECLARE payload jsonb := body;
+BEGIN
+    INSERT INTO effect VALUES (DEFAULT, id, key, payload, process);
+    PERFORM pg_sleep(0.003);
+    IF EXISTS (SELECT FROM dependency_outage) THEN
+        RETURN 'python';
+    ELSIF EXISTS (SELECT FROM fixed WHERE cause = payload ->> 'cause') THEN
+        RETURN NULL;
+    ELSIF payload ->> 'error' = 'sql' THEN
+        RAISE check_violation;
+    END IF;
+    RETURN payload ->> 'error';
+END $$ LANGUAGE plpgsql
+"""
+_APPLY = "SELECT apply(%s, %s, %s, %s)"
+
+
+class Handler:
+    """Stores an event's effect with each driver, and fails as its payload says."""
+
+    def __init__(self, process):
+        self._process, self._seen = process, set()
+
+    def psycopg(self, connection, event):
+        self._finish(event, *connection.execute(_APPLY, self._row(event)).fetchone())
+
+    async def async_psycopg(self, connection, event):
+        cursor = await connection.execute(_APPLY, self._row(event))
+        self._finish(event, *await cursor.fetchone())
+
+    async def asyncpg(self, connection, event):
+        query = _APPLY % ("$1", "$2", "$3", "$4")
+        self._finish(event, await connection.fetchval(query, *self._row(event)))
+
+    def _row(self, event):
+        return event.id, event.key_text, event.value.decode(), self._process
+
+    def _finish(self, event, error):
+        if error == "permanent":
+            raise PermanentError("invalid")
+        if error or (event.json().get("is_flaky") and event.id not in self._seen):
+            self._seen.add(event.id)
+            raise KeyError("total")
+
+
+def kafka(options, stack):
+    settings = {
+        "bootstrap_servers": options.address,
+        "group_id": options.queue,
+        "enable_auto_commit": False,
+        "auto_offset_reset": "earliest",
+        "session_timeout_ms": options.timeout_s * 1000,
+        "max_poll_interval_ms": options.timeout_s * 1000,
+        "heartbeat_interval_ms": 300,
+    }
+    if isinstance(stack, AsyncExitStack):
+        from aiokafka import AIOKafkaConsumer
+
+        return AIOKafkaConsumer(options.queue, **settings)
+    from confluent_kafka import Consumer
+
+    consumer = Consumer({name.replace("_", "."): v for name, v in settings.items()})
+    consumer.subscribe([options.queue])
+    return stack.enter_context(closing(consumer))
+
+
+def rabbitmq(options, _stack):
+    from walferry.inbox import RabbitQueue
+
+    return RabbitQueue(options.address, options.queue)
+
+
+def redis(options, stack):
+    from redis import Redis
+    from redis.asyncio import Redis as AsyncRedis
+
+    from walferry.inbox import RedisStream
+
+    protocol = 2 + options.number % 2  # their replies have different shapes
+    if isinstance(stack, AsyncExitStack):
+        client = AsyncRedis.from_url(options.address, protocol=protocol)
+        stack.push_async_callback(client.aclose)
+    else:
+        client = stack.enter_context(Redis.from_url(options.address, protocol=protocol))
+    return RedisStream(client, options.queue)
+
+
+def sqs(options, stack):
+    import boto3
+
+    from walferry.inbox import SqsQueue
+
+    client = boto3.client("sqs", endpoint_url=options.address)
+    return SqsQueue(stack.enter_context(closing(client)), options.queue)
+
+
+def run(options, stack, pool):
+    connect = {one.__name__: one for one in (kafka, rabbitmq, redis, sqs)}
+    handler = getattr(Handler(options.name), options.driver.replace(" ", "_"))
+    return Inbox(INBOX, attempts=options.attempts).run(
+        connect[options.broker](options, stack),
+        pool,
+        {"Placed": handler, "Paid": handler},
+        batch_size=options.batch_size,
+        keep=timedelta(days=1),
+        retry_delay_s=0.3,
+    )
+
+
+def run_sync(options):
+    from psycopg_pool import ConnectionPool
+
+    with ConnectionPool(options.dsn, min_size=1) as pool, ExitStack() as stack:
+        run(options, stack, pool)
+
+
+async def run_async(options):
+    async with AsyncExitStack() as stack:
+        if options.driver == "asyncpg":
+            from asyncpg import create_pool
+
+            pool = create_pool(options.dsn, min_size=0, max_size=1)
+        else:
+            from psycopg_pool import AsyncConnectionPool
+
+            pool = AsyncConnectionPool(options.dsn, min_size=1, open=False)
+        await run(options, stack, await stack.enter_async_context(pool))
+
+
+def announce():
+    """Say when ``run()`` has begun, and so handles SIGTERM."""
+    while signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
+        time.sleep(0.05)
+    print(f"{RUNNING}{walferry.__file__}", flush=True)
+
+
+class OneLineErrors(logging.Formatter):
+    def formatException(self, ei):  # noqa: N802 - logging's name
+        return f"  {ei[1]!r}"
+
+
+def main(options):
+    output = logging.StreamHandler()
+    output.setFormatter(OneLineErrors("%(asctime)s %(name)s: %(message)s"))
+    logging.basicConfig(handlers=[output])
+    logging.getLogger("walferry").setLevel(logging.INFO)
+    threading.Thread(target=announce, daemon=True).start()
+    if options.driver == "psycopg":
+        run_sync(options)
+    else:
+        asyncio.run(run_async(options))
+
+
+if __name__ == "__main__":
+    main(SimpleNamespace(**json.loads(sys.argv[1])))

@@ -1,0 +1,382 @@
+"""Runs one history: a relay, two consumers, live traffic, and one fault after another.
+
+Each fault meets busy consumers, and a few keys whose events fail. Afterwards all other
+keys must catch up; only then is the failure fixed. The events that fail throughout are
+fixed at the very end, which shows that they were kept.
+"""
+
+import asyncio
+import json
+import os
+import signal
+import subprocess
+import sys
+import tarfile
+import time
+from contextlib import (
+    AsyncExitStack,
+    asynccontextmanager,
+    closing,
+    redirect_stderr,
+    redirect_stdout,
+)
+from io import StringIO
+from pathlib import Path
+from random import Random
+from uuid import uuid4
+
+from tests.histories import consumer as program
+from tests.histories.brokers import TIMEOUT_S
+from tests.histories.checker import Effect, missing, violations
+from tests.histories.history import BUG, Traffic
+from tests.relays.harness import Relay
+from tests.relays.process import UNCLEAN
+from tests.servers.postgres import Source
+from tests.servers.postgres_template import TemplatePostgres
+from tests.waiting import eventually
+from walferry import __main__ as command_line
+
+_ROOT = Path(__file__).parents[2]
+_PATIENCE_S = 120
+_BURST = 60
+_LIVE_PER_FAULT = 300
+_POSTGRES = {
+    "fsync": "off",
+    # As the manual advises: this releases the locks of a frozen consumer.
+    "idle_in_transaction_session_timeout": f"{2 * TIMEOUT_S}s",
+}
+_INSERT = """
+INSERT INTO outbox (id, aggregateid, type, payload, aggregatetype)
+VALUES (%s, %s, %s, %s, %s)"""
+
+
+class Failure(Exception):
+    """The consumers have broken a promise."""
+
+
+class Process:
+    """One start of a consumer, whose output goes to a file."""
+
+    def __init__(self, options, environment, logs):
+        self.name, self._log = options["name"], logs / f"{options['name']}.log"
+        self._library, self._is_ending = environment["PYTHONPATH"], False
+        command = [sys.executable, "-P", program.__file__, json.dumps(options)]
+        with self._log.open("wb") as log:
+            self._popen = subprocess.Popen(
+                command, env=environment, stdout=log, stderr=log
+            )
+        self.signal = self._popen.send_signal
+
+    async def running(self):
+        def has_begun():
+            self.require_no_exit()
+            return program.RUNNING in self._log.read_text()
+
+        await eventually(has_begun, _PATIENCE_S, what=f"{self.name} runs")
+        assert f"{program.RUNNING}{self._library}" in self._log.read_text()
+
+    def require_no_exit(self):
+        if not self._is_ending and self._popen.poll() is not None:
+            self._fail(f"has exited by itself, with {self._popen.returncode}")
+
+    async def stop(self):
+        self.require_no_exit()
+        self._is_ending = True
+        self.signal(signal.SIGTERM)
+        try:
+            code = await asyncio.to_thread(self._popen.wait, _PATIENCE_S)
+        except subprocess.TimeoutExpired:
+            self._fail("does not stop")
+        if code or any(words in self._log.read_text() for words in UNCLEAN):
+            self._fail(f"has stopped uncleanly, with {code}")
+
+    def kill(self):
+        self._is_ending = True
+        self._popen.kill()
+        self._popen.wait()
+
+    def _fail(self, what):
+        raise Failure(f"{self.name} {what}:\n{self._log.read_text()[-3000:]}")
+
+
+class Run(AsyncExitStack):
+    """A history in progress. Each name in ``History.faults`` is a method."""
+
+    def __init__(self, history, broker, logs):
+        super().__init__()
+        self._history, self._broker, self._logs = history, broker, logs
+        self._chance = Random(history.seed)  # noqa: S311 - faults, not secrets
+        self._traffic = Traffic(history.seed)
+        self._name = f"h{uuid4().hex[:12]}"
+        self._sending, self._live_until = asyncio.Lock(), 0
+        self._sent, self._fixed = [], set()
+        self._current, self._processes = {}, []
+
+    async def play(self):
+        """Return how many events each process has applied, or raise Failure."""
+        self._note("setting up")
+        await self._set_up()
+        await asyncio.gather(self._start(0), self._start(1))
+        async with self._live_traffic():
+            for number, fault in enumerate(self._history.faults):
+                self._note(fault)
+                self._cause = f"failure {number}"
+                self._live_until = len(self._sent) + _LIVE_PER_FAULT
+                await self._send(self._traffic.failing(BUG))
+                await self._send(self._traffic.failing(self._cause))
+                await getattr(self, fault)()
+                await self._catch_up()
+                await self._fix(self._cause)
+        self._note("the last fixes")
+        await self._catch_up()
+        await self._fix(BUG)
+        await self._catch_up()
+        await asyncio.gather(*(one.stop() for one in self._current.values()))
+        await self._missing(self._sent)  # a late duplicate would show now
+        query = "SELECT process, count(*) FROM effect GROUP BY process ORDER BY process"
+        return {row["process"]: row["count"] for row in await self._shop.fetch(query)}
+
+    async def kill(self):
+        victim = await self._busy()
+        self._current[victim].kill()
+        await self._start(victim)
+
+    async def freeze(self):
+        """Let the other one take over; the victim then resumes its old messages."""
+        victim = self._current[await self._busy()]
+        victim.signal(signal.SIGSTOP)
+        await self._catch_up()
+        await self._busy()
+        victim.signal(signal.SIGCONT)
+
+    async def rolling_update(self):
+        for place in self._chance.sample([0, 1], 2):
+            old = self._current[place]
+            await self._start(place)
+            await self._busy()
+            await old.stop()
+
+    async def restart_broker(self):
+        await self._busy()
+        await self._broker.restart(is_crash=self._chance.random() < 0.5)
+
+    async def database_outage(self):
+        await self._busy()
+        async with self._database_down():
+            await asyncio.sleep(self._broker.outage_s)
+
+    async def stop_during_outage(self):
+        victim = await self._busy()
+        async with self._database_down():
+            await self._current[victim].stop()
+            await self._start(victim)
+
+    async def dependency_outage(self):
+        """Let every event fail for a while."""
+        await self._busy()
+        await self._shop.execute("INSERT INTO dependency_outage DEFAULT VALUES")
+        await asyncio.sleep(3)
+        await self._shop.execute("DELETE FROM dependency_outage")
+        await self._retry_parked()
+
+    async def take_turns(self):
+        """Leave each consumer alone with failing events that the other has stored."""
+        for storing, retrying in (0, 1), (1, 0):
+            cause = f"{self._cause}, stored by {storing}"
+            await self._current[retrying].stop()
+            events = self._traffic.failing(cause)
+            await self._send(events)
+            await self._until_stored(one for one in events if "cause" in one.payload)
+            await self._current[storing].stop()
+            await self._start(retrying)
+            await self._fix(cause)
+            await self._catch_up()
+            await self._start(storing)
+
+    async def _set_up(self):
+        self._orders, self._shop = await self._database(), await self._database()
+        # The oldest release creates the tables, as before an upgrade.
+        releases = [one.release for one in self._history.consumers if one.release]
+        tables = await asyncio.to_thread(
+            subprocess.check_output,
+            [sys.executable, "-P", "-m", "walferry", "inbox", "sql"],
+            env=self._environment(min(releases, default="")),
+            text=True,
+        )
+        await self._shop.execute(f"{tables}; {program.TABLES}")
+        self._route = await self._broker.route(self._name)
+        settings = {"CDC_NAME": self._name, "CDC_SINK": self._broker.name}
+        settings |= {"CDC_BACKOFF__MAX_S": "1", **self._route.relay_settings}
+        relay = Relay(source=self._orders, overrides=settings)
+        await relay.succeeds("init", "--yes", *self._route.init_options)
+        self._relay = await self.enter_async_context(relay.process(with_http=False))
+        log = self._logs / "relay.log"
+        self.callback(lambda: log.write_text(self._relay.stderr))
+
+    async def _database(self):
+        server = self.enter_context(closing(TemplatePostgres("18", settings=_POSTGRES)))
+        await asyncio.to_thread(server.start)
+        database = await Source(server, "18", "pgoutput").__aenter__()
+        self.push_async_callback(database.disconnect)
+        return database
+
+    def _environment(self, release):
+        library = self._logs / release if release else _ROOT
+        if not library.exists():
+            path = _ROOT / "tests/released" / release / "library.tar.gz"
+            with tarfile.open(path) as archive:
+                archive.extraction_filter = getattr(tarfile, "data_filter", None)
+                archive.extractall(library)  # noqa: S202 - our own archive
+        own = {"PATH": os.environ["PATH"], "PYTHONPATH": str(library)}
+        return own | self._broker.environment
+
+    async def _start(self, place):
+        consumer, number = self._history.consumers[place], len(self._processes)
+        options = consumer._asdict() | {
+            "name": f"consumer-{place}-process-{number}",
+            "number": number,
+            "attempts": self._history.attempts,
+            "dsn": self._shop.dsn,
+            "broker": self._broker.name,
+            "address": self._route.address,
+            "queue": self._route.queue,
+            "timeout_s": TIMEOUT_S,
+        }
+        process = Process(options, self._environment(consumer.release), self._logs)
+        self.callback(process.kill)
+        self._processes.append(process)
+        self._current[place] = process
+        await process.running()
+        self._note(f"{process.name} runs")
+
+    @asynccontextmanager
+    async def _live_traffic(self):
+        is_over = False
+
+        async def write():
+            while not is_over:
+                # The limit keeps the backlog small on a slow machine.
+                if len(self._sent) < self._live_until:
+                    await self._send(self._traffic.events(2))
+                await asyncio.sleep(0.1)
+
+        writer = asyncio.create_task(write())
+        try:
+            yield
+        finally:
+            is_over = True
+            await writer
+
+    async def _send(self, events):
+        async with self._sending:
+            connection = await self._orders.open()
+            self._sent += events
+            async with connection.transaction():
+                for event in events:
+                    # The row of a duplicate would violate the primary key.
+                    delete = "DELETE FROM outbox WHERE id = %s"
+                    await connection.execute(delete, [event.id])
+                    row = *event[:3], json.dumps(event.payload), self._name
+                    await connection.execute(_INSERT, row)
+
+    async def _busy(self):
+        """Send a burst, and return the place of a consumer that is working on it."""
+        burst = self._traffic.events(_BURST)
+        before = {event.id for event in self._sent}
+        await self._send(burst)
+        query = "SELECT min(process) FROM effect WHERE id = ANY (%s)"
+        ids = [event.id for event in burst if event.id not in before]
+
+        def first_to_apply():
+            self._require_no_exit()
+            return self._shop.value(query, ids)
+
+        try:
+            name = await eventually(first_to_apply, _PATIENCE_S)
+        except AssertionError:
+            await self._catch_up()  # this says which effects are missing
+            name = await first_to_apply()
+        self._note(f"{name} is busy")
+        return int(name.split("-")[1])
+
+    async def _until_stored(self, events):
+        query = "SELECT %s::text[] <@ array_agg(event_id) FROM walferry_inbox_failed"
+        ids = [event.id for event in events]
+        await eventually(lambda: self._shop.value(query, ids), _PATIENCE_S, what=query)
+
+    @asynccontextmanager
+    async def _database_down(self):
+        server, mode = self._shop.server, self._chance.choice(["fast", "immediate"])
+        await self._shop.disconnect()
+        await asyncio.to_thread(server.stop, mode)
+        self._note(f"the database is down ({mode})")
+        await self._send(self._traffic.events(_BURST))
+        yield
+        await asyncio.to_thread(server.start)
+        self._note("the database is back")
+
+    async def _fix(self, cause):
+        self._fixed.add(cause)
+        await self._shop.execute("INSERT INTO fixed VALUES (%s)", cause)
+        await self._retry_parked()
+
+    async def _retry_parked(self, *event_id):
+        """Act as an operator, without whom a PermanentError is never retried."""
+        command = ["inbox", "retry", program.INBOX, *event_id, "--dsn", self._shop.dsn]
+        with redirect_stdout(StringIO()), redirect_stderr(StringIO()):
+            await asyncio.to_thread(command_line.main, command)
+
+    async def _catch_up(self):
+        """Wait for the effects of all events so far, as long as there is progress."""
+        sent, count, since = list(self._sent), None, time.monotonic()
+        while absent := await self._missing(sent):
+            if len(absent) != count:
+                count, since = len(absent), time.monotonic()
+            if time.monotonic() - since > _PATIENCE_S:
+                await self._note_stored()
+                raise Failure(f"{count} effects are missing, such as {absent[:3]}")
+            if time.monotonic() - since > 10:
+                # An attempt may have begun before the fix, and been parked after it.
+                for one in absent:
+                    if one.payload.get("error") == "permanent":
+                        await self._retry_parked(one.id)
+            await asyncio.sleep(0.25)
+        self._note(f"caught up with {len(sent)} events")
+
+    async def _missing(self, sent):
+        self._require_no_exit()
+        rows = await self._shop.fetch("SELECT id, key, payload FROM effect ORDER BY n")
+        effects = [Effect(**row) for row in rows]
+        if wrong := violations(self._sent, effects, self._fixed):
+            await self._note_stored()
+            raise Failure(str(wrong))
+        return missing(sent, effects, self._fixed)
+
+    def _require_no_exit(self):
+        if not self._relay.is_running:
+            raise RuntimeError(f"the relay has exited:\n{self._relay.stderr}")
+        for process in self._processes:
+            process.require_no_exit()
+
+    async def _note_stored(self):
+        """Keep what helps to explain a failure."""
+        for table in ("effect ORDER BY n", "walferry_inbox_failed ORDER BY number"):
+            rows = await self._shop.fetch(f"SELECT * FROM {table}")
+            path = self._logs / f"{table.split()[0]}.txt"
+            path.write_text("".join(f"{row}\n" for row in rows))
+        (self._logs / "sent.txt").write_text("".join(f"{one}\n" for one in self._sent))
+
+    def _note(self, text):
+        with (self._logs / "history.log").open("a") as log:
+            log.write(f"{time.strftime('%X')} {text}\n")
+
+
+async def play(history, broker, logs):
+    """Run a history, with its logs in an empty folder; see :meth:`Run.play`."""
+    async with Run(history, broker, logs) as run:
+        try:
+            return await run.play()
+        except Failure as failure:
+            steps = (logs / "history.log").read_text()
+            failure.add_note(f"{broker.name}, {history}\n{steps}logs: {logs}")
+            raise
