@@ -4,10 +4,10 @@ import asyncio
 import json
 import re
 import shlex
-from collections import defaultdict
+from collections import Counter, defaultdict
 from contextlib import AsyncExitStack
 from dataclasses import replace
-from itertools import cycle
+from itertools import cycle, islice
 
 import pytest
 
@@ -36,8 +36,12 @@ class Shop:
         self._topics, self._processes = topics, processes
         self._keys = cycle(KEYS)
 
-    async def write(self, connection, key=None):
-        key = key or next(self._keys)
+    async def write_several(self, connection):
+        """Write a transaction that spans relays, whose events then share positions."""
+        for key in sorted(islice(self._keys, 5)):
+            await self.write(connection, key)
+
+    async def write(self, connection, key):
         cursor = await connection.execute(
             "INSERT INTO orders VALUES (%s, 1) ON CONFLICT (id)"
             " DO UPDATE SET version = orders.version + 1 RETURNING version",
@@ -111,9 +115,11 @@ class Shop:
         topic = f"{self.first.prefix}.order"
         await self._topics.read(topic, sum(map(len, written.values())))
         published = defaultdict(list)
-        for record in await self._topics.read_to_end(topic):
+        records = await self._topics.read_to_end(topic)
+        for record in records:
             published[record.key.decode()].append(json.loads(record.value)["version"])
         assert published == written
+        return records
 
 
 @pytest.fixture
@@ -165,7 +171,7 @@ async def prunes(relay, expected):
 @pytest.mark.slow
 async def test_three_relays_recover_audit_and_prune(shop):
     database = shop.database
-    async with traffic(database, shop.write):
+    async with traffic(database, shop.write_several, writers=2):
         relays, (old, lost, *_) = await split(shop)
         await lost.kill()
         slot = "FROM pg_replication_slots WHERE slot_name = 'gen2_0'"
@@ -198,7 +204,7 @@ async def test_three_relays_recover_audit_and_prune(shop):
 @pytest.mark.slow
 async def test_three_relays_become_two_while_one_has_a_backlog(shop):
     database = shop.database
-    async with traffic(database, shop.write):
+    async with traffic(database, shop.write_several, writers=2):
         old, (_, crashed, *_) = await split(shop)
         # `cdc init` now creates outbox_delayed, with the present generation as default.
         shop.first.overrides["CDC_OUTBOX__DELAYED"] = "true"
@@ -217,7 +223,10 @@ async def test_three_relays_become_two_while_one_has_a_backlog(shop):
         await shop.wait_for(old, lsn)
         await shop.start(new)
 
-    await shop.assert_published_once_and_in_order()
+    records = await shop.assert_published_once_and_in_order()
+    headers = [dict(record.headers) for record in records]
+    ends = Counter(one["cdc.xid"] for one in headers if "cdc.last" in one)
+    assert max(ends.values()) > 1, "each relay marks the end of its own share"
     late = "SELECT generation FROM outbox WHERE aggregateid = 'late'"
     assert await database.value(late) == 3
 

@@ -23,6 +23,10 @@ INSERT INTO outbox (aggregatetype, aggregateid, type, payload) VALUES
     ('savings', 'eve', 'Credited',
      jsonb_build_object('amount', 30, 'note', repeat('x', 2000000)))
 """
+CORRECTION = """
+UPDATE outbox SET aggregatetype = 'savings', payload = payload - 'note'
+WHERE aggregateid IN ('bob', 'eve')
+"""
 # Records the sum of all balances at each commit that changes one.
 WITNESS = """
 CREATE TABLE total (amount bigint);
@@ -120,10 +124,7 @@ async def test_transaction_waits_for_its_parked_events(bank, kind):
         await returns(database, BALANCES, {"ada": -30, "cy": 30})
         assert len(await overdue(database)) == 1
 
-        await database.execute(
-            "UPDATE outbox SET aggregatetype = 'savings', payload = payload - 'note'"
-            " WHERE aggregateid IN ('bob', 'eve')"
-        )
+        await database.execute(CORRECTION)
         await relay.succeeds("parked", "retry", "--all")
         settled = {"ada": -90, "bob": 30, "eve": 30, "cy": 30}
         await returns(database, BALANCES, settled)
@@ -150,18 +151,21 @@ async def test_recovered_events_wait_for_the_script(bank, topics, topic, kind):
     else:
         await database.execute("TRUNCATE walferry_poll")
     await transfer(relay, "cy", "dan")
+    await database.execute(WITH_REJECTED_EVENTS)
     await topics.create(f"{topic}.savings")
-    await relay.succeeds("recover", "--yes")
+    await relay.succeeds("recover", "--yes", "--park")
 
     async with relay.process(), programs.running("balances.py"):
-        await transfer(relay, "eve", "fay")
-        await returns(database, "SELECT count(*) FROM walferry_inbox", 6)
-        assert await database.value(BALANCES) == {"eve": -30, "fay": 30}
+        await database.execute(CORRECTION)
+        await relay.succeeds("parked", "retry", "--all")
+        await transfer(relay, "fay", "gus")
+        await returns(database, "SELECT count(*) FROM walferry_inbox", 9)
+        assert await database.value(BALANCES) == {"fay": -30, "gus": 30}
         ids = await overdue(database)
         assert len(ids) == 2
         await programs.run("finish.py", *ids)
 
-    assert await database.value(BALANCES) == dict.fromkeys(
-        ("ada", "cy", "eve"), -30
-    ) | dict.fromkeys(("bob", "dan", "fay"), 30)
+    paid = {"ada": -90, "cy": -30, "fay": -30}
+    received = {"bob": 60, "dan": 30, "eve": 30, "gus": 30}
+    assert await database.value(BALANCES) == paid | received
     assert await database.value(PENDING) == 0
