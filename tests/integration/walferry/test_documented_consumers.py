@@ -57,28 +57,6 @@ IS_STRAY = "coalesce(value, 'test') = 'test'"
 # Follows a program's imports, which take most of its start.
 STARTED = "import os; os.mkdir(str(os.getpid()))"
 
-CALL_REDIS_LOOP = """
-import os, psycopg_pool, redis
-
-def bill(connection, event):
-    return connection.execute("INSERT INTO invoice VALUES (%(total)s)", event.json())
-
-with psycopg_pool.ConnectionPool(os.environ["DATABASE_URL"]) as pool:
-    consume(redis.Redis.from_url(os.environ["REDIS"]), pool, bill)
-"""
-AWAIT_REDIS_LOOP = """
-import asyncio, os, psycopg_pool, redis.asyncio
-
-async def bill(connection, event):
-    await connection.execute("INSERT INTO invoice VALUES (%(total)s)", event.json())
-
-async def main():
-    url = os.environ["DATABASE_URL"]
-    async with psycopg_pool.AsyncConnectionPool(url, open=False) as pool:
-        await consume(redis.asyncio.Redis.from_url(os.environ["REDIS"]), pool, bill)
-
-asyncio.run(main())
-"""
 # What Lambda's SQS trigger does. Without messages, it stands in for the schedule.
 INVOKE_LAMBDA = """
 import boto3, traceback
@@ -125,13 +103,9 @@ PROGRAMS = {
     "faststream_kafka": lambda: EXAMPLES["with_faststream_kafka"],
     "aio_pika": lambda: EXAMPLES["with_aio_pika"],
     "faststream_rabbitmq": lambda: EXAMPLES["with_faststream_rabbitmq"],
-    "redis": lambda: block("redis.md", "async def consume") + AWAIT_REDIS_LOOP,
-    "synchronous_redis": lambda: (
-        "from redis import ResponseError\nfrom walferry import Inbox\n"
-        + block("redis.md", "    inbox.retry_due(")
-        + CALL_REDIS_LOOP
-    ),
-    "sqs": lambda: block("sqs.md", "receive_message"),
+    "rabbitmq": lambda: block("rabbitmq.md", "RabbitQueue("),
+    "redis": lambda: block("redis.md", "RedisStream("),
+    "sqs": lambda: block("sqs.md", "SqsQueue("),
     "lambda": lambda: block("sqs.md", "def handler") + INVOKE_LAMBDA,
 }
 
@@ -277,12 +251,16 @@ async def test_kafka(service_on, database, kafka, topics, topic):
 
 
 @pytest.mark.rabbitmq
-@pytest.mark.parametrize("consumer", ["aio_pika", "faststream_rabbitmq"])
+@pytest.mark.parametrize(
+    "consumer", ["rabbitmq", slow("aio_pika"), "faststream_rabbitmq"]
+)
 async def test_rabbitmq(service_on, consumer, database, rabbitmq, topic):
     settings = {"CDC_RABBITMQ__URL": rabbitmq.url, "CDC_RABBITMQ__EXCHANGE": topic}
     relay = Relay(source=database, overrides={"CDC_SINK": "rabbitmq", **settings})
-    (command,) = re.findall(r"``cdc (init .*)``", PROGRAMS[consumer]())
-    await relay.succeeds(*shlex.split(command.replace("billing", topic)))
+    page = (ROOT / "docs" / "rabbitmq.md").read_text("utf-8")
+    instructions = page if consumer == "rabbitmq" else PROGRAMS[consumer]()
+    (command,) = re.findall(r"cdc (init --queue \w+ --[\w-]+)", instructions)
+    await relay.succeeds(*shlex.split(re.sub("billing|orders", topic, command)))
 
     async with await connect(rabbitmq.url) as connection:
         channel = await connection.channel()
@@ -296,7 +274,7 @@ async def test_rabbitmq(service_on, consumer, database, rabbitmq, topic):
 
 
 @pytest.mark.redis
-@pytest.mark.parametrize("consumer", ["redis", slow("synchronous_redis")])
+@pytest.mark.parametrize("consumer", ["redis"])
 async def test_redis(service_on, database, topic):
     with redis_server() as server:
         settings = {"CDC_REDIS__URL": server.url, "CDC_OUTBOX__TOPIC": topic}

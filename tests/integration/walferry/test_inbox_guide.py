@@ -55,14 +55,15 @@ async def test_documented_consumer_commits_before_it_acknowledges(database, sess
     async def ack():
         billed.append(await database.value("SELECT sum(total) FROM invoice"))
 
-    async def redelivering():
-        for name in "aab":
-            headers, body = {"type": "OrderPlaced"}, b'{"total": 12}'
-            yield SimpleNamespace(message_id=name, headers=headers, body=body, ack=ack)
+    async def bill(session, event):
+        await session.execute(text("INSERT INTO invoice VALUES (:total)"), event.json())
 
-    names = {"text": text}
-    exec(block("from walferry import Inbox"), names)  # noqa: S102 - the guide's example
-    await names["consume"](redelivering(), sessions)
+    names = {"Inbox": Inbox, "sessions": sessions, "bill": bill}
+    exec(block("inbox = Inbox("), names)  # noqa: S102 - the guide's example
+    for name in "aab":
+        headers, body = {"type": "OrderPlaced"}, b'{"total": 12}'
+        message = SimpleNamespace(message_id=name, headers=headers, body=body, ack=ack)
+        await names["on_message"](message)
 
     assert billed == [12, 12, 24]
 
@@ -91,6 +92,37 @@ async def test_documented_kafka_consumer_bills_and_a_new_name_rebuilds(
         finally:
             process.terminate()
         assert await process.wait() == 0
+
+
+@pytest.mark.postgres
+@pytest.mark.kafka
+async def test_documented_threads_share_the_partitions_and_stop_on_a_signal(
+    database, kafka, topics, topic
+):
+    await database.execute("CREATE TABLE invoice (total int)")
+    await topics.create(topic, partitions=6)
+    program = block("import os").partition("consumer.subscribe")[0] + (
+        "pool = ConnectionPool(os.environ['DATABASE_URL'], min_size=6, open=True)\n"
+        + block("import signal")
+    )
+    program = program.replace("consumer = Consumer(", "settings = (")
+    process = await asyncio.create_subprocess_exec(
+        *(sys.executable, "-c"),
+        program.replace("billing", topic).replace("outbox.event.order", topic),
+        env=os.environ
+        | {"KAFKA": kafka.bootstrap_servers, "DATABASE_URL": database.dsn},
+    )
+    try:
+        async with AIOKafkaProducer(
+            bootstrap_servers=kafka.bootstrap_servers
+        ) as sender:
+            for n in range(6):
+                headers = [("id", b"e%d" % n), ("type", b"OrderPlaced")]
+                await sender.send(topic, b'{"total": 1}', partition=n, headers=headers)
+        await eventually(lambda: database.value("SELECT count(*) = 6 FROM invoice"), 60)
+    finally:
+        process.terminate()
+    assert await process.wait() == 0
 
 
 def test_guide_lists_every_example() -> None:

@@ -1,23 +1,15 @@
-"""The manual's consumers, and FastStream's, apply each event once."""
+"""run(), and a FastStream consumer, apply each of the relay's entries once."""
 
 import asyncio
-import re
-from pathlib import Path
 
 import psycopg
 import pytest
 from faststream.redis import RedisBroker, RedisStreamMessage, StreamSub
-from redis import Redis
 
 from walferry import Inbox
+from walferry.inbox import RedisStream
 
 pytestmark = [pytest.mark.postgres, pytest.mark.redis]
-
-GUIDE = Path(__file__).parents[4] / "docs" / "redis.md"
-
-
-class Stop(BaseException):
-    """Ends a consumer from its handler, like a KeyboardInterrupt."""
 
 
 @pytest.fixture
@@ -29,45 +21,28 @@ async def shop(shop):
     return shop
 
 
-async def test_documented_consumers_skip_duplicates_and_trimmed_entries(shop):
-    client, stream, dsn = shop.client, shop.stream, shop.source.dsn
+async def test_consumer_skips_duplicates_and_trimmed_entries(shop):
+    client, stream, stop, applied = shop.client, shop.stream, asyncio.Event(), []
     await shop.output("replay", "--since", "1970-01-01", "--yes")
     await client.xadd(stream, {"id": "last", "cdc.payload": "-1"})
-    blocks = re.findall(r"```python\n(.*?)```", GUIDE.read_text(), re.DOTALL)
-    example, applied = {}, []
+    # A consumer has crashed with three entries pending; one is trimmed since.
+    await client.xgroup_create(stream, "billing", "0")
+    await client.xreadgroup("billing", "main", {stream: ">"}, count=3)
+    await client.xtrim(stream, 20, approximate=False)
 
-    def handler(_connection, message):
+    async def handler(_connection, message):
         if message.json() == -1:
-            raise Stop
-        applied.append((message.topic, message.key, int(message.json())))
+            stop.set()
+        else:
+            applied.append((message.topic, message.key, int(message.json())))
 
-    async def async_handler(connection, message):
-        handler(connection, message)
+    async with await psycopg.AsyncConnection.connect(shop.source.dsn) as link:
+        source = RedisStream(client, stream)
+        await Inbox("billing").run(source, link, handler, stop=stop)
 
-    async def run_asynchronous():
-        async with await psycopg.AsyncConnection.connect(dsn) as connection:
-            await example["consume"](client, connection, async_handler)
-
-    def run_synchronous():
-        with Redis.from_url(shop.server.url) as redis, psycopg.connect(dsn) as link:
-            example["consume"](redis, link, handler)
-
-    runs = run_asynchronous, lambda: asyncio.to_thread(run_synchronous)
-    for lost, (block, run) in enumerate(zip(blocks, runs, strict=True), 1):
-        # A consumer has crashed with three entries pending; one is trimmed since.
-        await client.xgroup_create(stream, "billing", "0")
-        await client.xreadgroup("billing", "main", {stream: ">"}, count=3)
-        await client.xtrim(stream, 21 - lost, approximate=False)
-        exec(block, example)  # noqa: S102
-        with pytest.raises(Stop):
-            await run()
-
-        numbers = [*range(lost, 10), *range(lost)]  # the replay has the trimmed ones
-        assert applied == [(stream, b"%d" % (n % 7), n) for n in numbers]
-        assert (await client.xpending(stream, "billing"))["pending"] == 1
-        applied.clear()
-        await client.xgroup_destroy(stream, "billing")
-        await shop.source.execute("TRUNCATE walferry_inbox")
+    numbers = [*range(1, 10), 0]  # the replay has the trimmed one
+    assert applied == [(stream, b"%d" % (n % 7), n) for n in numbers]
+    assert (await client.xpending(stream, "billing"))["pending"] == 0
 
 
 async def test_faststream_message_is_applied_once(shop):

@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.postgres, pytest.mark.aws]
 MANUAL = (Path(__file__).parents[4] / "docs" / "sqs.md").read_text()
 COMMANDS, CONSUMER, LAMBDA, _, POLICY = re.findall(r"(?s)```\w+\n(.*?)```", MANUAL)
 EMIT = """INSERT INTO outbox (aggregatetype, aggregateid, type, payload)
-          VALUES (%s, '1', 'Placed', '{"total": 7}')"""
+          VALUES (%s, '1', 'OrderPlaced', '{"total": 7}')"""
 INVOICED = "SELECT sum(total) FROM invoice"
 
 
