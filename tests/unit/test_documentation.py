@@ -11,13 +11,10 @@ import typer.main
 
 import cdc.cli.command
 import slots.cli.command
-from cdc.app.service import Service
+from cdc.app.relay_status import RelayStatus
 from cdc.errors import CdcError
 from cdc.outbox import mark_last
 from cdc.relay_states import State
-from cdc.runtime_state import RuntimeState
-from cdc.settings import Settings
-from cdc.testing import MemorySink
 from docs.lists import LISTS, MARKED, PAGES, ROOT, with_lists
 from slots.errors import SlotError
 from tests.contracts import contract_list
@@ -104,9 +101,7 @@ def test_every_state_is_documented() -> None:
 
 
 def test_every_member_of_the_status_is_documented() -> None:
-    service = Service(Settings(sink="jsonl"), MemorySink(), RuntimeState())
-
-    members = {"schema_version", *service.status()}
+    members = {"schema_version", *RelayStatus.__annotations__}
 
     assert members == set(listed("metrics.md", "Status fields"))
 
