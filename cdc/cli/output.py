@@ -12,7 +12,7 @@ import typer
 from slots.text import counted, printable, printable_json
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterator, Sequence
 
     from cdc.check_result import CheckResult
     from cdc.recovery.progress import Progress
@@ -42,6 +42,26 @@ def print_finding(finding: CheckResult) -> None:
     word = typer.style(f"{finding.status.value:<8}", fg=colours[finding.status.value])
     remedy = f" -> {finding.remedy}" if finding.remedy else ""
     typer.echo(word + printable(f" {finding.name:<24} {finding.detail}{remedy}"))
+
+
+def print_findings(findings: Sequence[CheckResult]) -> None:
+    """Print a line for each result; on a terminal, end with the problems and a count.
+
+    The problems keep their order, which is the one in which their remedies work.
+    """
+    if not sys.stdout.isatty():
+        for finding in findings:
+            print_finding(finding)
+        return
+    passed = [one for one in findings if one.status == "ok"]
+    problems = [one for one in findings if one.status != "ok"]
+    for group in filter(None, (passed, problems)):
+        for finding in group:
+            print_finding(finding)
+        typer.echo()
+    failures = sum(one.status == "failure" for one in problems)
+    warnings = counted(len(problems) - failures, "warning")
+    typer.echo(f"{len(passed):,} ok, {warnings}, {counted(failures, 'failure')}")
 
 
 @contextmanager

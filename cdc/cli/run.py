@@ -9,7 +9,7 @@ import typer
 
 from cdc.cli.allocator import pin_mmap_threshold
 from cdc.cli.init import init
-from cdc.cli.output import as_text, print_finding, print_json
+from cdc.cli.output import as_text, print_findings, print_json
 from cdc.cli.startup import (
     Json,
     configure_logging,
@@ -49,8 +49,7 @@ def check(
     if as_json:
         print_json(findings)
     else:
-        for finding in findings:
-            print_finding(finding)
+        print_findings(findings)
     if any(finding.status is Status.FAILURE for finding in findings):
         raise typer.Exit(int(ExitCode.REQUIREMENT))
 

@@ -88,18 +88,38 @@ async def check_all(
         results += await check_delayed(config)
     if position is not None:
         results += await _check_last_stop(position, sink, config.on_refused)
-    return list(dict.fromkeys(results + _check_alarm_urls(settings)))
+    results += _check_retention(settings) + _check_alarms(settings)
+    return list(dict.fromkeys(results))
 
 
-def _check_alarm_urls(settings: Settings) -> list[CheckResult]:
-    """Return a failure if one of them cannot be used as given. Sends nothing."""
+def _check_retention(settings: Settings) -> list[CheckResult]:
+    """Warn if retention is off; otherwise it is checked with each table's rows."""
+    if settings.retention.keep_s:
+        return []
+    detail = "retention is off: the outbox grows until something else deletes its rows"
+    return [warning("outbox.retention", detail, "CDC_RETENTION__KEEP_S=7d")]
+
+
+def _check_alarms(settings: Settings) -> list[CheckResult]:
+    """Check that alarms have a destination with a valid URL. Sends nothing."""
+    heartbeat = settings.alarms.heartbeat
     try:
-        destinations_of(settings.alarms.notify)
-        if settings.alarms.heartbeat is not None:
-            Heartbeat(settings.alarms.heartbeat)
+        destinations = destinations_of(settings.alarms.notify)
+        if heartbeat is not None:
+            Heartbeat(heartbeat)
     except BadWebhook as exc:
         return [failure("alarms.urls", str(exc), exc.hint)]
-    return []
+    if destinations or heartbeat or settings.http.listen:
+        return []
+    return [
+        warning(
+            "alarms.destination",
+            "alarms are only logged: unless you monitor `cdc status`, nobody hears"
+            " when delivery stops",
+            "set CDC_ALARMS__NOTIFY and CDC_ALARMS__HEARTBEAT, or CDC_HTTP__LISTEN for"
+            " Prometheus",
+        )
+    ]
 
 
 def _passed(results: Iterable[CheckResult]) -> bool:

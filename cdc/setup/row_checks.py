@@ -9,6 +9,7 @@ from cdc.errors import ColumnMissing, SettingsError
 from cdc.setup.default_partition import check_default_partitions
 from cdc.setup.numeric_ids import check_numeric_ids
 from cdc.setup.remedies import setting_at_fault
+from cdc.setup.table_size import check_size
 from cdc.sinks.registry import sink_kinds
 from cdc.table.catalog.tables import TIME_TYPES, read_tables, require_privileges
 from cdc.table.catalog.time_zones import read_zones
@@ -40,8 +41,8 @@ _SHOWN: Final = 5
 class RowChecks:
     """Checks that outbox rows can be published, for ``cdc check`` and ``cdc init``.
 
-    The checks cover the column types, a sample of the existing rows, and the privileges
-    to read and delete rows.
+    The checks cover the column types, a sample of the existing rows, the table's size,
+    and the privileges to read and delete rows.
 
     Args:
         settings: the relay's settings.
@@ -90,7 +91,11 @@ class RowChecks:
                         connection, table, source.time_column, pending
                     )
                 results += await check_default_partitions(connection, table)
-                if self._settings.retention.keep_s:
+                keep_s = self._settings.retention.keep_s
+                if rows:
+                    indexed = source.time_column if pending == [] else None
+                    results += await check_size(connection, table, indexed, keep_s)
+                if keep_s:
                     results.append(await self._retention(connection, table))
             kind = sink_kinds().get(self._settings.sink)
             if kind is not None and kind.needs_unique_ids:

@@ -109,11 +109,13 @@ async def check_replication(
     tables = await read_tables(
         connection, config.tables, config.publication, row_filters=True
     )
+    # `cdc init` creates missing tables with the columns that order their rows.
+    is_new = all(table.oid is None for table in tables)
     for result in (
         *replication_coverage(tables, config, server.version),
         *warnings(
             server,
-            are_rows_ordered=await is_upgraded(connection, config),
+            are_rows_ordered=is_new or await is_upgraded(connection, config),
             retained=most_retained(reading),
             space=space,
         ),

@@ -424,6 +424,6 @@ def _commit_timestamps(server: ServerInfo, *, are_rows_ordered: bool) -> CheckRe
         name,
         "track_commit_timestamp is off: a resnapshot after a lost slot can only"
         " approximate the commit order unless all tables have txid and a shared seq",
-        _with_restart(server, "track_commit_timestamp", "'on'")
-        + "; or, without a restart: cdc init --upgrade",
+        "`cdc init --upgrade` adds them without a restart; or: "
+        + _with_restart(server, "track_commit_timestamp", "'on'"),
     )
