@@ -156,6 +156,16 @@ def emit(  # noqa: PLR0913 - one argument per part of an event
     Returns:
         The event's id.
 
+    Raises:
+        NoTransaction: the connection is not in a transaction, and ``autocommit`` is
+            false.
+        UsageError: an argument is invalid, such as a payload that is not
+            JSON-serializable, or the table cannot store the event's headers or delay.
+            Nothing is written.
+
+    A database error, such as a missing outbox table or a duplicate ``event_id``, is
+    raised by the driver, and aborts the transaction as after any other statement.
+
     """
     row, raw = checked_row(aggregate_type, key, event_type, payload, headers, event_id)
     schedule = schedule_of(row.id, at=at, delay=delay, name=name)

@@ -104,7 +104,8 @@ def init(
     """Create the outbox table, publication and slot if missing.
 
     Also creates the position store (a Kafka topic or a table) and the RabbitMQ
-    exchange. Settings are saved in cdc.toml; existing ones are never overwritten.
+    exchange. --table and --from-debezium add the settings that they find to cdc.toml,
+    and never overwrite one.
     """
     from cdc.settings.loading import read_raw_settings, validated
     from cdc.settings.writing import additions
