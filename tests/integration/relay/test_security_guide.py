@@ -9,6 +9,7 @@ from pathlib import Path
 
 import psycopg
 import pytest
+from celery import Celery
 from redis.asyncio import Redis
 
 from docs.lists import ROOT
@@ -57,6 +58,20 @@ async def run_step(step, relay):
     return out.decode()
 
 
+def send_tasks(source, broker):
+    """Give each person a task that is held, one that is published, and one parked."""
+    app = Celery(
+        broker=broker, amqp="walferry.celery:DelayedOutboxAMQP", set_as_current=False
+    )
+    with app, psycopg.connect(source.dsn) as connection:
+        for key, email in PEOPLE.items():
+            for padding, countdown in ((0, 86400), (0, None), (5000, None)):
+                arguments = [key, email, " " * padding]
+                app.send_task(
+                    "remind", arguments, countdown=countdown, outbox=connection
+                )
+
+
 async def spread_events(relay, running, redis):
     """Give each person events that are delayed, published, and parked on each side."""
     connection = await relay.source.open()
@@ -66,8 +81,8 @@ async def spread_events(relay, running, redis):
             await emit(*event, {"email": email}, delay=timedelta(days=1))
             for padding in (0, 0, 5000, 0):  # the third is too large
                 await emit(*event, {"email": email, "padding": " " * padding})
-    await running.shows("walferry_parked_events", 4)
-    await running.shows("walferry_events_published_total", 4)
+    await running.shows("walferry_parked_events", 6)
+    await running.shows("walferry_events_published_total", 6)
 
     async def fail(_connection, _event):
         raise PermanentError
@@ -96,24 +111,28 @@ async def test_procedure_erases_one_person_and_nothing_else(source_of, reader):
         await relay.succeeds("init")
         async with relay.process() as running, Redis.from_url(server.url) as redis:
             await running.streaming()
+            await asyncio.to_thread(send_tasks, source, server.url)
             await spread_events(relay, running, redis)
             assert await tables_with(source, ADA) == WITH_PAYLOADS
             shown = "".join([(await running.get(route))[1] for route in ROUTES])
             assert "customer-42" in shown
             assert ADA not in shown
 
-            async def is_settled():
-                return "pending" not in await run_step(trace, relay)
+            select, delayed, trace, *others = STEPS
+            # A trace fails for a delivered task, because Redis has no record of it.
+            trace = f"set +o pipefail\n{trace}set -o pipefail\n"
 
-            delayed, trace, *others = STEPS
-            await run_step(delayed, relay)
+            async def is_settled():
+                return "pending" not in await run_step(select + trace, relay)
+
+            await run_step(select + delayed, relay)
             await eventually(is_settled, 90)
-            for step in others:
-                await run_step(step, relay)
+            await run_step("".join([select, trace, *others]), relay)
 
             assert await tables_with(source, ADA) == set()
             assert await tables_with(source, BOB) == WITH_PAYLOADS
             assert await tables_with(source, "customer-42") == {"walferry_parked"}
+            assert await source.value("SELECT count(*) FROM outbox_delayed") == 2
             assert await redis.xlen(STREAM) == 4
             await relay.succeeds("audit")
             assert await running.stop() == 0
