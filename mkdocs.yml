@@ -20,6 +20,7 @@ validation:
 markdown_extensions:
   - tables
   - docs.changelog_page
+  - docs.version_marker
   - pymdownx.highlight
   - pymdownx.superfences
   - pymdownx.quotes:
@@ -53,11 +54,13 @@ nav:
   - Overview: index.md
   - Start:
       - First event: getting-started.md
-      - How it works: how-it-works.md
-      - The outbox table: outbox-table.md
-      - Django tutorial: tutorial.md
       - Emitting events: emitting.md
       - Idempotent consumers: inbox.md
+      - How it works: how-it-works.md
+      - Production checklist: production.md
+  - Guides:
+      - The outbox table: outbox-table.md
+      - Django tutorial: tutorial.md
       - Celery and Dramatiq tasks: tasks.md
       - Delayed events and tasks: delayed.md
       - Tests and local development: testing.md
@@ -65,10 +68,10 @@ nav:
   - Production:
       - Guarantees: guarantees.md
       - Deployment: deploy.md
-      - Alerting: alerting.md
-      - Security and personal data: security.md
       - Kubernetes: kubernetes.md
+      - Alerting: alerting.md
       - Retention: retention.md
+      - Security and personal data: security.md
       - Operating the relay: operation.md
       - Postgres failover and upgrades: failover.md
       - Polling without a slot: polling.md
@@ -96,15 +99,17 @@ nav:
       - Settings: settings.md
       - Commands: commands.md
       - Python API: api.md
-      - Python API for sinks: api-sinks.md
       - Inbox reference: inbox-reference.md
       - Record format: records.md
       - Avro and CloudEvents: formats.md
       - Health and metrics: metrics.md
-      - Fallbacks: fallbacks.md
-      - Rare cases: rare-cases.md
       - Benchmarks: benchmarks.md
-      - Upgrading walferry: upgrading.md
-      - Upgrading from before 0.4.0: upgrading-from-early-releases.md
-      - Changelog: changelog.md
       - Glossary: glossary.md
+      - Advanced:
+          - Python API for sinks: api-sinks.md
+          - Fallbacks: fallbacks.md
+          - Rare cases: rare-cases.md
+      - Releases:
+          - Changelog: changelog.md
+          - Upgrading walferry: upgrading.md
+          - Upgrading from before 0.4.0: upgrading-from-early-releases.md

@@ -40,6 +40,7 @@ from bench.rate_limit import rate_limit
 from bench.recovery import recovery
 from bench.report import Report
 from bench.session import Options, Session
+from bench.sizes import sizes
 from bench.slot_monitor import slot_monitor
 from bench.source import SETTINGS
 from bench.tables import tables
@@ -71,6 +72,7 @@ SCENARIOS: Final[Mapping[str, Callable[[Session], Awaitable[None]]]] = {
     "aged": aged,
     "tables": tables,
     "fleet": fleet,
+    "sizes": sizes,
     "slot-monitor": slot_monitor,
     "audit": audit,
     "rabbitmq": rabbitmq,

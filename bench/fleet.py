@@ -56,7 +56,7 @@ def measure(source: str, count: int, seconds: float) -> list[str]:
             connection.execute(f"CREATE DATABASE {name}")
             folder = stack.enter_context(fresh_folder())
             _start(server.dsn(name), name, source, folder, stack)
-        pids = _settled_backends(connection)
+        pids = settled_backends(connection)
         shares = []
         for is_loaded in (False, True):
             before, began = _cpu_s(pids), time.monotonic()
@@ -81,15 +81,22 @@ def _start(dsn: str, name: str, source: str, folder: Path, stack: ExitStack) -> 
     init = Child(cdc(["init", "--yes"], settings), folder, "init")
     if init.wait(_DEADLINE_S):
         raise RuntimeError(f"cdc init failed: {init.last_words()}")
+    run_until("Connected", settings, folder, stack)
+
+
+def run_until(
+    words: str, settings: dict[str, str], folder: Path, stack: ExitStack
+) -> None:
+    """Start a relay that ends with the stack, and wait until it logs these words."""
     relay, began = Child(cdc(["run"], settings), folder), time.monotonic()
     stack.callback(relay.stop)
-    while "Connected" not in (folder / "log").read_text():
+    while words not in (folder / "log").read_text():
         if not relay.is_running or time.monotonic() - began > _DEADLINE_S:
             raise RuntimeError(f"the relay did not start: {relay.last_words()}")
         time.sleep(0.02)
 
 
-def _settled_backends(connection: psycopg.Connection) -> list[int]:
+def settled_backends(connection: psycopg.Connection) -> list[int]:
     """Return the relays' backends, once none has come or gone for a while."""
     began = changed_at = time.monotonic()
     pids: list[int] = []
