@@ -65,6 +65,12 @@ nav:
       - Delayed events and tasks: delayed.md
       - Tests and local development: testing.md
       - Without a second deployment: embedding.md
+  - Patterns:
+      - A transaction as a unit: whole-transactions.md
+      - Consume, then emit: chaining.md
+      - Payments and external effects: external-effects.md
+      - Reconciling a projection: reconciling.md
+      - Sharding across relays: sharding.md
   - Production:
       - Guarantees: guarantees.md
       - Deployment: deploy.md
