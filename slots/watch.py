@@ -179,9 +179,13 @@ class Watch:
             if is_new:
                 self._directory = await catalog.read_wal_directory(connection)
             reading = await catalog.read(connection, self._relay_slots, self._directory)
+        await self._read_for_consumer(connection)
         if host_count(self._target) > 1:
             await connection.close()  # by the next poll, another may be the primary
         self._relay_slots.update(
             slot.name for slot in reading.slots if slot.is_walferry
         )
         return reading
+
+    async def _read_for_consumer(self, connection: Connection) -> None:
+        """Let a subclass query what its ``consumer`` callback is about to report."""

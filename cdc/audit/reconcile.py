@@ -19,6 +19,7 @@ from psycopg import sql
 from cdc.audit.absence import Absent, Explanation, Retention, Timeline
 from cdc.audit.blind_spots import BlindSpots, recent_since_ms
 from cdc.audit.files import replay_command
+from cdc.audit.problems import Problem
 from cdc.audit.report import Finding
 from cdc.audit.rows import RowReader
 from cdc.audit.verdicts import (
@@ -33,6 +34,7 @@ from cdc.audit.verdicts import (
 from cdc.outbox.event_position import transaction_of
 from cdc.position import read_back_from_ms
 from cdc.sinks.reader import Cleanup
+from cdc.table.requirements.children import rows_in_children
 from cdc.table.snapshot.reader import open_snapshot
 from cdc.wal import xids
 from slots.catalog.change import is_standby
@@ -132,6 +134,13 @@ class Reconciliation:
             named = table if len(self._tables) > 1 else None
             if command := replay_command(ledger.missing(number), named):
                 self._report.replay.append(command)
+        self._report.blind_spots += await self._skipped_children()
+
+    async def _skipped_children(self) -> list[Problem]:
+        """Name the child tables whose rows the audit, like the relay, has not read."""
+        async with await connect(self._config.target) as connection:
+            found = await rows_in_children(connection, self._config.source.tables)
+        return [Problem(result.detail, result.remedy) for result in found]
 
     async def _read_rows(self, outcomes: Outcomes, bounds: Bounds) -> None:
         source, mapping = self._config.source, self._config.mapping

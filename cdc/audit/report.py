@@ -103,7 +103,8 @@ class Report:
         """
         if self.violations:
             return "findings"
-        is_incomplete = self.losses or self._total((*UNCHECKED, *WITHHELD))
+        has_doubts = self.losses or self.blind_spots
+        is_incomplete = has_doubts or self._total((*UNCHECKED, *WITHHELD))
         return "incomplete" if is_incomplete else "clean"
 
     def document(self) -> dict[str, Any]:

@@ -10,6 +10,7 @@ from cdc.relay.source_probe import Lag
 from cdc.sources.polling.backlog import measure
 from cdc.sources.polling.verification.state import inspect, open_connection, read_state
 from cdc.sources.polling.watch import findings
+from cdc.table.requirements.children import child_table_alarm
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -33,13 +34,14 @@ class PollingProbe:
         """Return the number and age of unpublished events, and any problems found."""
         del connection, limits  # polling has its own planner settings and thresholds
         async with open_connection(self.config) as own:
+            children = await child_table_alarm(own, self.config.source.tables)
             try:
                 state = await read_state(own, self.config, None)
             except RequirementMissing:  # reported by check_start
-                return Lag(), ()
+                return Lag(), children
             backlog = await measure(state)
             lag = Lag(events=backlog.events, age_s=backlog.age_s)
-            return lag, await findings(state, backlog)
+            return lag, await findings(state, backlog) + children
 
     async def check_start(self, positions: PositionStore) -> None:
         """Check that the relay could resume from the polls logged in ``walferry_poll``.

@@ -18,6 +18,7 @@ from cdc.sources.polling.verification.state import (
     open_connection,
     read_state,
 )
+from cdc.table.requirements.children import child_table_alarm
 from slots.alarm_tracker import READING_FAILED, Alarms
 from slots.errors import SlotError
 from slots.metrics import SlotMetrics
@@ -66,6 +67,7 @@ class BacklogWatch:
         self._backlog: Backlog | None = None
         self._published_until = -math.inf
         self._failing_since: float | None = None
+        self._child_tables: list[Finding] = []
         self.latest: View | None = None
 
     async def poll(self) -> None:
@@ -88,7 +90,7 @@ class BacklogWatch:
                 found.append(Finding(Kind.READING_FAILED, level, text, remedy))
         else:
             self._failing_since = None
-        found += self._consumer()
+        found += [*self._child_tables, *self._consumer()]
         name, now = self._config.source.slot, datetime.now(UTC)
         for change in self._alarms.report(name, found, now):
             for sink in self._sinks:
@@ -120,7 +122,7 @@ class BacklogWatch:
         """Clear the alarms and metrics, because this relay is no longer the leader."""
         await self.close()
         self._alarms, self._backlog, self.latest = Alarms(Limits()), None, None
-        self._failing_since = None
+        self._failing_since, self._child_tables = None, []
         self._alarm_metrics.clear()
         self._runtime.set_backlog(0, 0)
 
@@ -130,10 +132,15 @@ class BacklogWatch:
         await self._stack.aclose()
 
     async def _sample(self) -> list[Finding]:
+        connection = (
+            self._state.connection
+            if self._state is not None
+            else await self._stack.enter_async_context(open_connection(self._config))
+        )
+        # This comes first, because a new child table makes read_state() fail.
+        tables = self._config.source.tables
+        self._child_tables = await child_table_alarm(connection, tables)
         if self._state is None:
-            connection = await self._stack.enter_async_context(
-                open_connection(self._config)
-            )
             self._state = await read_state(connection, self._config, None)
             await connection.configure(SHORT_TRANSACTIONS)
         backlog, now = await measure(self._state), time.monotonic()

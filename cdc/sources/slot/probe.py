@@ -11,6 +11,7 @@ from cdc.relay.source_probe import Lag
 from cdc.sources.slot.verification.history_check import START_TO_VERIFY, check_history
 from cdc.sources.slot.verification.requirements import require
 from cdc.sources.slot.verification.state import inspect
+from cdc.table.requirements.children import child_table_alarm
 from slots import catalog
 from slots.state import History, Kind, diagnoses
 
@@ -33,21 +34,22 @@ class SlotProbe:
     async def lag(
         self, connection: Connection, limits: Limits
     ) -> tuple[Lag, Sequence[Finding]]:
-        """Return the slot's lag in bytes of WAL, and any problems with the slot.
+        """Return the slot's lag in bytes of WAL, and the relay's alarms.
 
         ``limits`` holds the alert thresholds. An inactive slot is not a problem here.
         """
         names = [self.config.source.slot]
         directory = await catalog.read_wal_directory(connection)
         reading = await catalog.read(connection, names, directory)
+        children = await child_table_alarm(connection, self.config.source.tables)
         for slot in diagnoses(reading, History(is_continuous=False), limits, names):
             alarms = [
                 finding
                 for finding in slot.findings
                 if finding.kind is not Kind.INACTIVE
             ]
-            return Lag(wal_bytes=slot.lag_bytes), alarms
-        return Lag(), ()
+            return Lag(wal_bytes=slot.lag_bytes), [*alarms, *children]
+        return Lag(), children
 
     async def check_start(self, positions: PositionStore) -> None:
         """Verify the slot and the publication as a starting relay does."""

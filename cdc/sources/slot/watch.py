@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import deque
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 import structlog
@@ -13,7 +14,8 @@ from cdc.relay.monitoring import backlog_alarm
 from cdc.relay_states import State
 from cdc.runtime_state import BEHIND_S
 from cdc.sources.slot.queries.unread import UnreadEvents
-from slots.errors import SlotError
+from cdc.table.requirements.children import child_table_alarm
+from slots.errors import ServerRefused, SlotError
 from slots.metrics import SlotMetrics
 from slots.page import Section, slot_sections
 from slots.state import Finding, Kind
@@ -23,6 +25,7 @@ if TYPE_CHECKING:
     from cdc.relay.config import RelayConfig
     from cdc.relay.monitoring import Monitoring
     from slots.lsn import Lsn
+    from slots.postgres import Connection
     from slots.state import Limits
 
 _SEARCH_AFTER_S: Final = 5.0
@@ -52,6 +55,7 @@ class SlotWatch(Watch):
         self._config, self._runtime = config, relay.runtime
         self._relay_findings = relay.findings
         self._unread = UnreadEvents(config)
+        self._child_tables: list[Finding] = []
         self._wal_ends: deque[tuple[Lsn, float]] = deque()
         """The sampled ends of the WAL that the stream has yet to reach, with times."""
         super().__init__(
@@ -136,10 +140,16 @@ class SlotWatch(Watch):
             return False
         return True
 
+    @override
+    async def _read_for_consumer(self, connection: Connection) -> None:
+        with suppress(ServerRefused):  # must not hide the slot's own alarms
+            tables = self._config.source.tables
+            self._child_tables = await child_table_alarm(connection, tables)
+
     def _own_alarms(self) -> list[Finding]:
         age_s = self._runtime.oldest_event_age_s()
         backlog = backlog_alarm(self._config, "events are", age_s, self.findings())
-        return [*self._relay_findings(), *backlog]
+        return [*self._relay_findings(), *backlog, *self._child_tables]
 
     @override
     async def close(self) -> None:

@@ -52,12 +52,6 @@ SELECT w.schema, w.name,
              JOIN pg_catalog.pg_namespace rn ON rn.oid = r.relnamespace
             WHERE r.oid = pg_catalog.pg_partition_root(c.oid))
        END AS root,
-       ARRAY(SELECT ARRAY[hn.nspname::text, h.relname::text]
-               FROM pg_catalog.pg_inherits i
-               JOIN pg_catalog.pg_class h ON h.oid = i.inhrelid
-               JOIN pg_catalog.pg_namespace hn ON hn.oid = h.relnamespace
-              WHERE i.inhparent = c.oid AND c.relkind = 'r'
-              ORDER BY 1) AS children,
        ARRAY(WITH RECURSIVE parts(oid) AS (
                  SELECT c.oid WHERE c.relkind = 'p'
                  UNION ALL
@@ -222,7 +216,6 @@ class Table:
         oid: None if the table does not exist; most other fields are then empty.
         kind: ``pg_class.relkind``.
         root: if the table is a partition, the schema and name of its topmost ancestor.
-        children: the schema and name of each inheritance child, excluding partitions.
         leaves_outside_wal: partitions that are unlogged, temporary or foreign.
         column_rows: the raw data for :attr:`columns`.
         identity: the replica identity, as in ``pg_class.relreplident``. DEFAULT without
@@ -253,7 +246,6 @@ class Table:
     is_published: bool
     row_filter: str | None
     all_tables: bool | None = False
-    children: Sequence[list[str]] = ()
 
     @property
     def table_name(self) -> TableName:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 from cdc.check_result import CheckResult, failure, ok, warning
 from cdc.table.catalog.server import read_server
 from cdc.table.catalog.tables import read_candidates, read_tables
+from cdc.table.requirements.children import check_children
 from cdc.table.requirements.locks import lock_warnings
 from cdc.table.requirements.server import (
     clock,
@@ -67,6 +68,7 @@ async def check(
             tables = await read_tables(connection, config.tables, config.publication)
             existing = await read_candidates(connection, tables)
             results += table_requirements(tables, config, existing)
+            results += await check_children(connection, config.tables)
             results += await lock_warnings(connection, tables)
     except SlotError as exc:
         results.append(failure(name, str(exc), exc.hint or "try again"))

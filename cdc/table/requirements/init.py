@@ -15,6 +15,7 @@ from cdc.table.catalog.statements import (
     table_statements,
 )
 from cdc.table.catalog.tables import read_candidates
+from cdc.table.requirements.children import check_children
 from cdc.table.requirements.locks import lock_warnings
 from cdc.table.requirements.plan import Step
 from cdc.table.requirements.require import refuse_failures
@@ -157,13 +158,14 @@ async def refuse_unsuitable_tables(catalog: Catalog, config: SourceConfig) -> No
 
     A configured table is refused in these cases:
 
-    - It is a view or a foreign table.
+    - It is a view, a foreign table or a hypertable.
     - It is missing, but another table's name differs only in case, which suggests a
       typo.
     - It is missing, and the settings name a column that ``cdc init`` would not create.
     """
     views = [table for table in catalog.existing if not is_table(table)]
     refuse_failures(table_requirements(views, config))
+    refuse_failures(await check_children(catalog.connection, config.tables))
     existing = await read_candidates(catalog.connection, catalog.tables)
     for table in catalog.missing:
         # A name that differs only in case is probably a typo.

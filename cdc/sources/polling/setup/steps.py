@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Final
 
 from cdc.check_result import CheckResult, Status, failure, ok, warning
 from cdc.errors import CdcError
-from cdc.outbox import TableName
 from cdc.relay.leadership import stored_position
 from cdc.relay.ownership import own_names
 from cdc.sources.polling.queries import poll_table
@@ -43,6 +42,7 @@ from slots.postgres import SCAN_LIMIT_S, Connection, statement_limit
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Sequence
 
+    from cdc.outbox import TableName
     from cdc.relay.config import RelayConfig
     from cdc.sinks import PositionStore
     from slots.postgres.pooled import PooledConnection
@@ -242,7 +242,7 @@ async def _prepare(
 async def unpolled_rows(
     connection: Connection, config: RelayConfig
 ) -> list[CheckResult]:
-    """Warn of tables whose rows have all been deleted, or that have child tables."""
+    """Warn of tables whose rows have all been deleted."""
     results, name = [], "polling.rows"
     for table in await read_tables(connection, config.source.tables, ""):
         deleted = await connection.row(
@@ -251,10 +251,6 @@ async def unpolled_rows(
         if deleted == (True,) and await is_empty(connection, table.table_name):
             text = f"every row of {table.table_name} has been deleted"
             results.append(warning(name, text, NO_DELETES))
-        for child in (TableName(*parts) for parts in table.children):
-            if child not in config.source.tables:
-                text = f"{child} inherits from {table.table_name}, and is not polled"
-                results.append(warning(name, text, "add it to CDC_OUTBOX__TABLES"))
     return results
 
 

@@ -10,6 +10,7 @@ from cdc.check_result import CheckResult, failure, ok
 from cdc.errors import RequirementMissing
 from cdc.sources.polling.queries import poll_table
 from cdc.sources.polling.queries.outbox import identifier
+from cdc.table.catalog.children import read_unlisted_children
 from cdc.table.catalog.lookup import NAMED_TABLES, names_of
 from cdc.table.catalog.server_state import server_started
 from cdc.table.requirements.upgrade import pending_upgrade
@@ -142,6 +143,10 @@ async def _columns(connection: Connection, config: RelayConfig) -> CheckResult:
     except RequirementMissing as exc:
         return failure(name, str(exc), exc.hint)
     if statements:
+        families = await read_unlisted_children(connection, config.source.tables)
+        if families:
+            child = min(map(min, families.values()))
+            what += f", also in child tables such as {child}, which is not polled"
         return failure(
             name,
             f"polling needs {what}",

@@ -15,7 +15,6 @@ from cdc.table.catalog.statements import (
     statement,
 )
 from cdc.table.requirements.tables import is_table, table_requirements
-from slots.text import counted, shell_command
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Sequence
@@ -28,7 +27,6 @@ _GENERATED_SINCE: Final = 180000
 
 _EXCEPTIONS_SINCE: Final = 190000
 
-_SHOWN: Final = 3
 _NAME_PREFIX: Final = 56
 """Leaves room for a suffix in an identifier of 63 bytes."""
 
@@ -63,7 +61,6 @@ def replication_coverage(
             yield from _published(table, config, server_version)
         elif not config.uses_publication and table.root is not None:
             yield _is_partition(table)
-        yield from _children(table, config)
         yield _identity(table, config)
         if table.is_partitioned:
             yield _partitioned(table, config)
@@ -184,26 +181,6 @@ def _is_partition(table: Table) -> CheckResult:
         "outbox.root",
         f"{table.table_name} is a partition: its rows are published as those of {root}",
         f"list {root} in CDC_OUTBOX__TABLES, and publish it",
-    )
-
-
-def _children(table: Table, config: SourceConfig) -> Iterator[CheckResult]:
-    children = [TableName(*child) for child in table.children]
-    unnamed = [child for child in children if child not in config.tables]
-    if not unnamed:
-        return
-    shown, remedy = ", ".join(map(str, unnamed[:_SHOWN])), "PARTITION BY"
-    if len(unnamed) > _SHOWN:
-        # TimescaleDB creates a child table for every chunk.
-        shown = f"{shown} and {counted(len(unnamed) - _SHOWN, 'other')}"
-    else:
-        named = shell_command(",".join(map(str, (*config.tables, *unnamed))))
-        remedy = f"{remedy}; or list them: CDC_OUTBOX__TABLES={named}"
-    yield warning(
-        "outbox.children",
-        f"rows of tables that inherit from {table.table_name} are not published:"
-        f" {shown}",
-        f"unless that is intended, partition the table with {remedy}",
     )
 
 

@@ -144,24 +144,6 @@ def test_update_blocked_by_publication_is_reported() -> None:
     assert warned == ["outbox.replica_identity"]
 
 
-@pytest.mark.parametrize(
-    ("count", "shown", "remedy"),
-    [
-        (1, "public.p0", "CDC_OUTBOX__TABLES=public.outbox,public.p0"),
-        (5, "public.p0, public.p1, public.p2 and 2 others", "PARTITION BY"),
-    ],
-)
-def test_inheritance_children_are_listed_up_to_a_limit(
-    count: int, shown: str, remedy: str
-) -> None:
-    found = judged(replace(GOOD, children=[["public", f"p{n}"] for n in range(count)]))
-
-    (warned,) = (each for each in found if each.status is Status.WARNING)
-    assert warned.name == "outbox.children"
-    assert warned.detail.endswith(f"not published: {shown}")
-    assert warned.remedy.endswith(remedy)
-
-
 def test_postgres_19_all_tables_publication_may_have_exceptions() -> None:
     table = replace(GOOD, all_tables=True)
 
