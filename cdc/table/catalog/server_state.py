@@ -130,7 +130,7 @@ SELECT %(storage)s || w.shown || ' ' || (
          FROM pg_catalog.pg_depend d
         WHERE server.may_repack AND d.refobjid = w.oid AND d.deptype IN ('a', 'i')
           AND d.refclassid = 'pg_catalog.pg_class'::pg_catalog.regclass
-          AND d.classid = d.refclassid
+          AND d.classid::int8 = d.refclassid::int8
        ) AS own (sequence_file)
  WHERE w.relkind = 'r' AND w.relpersistence = 'p' AND w.reltoastrelid <> 0
    AND w.entry IS NULL AND (NOT server.may_repack OR own.sequence_file IS NOT NULL)

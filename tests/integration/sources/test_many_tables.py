@@ -14,6 +14,7 @@ from pydantic import SecretStr
 from cdc.outbox import TableName
 from cdc.position import Identity, Position
 from cdc.retention.other_relays import other_relays
+from cdc.table.catalog.children import read_unlisted_children
 from cdc.table.catalog.identity import read_catalog
 from cdc.table.catalog.partitions import read_partitions
 from cdc.table.catalog.server_state import read_publication
@@ -106,6 +107,7 @@ async def test_catalog_queries_read_few_rows_per_table(
             assert not (await read_publication(connection, config)).outside
             await read_publication(connection, replace(config, publication="missing"))
             await read_catalog(connection, config)
+            assert not await read_unlisted_children(connection, tables)
             assert len(await pending_upgrade(connection, config)) == len(tables) + 1
 
         async def one_table():

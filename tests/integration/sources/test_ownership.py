@@ -183,7 +183,7 @@ async def test_recovery_from_a_shared_slot_keeps_the_other_relays_events(relay_o
     await first.source.execute("DELETE FROM outbox WHERE id = %s", waiting)
 
     _, remedy = await first.stops()
-    command = remedy.partition(";")[0]
+    command = remedy.partition("needs this slot: ")[2]
     own = settings_in(command)
     await first.follow(f"{command} --yes", **own)
     ids += await first.run_once(1, **own)
