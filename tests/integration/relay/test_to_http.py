@@ -17,7 +17,8 @@ from sqlalchemy import URL
 
 from cdc.settings.loading import validated
 from cdc.setup.check import check_all
-from cdc.testing.contract import Destination, SinkContract
+from cdc.testing.contract import Destination
+from tests.relays.contract import SinkContract
 from tests.relays.harness import Relay
 from tests.servers.receiver import Receiver
 from tests.unit.cdc.sinks.http.test_request import NEW
