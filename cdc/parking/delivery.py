@@ -110,10 +110,6 @@ class Batches(Protocol):
         """Make a waiting :meth:`next_batch` return."""
         ...
 
-    def acknowledge(self, position: Lsn) -> None:
-        """Acknowledge to the source all events before ``position``."""
-        ...
-
 
 class Parking:
     """Keeps a relay running by setting aside the events that cannot be delivered.
@@ -450,10 +446,6 @@ class Parking:
     def interrupt(self) -> None:
         """Make a waiting :meth:`next_batch` return."""
         self._source.interrupt()
-
-    def acknowledge(self, position: Lsn) -> None:
-        """Acknowledge to the source all events before ``position``."""
-        self._source.acknowledge(position)
 
     # Methods that the pump calls on its sink
 
