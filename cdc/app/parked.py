@@ -25,6 +25,7 @@ from cdc.parking.waiting import LIST_WAITING, PARK_WAITING
 from cdc.position.delivery_note import Delivered
 from cdc.relay.leadership import stored_position
 from cdc.relay.lock import lock_holder
+from cdc.sinks.sender.rejection_rules import LASTING_S
 from slots.errors import PermissionDenied
 from slots.postgres import connect
 
@@ -140,9 +141,11 @@ class ParkedEvents:
     async def park_waiting(self, until: str, wait_s: float) -> tuple[int, bool]:
         """Ask the relay to park the failing events up to the position ``until``.
 
-        Waits until ``wait_s`` have passed without another parked event. Returns how
-        many events were parked meanwhile, and whether the relay has finished.
+        Waits for as long as the relay parks further events. Returns how many it has
+        parked meanwhile, and whether it has finished. Raises SettingsError if it has
+        neither parked nor finished anything.
         """
+        wait_s += LASTING_S  # an event must have failed for that long
         async with self._store as store:
             before = {*store.log.events}
             async with self._asking(PARK_WAITING, until=until) as name:
@@ -152,6 +155,11 @@ class ParkedEvents:
                     await store.refresh()
                     is_done |= name in store.log.answers
                     earlier, count = count, len(store.log.events.keys() - before)
+        if not (count or is_done):
+            raise SettingsError(
+                f"the relay has parked nothing during these {wait_s:g} s",
+                hint="if `cdc status` shows that events still wait, run this again",
+            )
         return count, is_done
 
     @asynccontextmanager

@@ -240,8 +240,8 @@ def _park_all(place: ParkedEvents, wait_s: float, *, yes: bool) -> None:
     echo("once they can be delivered: cdc parked retry --all")
     if not is_done:
         echo(
-            f"the relay has not finished, and has parked nothing for {wait_s:g} s; if"
-            " `cdc status` shows that events still wait, run this command again",
+            "the relay has not finished; if `cdc status` shows that events still wait,"
+            " run this again",
             err=True,
         )
         raise typer.Exit(int(ExitCode.UNACKNOWLEDGED))
