@@ -242,6 +242,7 @@ class SlotSession(Session):
             former.replaced,
         )
         plugin = pgoutput if source.uses_publication else wal2json
+        on_verified = checkpointer.schedule_proof if lease.is_server_new else None
         with self._committed(stream, connection, info, relations, former) as frames:
             parts = SourceParts(
                 stream=frames,
@@ -249,9 +250,7 @@ class SlotSession(Session):
                 relations=relations,
                 resume_filter=self._resume_filter(lease, position, info),
                 on_foreign_insert=former.check_insert if former.left else None,
-                on_verified=checkpointer.schedule_proof
-                if lease.is_server_new
-                else None,
+                on_verified=on_verified,
                 checkpointer=checkpointer,
             )
             pipeline = self._start(parts)
