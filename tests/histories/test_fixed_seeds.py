@@ -7,6 +7,7 @@ import os
 
 import pytest
 
+from cdc.local import NEWEST_RABBITMQ
 from tests.histories.brokers import BROKERS
 from tests.histories.history import DRIVERS, Consumer, History
 from tests.histories.runner import play
@@ -35,8 +36,9 @@ def case(name, history, *, is_slow=True, version=""):
 @pytest.mark.parametrize(
     ("name", "version", "history"),
     [
-        *(case(name, SHORT, is_slow=False) for name in ["kafka"]),
-        *(case(name, History.draw(seed)) for name in ["kafka"] for seed in SEEDS),
+        *(case(name, SHORT, is_slow=False) for name in BROKERS),
+        *(case(name, History.draw(seed)) for name in BROKERS for seed in SEEDS),
+        case("rabbitmq", History.draw(4), version=NEWEST_RABBITMQ),
     ],
 )
 async def test_each_event_has_its_effect_once_and_in_order(
