@@ -2,10 +2,9 @@
 
 The topic has one partition, which any number of relays can share. A record's key is
 ``{name}#{term}``, with the term padded to ten digits, and its value is the position
-document. The *term* is a number that increases each time the relay starts, like a
-leader epoch, and the position with the highest term wins. A relay that was replaced
-without noticing writes under a lower term, so its records have no effect, however late
-they arrive.
+document. The position with the highest term wins. A relay that was replaced without
+noticing writes under a lower term, so its records have no effect, however late they
+arrive.
 
 The same topic holds each relay's *offsets record*, which says where in each partition
 its next run starts to look for events that were already sent (``published_offsets``).
@@ -291,7 +290,7 @@ class KafkaPositions(CompactedTopic):
     ) -> dict[bytes, dict[int, bytes]]:
         """Return the latest value of each key in the position topic.
 
-        A key consists of a prefix that names the relay, and a leader epoch. The value
+        A key consists of a prefix that names the relay, and a term. The value
         for the key ``orders#0000000007`` is returned as ``result[b"orders"][7]``. If
         ``only`` lists any prefixes, keys with other prefixes are skipped.
         """
