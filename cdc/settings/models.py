@@ -50,7 +50,7 @@ from cdc.settings.polling import PollingSettings
 from cdc.sinks.registry import BUILT_IN, sink_kinds
 from cdc.source_names import SourceName
 from slots.settings_files import PREFIX
-from slots.state import LIMIT_NAMES, Limits
+from slots.state import LIMIT_NAMES, Kind, Limits
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -241,30 +241,42 @@ class AlarmSettings(Group):
     variables `SLOTS_LAG` and so on set the same for the `slots` command.
     """
 
-    retained: str = Field("off", description="WAL retained for the slot")
-    lag: str = Field("1GB:5GB", description="WAL that the relay has not confirmed")
+    retained: str = Field(
+        Kind.RETAINED.record.threshold, description="WAL retained for the slot"
+    )
+    lag: str = Field(
+        Kind.LAG.record.threshold, description="WAL that the relay has not confirmed"
+    )
     budget: str = Field(
-        "50%:80%", description="retained WAL as a share of the slot's limit"
+        Kind.BUDGET.record.threshold,
+        description="retained WAL as a share of the slot's limit",
     )
     time_to_loss: str = Field(
-        "6h:1h", description="time until that limit is reached at the current rate"
+        Kind.TIME_TO_LOSS.record.threshold,
+        description="time until that limit is reached at the current rate",
     )
     transaction_gap: str = Field(
-        "4GB", description="WAL retained because of open write transactions"
+        Kind.TRANSACTION_GAP.record.threshold,
+        description="WAL retained because of open write transactions",
     )
     transaction_age: str = Field(
-        "30m", description="age of the oldest open transaction that the slot waits for"
+        Kind.TRANSACTION_AGE.record.threshold,
+        description="age of the oldest open transaction that the slot waits for",
     )
-    inactive: str = Field("5m:30m", description="time without a consumer")
+    inactive: str = Field(
+        Kind.INACTIVE.record.threshold, description="time without a consumer"
+    )
     no_progress: str = Field(
-        "5m:30m", description="time for which a lagging relay has confirmed nothing"
+        Kind.NO_PROGRESS.record.threshold,
+        description="time for which a lagging relay has confirmed nothing",
     )
     xmin_age: str = Field(
-        "10000000:100000000",
+        Kind.XMIN_AGE.record.threshold,
         description="age of the slot's xmin, which holds back VACUUM, in transactions",
     )
     slot_count: str = Field(
-        "80%:100%", description="share of `max_replication_slots` in use"
+        Kind.SLOT_COUNT.record.threshold,
+        description="share of `max_replication_slots` in use",
     )
     disk: str = Field(
         "off",
