@@ -40,7 +40,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterator
     from typing import Any
 
-    from cdc.app.relay_status import RelayStatus
     from cdc.relay.context import SessionContext
     from cdc.relay.session import Session
     from cdc.settings import Settings
@@ -280,7 +279,3 @@ class Service:
             sink=settings.sink,
             compiled=IS_COMPILED,
         )
-
-    def status(self) -> RelayStatus:
-        """Return the answer to /status."""
-        return self.reports.status()

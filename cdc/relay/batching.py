@@ -209,10 +209,6 @@ class BatchSource:
         self._is_interrupted = True
         self.stream.interrupt()
 
-    def acknowledge(self, position: Lsn) -> None:
-        """Confirm a stored position to the server."""
-        self.stream.confirm(position)
-
     async def finish(self, *, limit_s: float) -> None:
         """Report the last position to the server and end the stream."""
         await self.stream.finish(limit_s=limit_s)
