@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import random
+import re
 import time
 from collections import deque
 from contextlib import nullcontext, suppress
@@ -71,6 +72,8 @@ _FORBID_COMMIT: Final = f"""
 DECLARE walferry_handler NO SCROLL CURSOR WITH HOLD FOR
 SELECT CAST('{_COMMIT_REFUSED} in backend ' || pg_catalog.pg_backend_pid() AS int)
 """
+# With the number, as SQLAlchemy quotes the statement in any other error of it too.
+_IS_COMMIT_REFUSED: Final = re.compile(rf"{_COMMIT_REFUSED} in backend \d")
 _ALLOW_COMMIT: Final = "CLOSE walferry_handler"
 
 _ROLLED_BACK: Final = (
@@ -294,7 +297,7 @@ class Processor:
         except MissingTables:
             raise
         except Exception as error:
-            if any(_COMMIT_REFUSED in str(cause) for cause in causes(error)):
+            if any(_IS_COMMIT_REFUSED.search(str(one)) for one in causes(error)):
                 raise UsageError(
                     f"the handler tried to commit event {arrival.event_id} itself, and"
                     " was rolled back: remove its commit()"

@@ -111,7 +111,9 @@ def _is_disconnect(error: BaseException) -> bool:
     kind, text = type(error).__name__, str(error)
     is_gone = "connection" in text and ("closed" in text or "released" in text)
     has_failed = kind in {"OperationalError", "ConnectionTimeout"}
-    return has_failed or (kind == "InterfaceError" and is_gone)
+    # asyncpg, between the server's last message and the closing of its socket.
+    is_ending = kind == "InternalClientError" and "cannot switch to state" in text
+    return has_failed or is_ending or (kind == "InterfaceError" and is_gone)
 
 
 def _sqlstate(error: BaseException) -> str:
