@@ -18,6 +18,7 @@ from cdc.errors import (
     Paused,
     RecordRefused,
 )
+from cdc.position.inheritance import has_inherited_rows
 from cdc.position.losses import with_lost_topics
 from cdc.relay.draining import stop_when_drained
 from cdc.relay.last_stop import claim_term, stop_of, summarized
@@ -276,7 +277,8 @@ class Session(ABC):
 
         That command says so too, but often runs in a job whose output nobody reads.
         """
-        if any(table.gaps for table in initial.coverage.covered):
+        has_gaps = any(table.gaps for table in initial.coverage.covered)
+        if has_gaps and not has_inherited_rows(initial):  # those have their own warning
             _log.warning(
                 "rows_not_in_stream",
                 reason="rows that were written before `cdc init` are not published",
