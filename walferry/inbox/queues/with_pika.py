@@ -35,7 +35,7 @@ class Channel:
         self._connection: Any = None
         self._channel: Any = None
         self._arrived = SimpleQueue[tuple[Any, ...]]()
-        self._closed_by = Future[Exception]()
+        self._closed_by = Future[BaseException]()
         self._thread = threading.Thread(
             target=self._run, name="walferry inbox pika", daemon=True
         )
@@ -64,11 +64,11 @@ class Channel:
         channel = self._connection.channel(on_open_callback=reply)
         channel.add_on_close_callback(self._on_close)
 
-    def _on_close(self, _closed: Any, reason: Exception) -> None:
+    def _on_close(self, _closed: Any, reason: BaseException) -> None:
         if not self._closed_by.done():
             self._closed_by.set_result(reason)
 
-    def _on_disconnect(self, connection: Any, reason: Exception) -> None:
+    def _on_disconnect(self, connection: Any, reason: BaseException) -> None:
         self._on_close(connection, reason)
         connection.ioloop.stop()
 
