@@ -82,7 +82,11 @@ async def spread_events(relay, running, redis):
             for padding in (0, 0, 5000, 0):  # the third is too large
                 await emit(*event, {"email": email, "padding": " " * padding})
     await running.shows("walferry_parked_events", 6)
-    await running.shows("walferry_events_published_total", 6)
+
+    async def are_published():
+        return (await redis.xlen(STREAM), await redis.llen("celery")) == (4, 2)
+
+    await eventually(are_published, 30)
 
     async def fail(_connection, _event):
         raise PermanentError
