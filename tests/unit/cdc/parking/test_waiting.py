@@ -98,7 +98,7 @@ async def test_topic_that_is_down_has_only_its_failing_events_parked():
 
         await eventually(lambda: stream.confirmed == end)
 
-    assert (shop.ids(), len(shop.parked())) == (["id-501"], 999)
+    assert (shop.ids(), len(shop.log.events)) == (["id-501"], 999)
 
 
 async def test_keys_that_fail_after_the_listing_keep_waiting():
@@ -146,3 +146,29 @@ async def test_requests_of_a_killed_command_or_for_a_recovery_park_nothing():
         assert not shop.parked()
         shop.sink.is_down = False
         await asyncio.sleep(40)
+
+
+async def test_untried_events_are_reached_while_the_tenant_keeps_writing():
+    """During an outage, a sender probes with the newest events."""
+    shop = shop_with()
+
+    async def write(stream):
+        for number in range(1001, 2000):
+            play(stream, f"down-{number}", first=number)
+            await asyncio.sleep(0.2)
+
+    async with shop.session() as stream:
+        end = play(stream, *(f"down-{n}" for n in range(600)))
+        await asyncio.sleep(300)
+        waiting = (await answer(shop, LIST_WAITING))["waiting"]
+        assert waiting["untried"]
+        writer = asyncio.create_task(write(stream))
+        await asyncio.sleep(60)
+
+        await answer(shop, PARK_WAITING, until=waiting["until"])
+
+        writer.cancel()
+        await eventually(lambda: stream.confirmed >= end)
+        assert len(shop.log.events) == 600
+        shop.sink.is_down = False
+        await asyncio.sleep(60)
