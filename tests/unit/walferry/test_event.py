@@ -149,7 +149,9 @@ def test_import_loads_no_third_party_package() -> None:
         [sys.executable, "-S", "-c", code], capture_output=True, text=True, check=True
     )
     loaded = set(done.stdout.split())
-    assert not loaded - set(sys.stdlib_module_names) - {"walferry", "__main__"}
+    # Python 3.15 generates this module when it is built, and does not list it.
+    standard = {*sys.stdlib_module_names, "_missing_stdlib_info"}
+    assert not loaded - standard - {"walferry", "__main__"}
 
 
 @given(st.binary())
