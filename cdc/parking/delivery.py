@@ -26,7 +26,7 @@ from cdc.outbox.event_position import transaction_of
 from cdc.parking.carried_over import CarriedEvents
 from cdc.parking.live import LiveRejections
 from cdc.parking.log import DETAILED, RejectedEvent
-from cdc.parking.policy import ASKED, WAY_PAST, Refusals
+from cdc.parking.policy import ASKED, PARKS_KEY, WAY_PAST, Refusals
 from cdc.parking.rejections import Rejections
 from cdc.parking.retry_and_discard import Release
 from cdc.parking.store import MAX_PARKED, ParkingStore, required_parking_place
@@ -281,10 +281,8 @@ class Parking:
         if store.place is None or not position or self._settings.policy != "stop":
             return ""
         first = f"{store.denial.hint} and then " if store.denial else ""
-        behind = ", which parks later events of its key too" * self._settings.parks_key
-        return (
-            f"{WAY_PAST}{first}cdc parked park {position}; then start the relay{behind}"
-        )
+        caveat = f"{PARKS_KEY}; " * self._settings.parks_key
+        return f"{caveat}{WAY_PAST}{first}cdc parked park {position}"
 
     def refusals(self, start: Lsn, position: Position) -> Refusals:
         """Return the filter that keeps parked and rejected events from the sink.

@@ -26,6 +26,7 @@ BEHIND: Final = "an earlier event with its key is parked"
 ASKED: Final = "an operator has parked it"
 WAY_PAST: Final = "to continue without this event: "
 """Introduces the command that parks an event at which the relay has stopped."""
+PARKS_KEY: Final = "parking an event also parks later events of its key"
 
 
 class _Cause(enum.Enum):

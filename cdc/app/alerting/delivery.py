@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from cdc.errors import RecordRefused
-from cdc.parking.policy import WAY_PAST
+from cdc.parking.policy import PARKS_KEY, WAY_PAST
 from cdc.relay_states import OPERATOR, State
 from slots.errors import runbook
 from slots.notify.notice import EVENTS_WAIT
@@ -236,6 +236,9 @@ def _parking_first(remedy: str) -> str:
     if not parking:
         return remedy
     steps = [step for step in parking.split("; ") if "cdc adopt" not in step]
+    repair, caveat, _ = repair.partition(PARKS_KEY)
+    if caveat:
+        steps.append(caveat)
     if repair:
         steps.append(f"or {repair.removesuffix('; ')}")
     return WAY_PAST + "; ".join(steps)

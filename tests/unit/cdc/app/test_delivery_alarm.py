@@ -4,6 +4,7 @@ import pytest
 
 from cdc.app.alerting.delivery import DeliveryWatch, Sample
 from cdc.errors import RecordRefused
+from cdc.parking.policy import PARKS_KEY
 from cdc.relay.health import Problem
 from cdc.relay_states import State
 from slots.alarm_tracker import Alarm
@@ -163,14 +164,14 @@ def test_new_attempt_keeps_the_cause_of_the_last_one(relay):
     assert relay.watch.incident.detail == "refused"
 
 
-PARK = "to continue without this event: cdc parked park 1; then start the relay"
+PARK = "to continue without this event: cdc parked park 1"
 ADOPT = "to skip the transaction: cdc adopt --accept-gap 0/1"
 
 
 @pytest.mark.parametrize(
     ("logged", "paged"),
     [
-        (f"raise the limit; {PARK}; {ADOPT}", f"{PARK}; or raise the limit"),
+        (f"fix it; {PARKS_KEY}; {PARK}; {ADOPT}", f"{PARK}; {PARKS_KEY}; or fix it"),
         (f"{PARK}; {ADOPT}", PARK),
         (ADOPT, ADOPT),
     ],

@@ -108,7 +108,7 @@ async def test_stop_policy_parks_an_event_on_request() -> None:
         await shop.has_parked(1)
 
     assert shop.log.requests == {}
-    assert f"cdc parked park {at(1000)};" in shop.parking.remedy(at(1000))
+    assert shop.parking.remedy(at(1000)).endswith(f"cdc parked park {at(1000)}")
     assert shop.parking.remedy("") == ""
 
 

@@ -44,7 +44,7 @@ async def test_unreadable_store_is_ignored_if_nothing_was_parked() -> None:
         stream.play(*transaction(1000, relation(), event(1)))
         await shop.sink.wait_for(1)
         remedy = shop.parking.remedy(at(1))
-    assert f": GRANT it and then cdc parked park {at(1)};" in remedy
+    assert remedy.endswith(f": GRANT it and then cdc parked park {at(1)}")
     with pytest.raises(SinkDenied):
         async with Parking(config(), shop.sink, RuntimeState()):
             pass
