@@ -98,7 +98,11 @@ class Rabbitmq(Broker):
     async def route(self, name):
         url = self._server.url
         settings = {"CDC_RABBITMQ__URL": url, "CDC_RABBITMQ__EXCHANGE": name}
-        return Route(url, name, settings, ("--queue", name, "--single-active-consumer"))
+        # A frozen consumer keeps the queue until its heartbeats are missed, because it
+        # never confirms that consumer_timeout has closed its channel.
+        address = f"{url}/?heartbeat={TIMEOUT_S}"
+        options = "--queue", name, "--single-active-consumer"
+        return Route(address, name, settings, options)
 
 
 class Redis(Broker):
