@@ -70,10 +70,11 @@ class Process:
     async def running(self):
         def has_begun():
             self.require_no_exit()
-            return program.RUNNING in self._log.read_text()
+            return f"{program.RUNNING}{self._library}" in self._log.read_text()
 
-        await eventually(has_begun, _PATIENCE_S, what=f"{self.name} runs")
-        assert f"{program.RUNNING}{self._library}" in self._log.read_text()
+        await eventually(
+            has_begun, _PATIENCE_S, what=f"{self.name} runs {self._library}"
+        )
 
     def require_no_exit(self):
         if not self._is_ending and self._popen.poll() is not None:
