@@ -1,4 +1,4 @@
-"""How fast a Kafka consumer applies events, with and without ``Inbox.run()``."""
+"""How fast a consumer applies events from each broker, with ``Inbox.run()`` or not."""
 
 from __future__ import annotations
 
@@ -7,52 +7,75 @@ import json
 from contextlib import closing
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
-from uuid import uuid4
 
 import psycopg
-from aiokafka import AIOKafkaProducer
 
-from bench.consumer_loops import (
-    BATCHES,
-    BATCHES_FAILING,
-    EACH_OFFSET,
-    NO_INBOX,
-    NO_INBOX_BATCHES,
-    RUN,
-    RUN_FAILING,
+from bench.consumer_backlogs import (
+    TOPIC,
+    fill_kafka,
+    fill_rabbitmq,
+    fill_redis,
+    fill_sqs,
 )
+from bench.consumer_loops import KAFKA, NO_INBOX, PROCESS, RABBITMQ, REDIS, SQS, Loop
 from bench.figures import paired_ratio, spread
 from bench.process import Child, fresh_folder, python
 from bench.table import Table, around, mebibytes
-from cdc.local import LocalPostgres
+from cdc.local import LocalPostgres, LocalRabbitmq, LocalRedis, LocalSqs
+from cdc.local.aws import aws_environment
 from walferry import Inbox
 
 if TYPE_CHECKING:
     from bench.report import Report
     from bench.session import Session
 
-_TOPIC: Final = "consumer"
+_BATCH: Final = 500
+_EACH_OFFSET: Final = Loop(KAFKA, PROCESS)
+_SINGLY: Final = Loop(KAFKA)
+_BATCHES: Final = Loop(KAFKA, batch_size=_BATCH)
+_RARE: Final = 200
+_FREQUENT: Final = 20
 # Slower loops apply a smaller part of the backlog, so that each takes a few seconds.
 _SHARES: Final = {
-    EACH_OFFSET: 0.05,
-    RUN: 0.1,
-    BATCHES: 1.0,
-    RUN_FAILING: 0.5,  # long enough for the retries to compete
-    BATCHES_FAILING: 0.25,
-    NO_INBOX: 0.25,
-    NO_INBOX_BATCHES: 1.0,
+    _EACH_OFFSET: 0.05,
+    _SINGLY: 0.1,
+    _BATCHES: 1.0,
+    Loop(KAFKA, fails_every=_RARE): 0.15,
+    Loop(KAFKA, batch_size=_BATCH, fails_every=_RARE): 0.5,
+    # These two are long enough for the retries to compete.
+    Loop(KAFKA, fails_every=_FREQUENT): 0.4,
+    Loop(KAFKA, batch_size=_BATCH, fails_every=_FREQUENT): 0.4,
+    Loop(KAFKA, NO_INBOX): 0.25,
+    Loop(KAFKA, NO_INBOX, _BATCH): 1.0,
+    Loop(RABBITMQ): 0.1,
+    Loop(RABBITMQ, batch_size=_BATCH): 0.5,
+    Loop(REDIS): 0.1,
+    Loop(REDIS, batch_size=_BATCH): 1.0,
+    Loop(SQS): 0.05,
+    Loop(SQS, batch_size=_BATCH): 0.05,
+}
+_QUEUES: Final = {
+    RABBITMQ: (LocalRabbitmq, fill_rabbitmq),
+    REDIS: (LocalRedis, fill_redis),
+    SQS: (LocalSqs, fill_sqs),
 }
 _TARGETS: Final = (
-    (RUN, EACH_OFFSET, 1.8),
-    (BATCHES, EACH_OFFSET, 15),
-    (BATCHES, NO_INBOX, 1),
-    (RUN_FAILING, RUN, 0.5),
+    (_SINGLY, _EACH_OFFSET, 1.8),
+    (_BATCHES, _EACH_OFFSET, 15),
+    (_BATCHES, Loop(KAFKA, NO_INBOX), 1),
+    (_SINGLY._replace(fails_every=_FREQUENT), _SINGLY, 0.5),
+    (_BATCHES._replace(fails_every=_RARE), _BATCHES, 0.33),
+    *(
+        (_BATCHES._replace(fails_every=n), _SINGLY._replace(fails_every=n), 1)
+        for n in (_RARE, _FREQUENT)
+    ),
 )
 _GROWTH: Final = 4
 _METHOD: Final = (
-    "confluent-kafka and psycopg on loopback, with fsync and synchronous commits. The"
-    " handler inserts one row. Only applied events count. Median (lowest..highest) of"
-    " alternating runs."
+    "confluent-kafka, pika, redis-py or boto3, and psycopg, on loopback, with fsync and"
+    " synchronous commits. RabbitMQ has a quorum queue, and SQS is ElasticMQ's FIFO"
+    " queue. The handler inserts one row. Only applied events count. Median"
+    " (lowest..highest) of alternating runs, for one broker after the other."
 )
 
 
@@ -62,57 +85,69 @@ class _Result(NamedTuple):
 
 
 async def consumer(session: Session) -> None:
-    """Run the loops in turn on one backlog, and then batches on a longer one."""
+    """Run each broker's loops in turn, and Kafka's batches on a longer backlog too."""
     backlog, kafka = max(1000, session.options.events // 20), session.broker.address
-    results: dict[str, list[_Result]] = {loop: [] for loop in _SHARES}
-    with closing(LocalPostgres("18", settings={"fsync": "on"})) as server:
-        await asyncio.to_thread(server.start)
-        measure = partial(_measure, server.dsn(), kafka)
-        async with session.broker.topics([_TOPIC]):
-            await _produce(kafka, range(backlog))
-            await measure(EACH_OFFSET, backlog // 10)  # warms up the broker's JVM
-            for _ in range(session.options.runs):
-                for loop, share in _SHARES.items():
-                    results[loop].append(await measure(loop, int(backlog * share)))
-            await _produce(kafka, range(backlog, backlog * _GROWTH))
-            longer = await measure(BATCHES, backlog * _GROWTH)
+    events = {loop: int(backlog * share) for loop, share in _SHARES.items()}
+    results: dict[Loop, list[_Result]] = {loop: [] for loop in events}
+
+    def turns(broker: str) -> list[Loop]:
+        return [loop for loop in events if loop.broker == broker] * session.options.runs
+
+    with closing(LocalPostgres("18", settings={"fsync": "on"})) as postgres:
+        await asyncio.to_thread(postgres.start)
+        measure = partial(_measure, postgres.dsn())
+        async with session.broker.topics([TOPIC]):
+            await fill_kafka(kafka, range(backlog))
+            await measure(_EACH_OFFSET, kafka, TOPIC, backlog // 10)  # warms up the JVM
+            for loop in turns(KAFKA):
+                results[loop].append(await measure(loop, kafka, TOPIC, events[loop]))
+            await fill_kafka(kafka, range(backlog, backlog * _GROWTH))
+            longer = await measure(_BATCHES, kafka, TOPIC, backlog * _GROWTH)
+        for broker, (new_server, fill) in _QUEUES.items():
+            with closing(new_server()) as server:
+                await asyncio.to_thread(server.start)
+                for loop in turns(broker):
+                    queue = await asyncio.to_thread(fill, server, events[loop])
+                    result = await measure(loop, server.url, queue, events[loop])
+                    results[loop].append(result)
     _report(session.report, results, longer)
 
 
-def _report(report: Report, results: dict[str, list[_Result]], longer: _Result) -> None:
+def _report(
+    report: Report, results: dict[Loop, list[_Result]], longer: _Result
+) -> None:
     rates = {loop: [one.rate for one in runs] for loop, runs in results.items()}
     peaks = {loop: max(one.peak_bytes for one in results[loop]) for loop in results}
     head = "loop", "events/s", "ratio", "peak MiB"
     table = Table(title="Consumers", head=head, notes=[_METHOD])
     with report.table(table):
         for loop, own in rates.items():
-            ratio = paired_ratio(own, rates[EACH_OFFSET])
-            table.add(loop, around(spread(own)), around(ratio), mebibytes(peaks[loop]))
-            report.keep("consumer", {"loop": loop, "rates": own, "peak": peaks[loop]})
+            name, peak = str(loop), peaks[loop]
+            ratio = paired_ratio(own, rates[_EACH_OFFSET])
+            table.add(name, around(spread(own)), around(ratio), mebibytes(peak))
+            report.keep("consumer", {"loop": name, "rates": own, "peak": peak})
     for ours, other, least in _TARGETS:
         ratio = paired_ratio(rates[ours], rates[other])
         report.target(f"{ours} / {other}", ratio.median if ratio else None, least=least)
-    growth = longer.peak_bytes / peaks[BATCHES]
+    growth = longer.peak_bytes / peaks[_BATCHES]
     report.target(f"consumer's memory, {_GROWTH} times the backlog", growth, most=1.1)
 
 
-async def _produce(kafka: str, orders: range) -> None:
-    async with AIOKafkaProducer(bootstrap_servers=kafka, linger_ms=20) as producer:
-        for order in orders:
-            value = json.dumps({"id": order, "total": 12, "note": "x" * 400}).encode()
-            headers = [("id", str(uuid4()).encode()), ("type", b"Placed")]
-            await producer.send(_TOPIC, value, b"%d" % order, headers=headers)
-
-
-async def _measure(dsn: str, kafka: str, loop: str, events: int) -> _Result:
+async def _measure(
+    dsn: str, loop: Loop, address: str, queue: str, events: int
+) -> _Result:
     async with await psycopg.AsyncConnection.connect(dsn) as connection:
         await connection.execute(
             "DROP TABLE IF EXISTS invoice, walferry_inbox, walferry_inbox_failed;"
             f" {Inbox.create_table()}; CREATE TABLE invoice (order_id int, total int)"
         )
-    arguments = loop, dsn, kafka, _TOPIC, str(events)
+    command = python(
+        *("-m", "bench.consumer_loops", json.dumps(loop)),
+        *(dsn, address, queue, str(events)),
+        variables=aws_environment(address) if loop.broker == SQS else None,
+    )
     with fresh_folder() as folder:
-        child = Child(python("-m", "bench.consumer_loops", *arguments), folder)
+        child = Child(command, folder)
         try:
             if await asyncio.to_thread(child.wait, 600):
                 raise RuntimeError(f"{loop} failed: {child.last_words()}")

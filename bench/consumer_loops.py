@@ -1,20 +1,22 @@
 """The consumers that ``bench/consumer.py`` compares; each runs in its own process.
 
-Usage: ``python -m bench.consumer_loops LOOP DSN KAFKA TOPIC EVENTS``. It prints its
-rate from the first event to the last commit, and its peak memory.
+Usage: ``python -m bench.consumer_loops LOOP DSN ADDRESS QUEUE EVENTS``, with a ``Loop``
+as a JSON array. It prints its rate from the first event to the last commit, and its
+peak memory.
 """
 
+# ruff: noqa: PLC0415 - another broker's client would add to the peak memory
 from __future__ import annotations
 
+import json
 import os
 import sys
 import threading
 import time
-from contextlib import closing
-from typing import TYPE_CHECKING, Any, Final
+from contextlib import ExitStack, closing
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from uuid import uuid4
 
-from confluent_kafka import Consumer
 from psycopg_pool import ConnectionPool
 
 from bench.usage import usage_of
@@ -23,81 +25,126 @@ from walferry import Inbox, Message
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-EACH_OFFSET: Final = "process(), committing each offset"
-NO_INBOX: Final = "no deduplication, committing each row"
-NO_INBOX_BATCHES: Final = "no deduplication, committing every 500 rows"
+KAFKA, RABBITMQ, REDIS, SQS = "Kafka", "RabbitMQ", "Redis", "SQS"
 RUN: Final = "run()"
-BATCHES: Final = "run(batch_size=500)"
-RUN_FAILING: Final = "run(), 5 % of the events fail"
-BATCHES_FAILING: Final = "run(batch_size=500), 5 % of the events fail"
+PROCESS: Final = "process(), committing each offset"
+NO_INBOX: Final = "no deduplication"
+
+
+class Loop(NamedTuple):
+    """A way to consume; only ``RUN`` works with every broker.
+
+    Attributes:
+        batch_size: the events per transaction.
+        fails_every: 20 makes every twentieth event fail, on each attempt.
+
+    """
+
+    broker: str
+    method: str = RUN
+    batch_size: int = 1
+    fails_every: int = 0
+
+    def __str__(self) -> str:
+        batches = f", batches of {self.batch_size}" * (self.batch_size > 1)
+        failing = f", {100 / self.fails_every:g} % fail" if self.fails_every else ""
+        return f"{self.broker}: {self.method}{batches}{failing}"
 
 
 class _Billing:
     """A handler that inserts one row, and says when it has seen enough events."""
 
-    def __init__(self, events: int, *, fails: bool) -> None:
-        self._events, self._fails = events, fails
-        self._count = 0
+    def __init__(self, events: int, fails_every: int) -> None:
+        self._unseen, self._fails_every = events, fails_every
+        self._seen = bytearray()  # a flag for each order, since batches are repeated
         self.began = 0.0
         self.done = threading.Event()
 
     def __call__(self, connection: Any, event: Message) -> None:
         self.began = self.began or time.perf_counter()
         order = event.json()
-        if self._fails and order["id"] % 20 == 0:
+        self._count(order["id"])
+        if self._fails_every and order["id"] % self._fails_every == 0:
             raise KeyError("amount")
         connection.execute(
             "INSERT INTO invoice VALUES (%s, %s)", [order["id"], order["total"]]
         )
-        self._count += 1
-        if self._count >= self._events:
+
+    def _count(self, order: int) -> None:
+        self._seen += bytes(max(order + 1 - len(self._seen), 0))
+        self._unseen -= not self._seen[order]
+        self._seen[order] = True
+        if self._unseen <= 0:
             self.done.set()
 
-    def records(self, consumer: Consumer) -> Iterator[Any]:
+    def records(self, consumer: Any) -> Iterator[Any]:
         while not self.done.is_set():
             if (record := consumer.poll(1)) is not None:
                 yield record
 
 
-def _consume(loop: str, consumer: Consumer, pool: Any, bill: _Billing) -> None:
-    inbox = Inbox("billing")
-    if loop in {RUN, BATCHES, RUN_FAILING, BATCHES_FAILING}:
-        size = 500 if loop in {BATCHES, BATCHES_FAILING} else 1
-        inbox.run(consumer, pool, {"Placed": bill}, batch_size=size, stop=bill.done)
-        return
-    with pool.connection() as connection:
-        connection.autocommit = loop != NO_INBOX_BATCHES
-        for count, record in enumerate(bill.records(consumer), 1):
-            if loop == EACH_OFFSET:
-                inbox.process(connection, record, bill)
-                consumer.commit(message=record, asynchronous=False)
-            else:
-                bill(connection, Message(value=record.value()))
-                if count % 500 == 0:
-                    connection.commit()
+def _connect(loop: Loop, address: str, queue: str, stack: ExitStack) -> Any:
+    if loop.broker == RABBITMQ:
+        from walferry.inbox import RabbitQueue
 
+        return RabbitQueue(address, queue)
+    if loop.broker == REDIS:
+        from redis import Redis
 
-def main(loop: str, dsn: str, kafka: str, topic: str, events: str) -> None:
+        from walferry.inbox import RedisStream
+
+        return RedisStream(stack.enter_context(Redis.from_url(address)), queue)
+    if loop.broker == SQS:
+        import boto3
+
+        from walferry.inbox import SqsQueue
+
+        sqs = boto3.client("sqs", endpoint_url=address)
+        return SqsQueue(stack.enter_context(closing(sqs)), queue)
+    from confluent_kafka import Consumer
+
     settings = {
-        "bootstrap.servers": kafka,
+        "bootstrap.servers": address,
         "group.id": str(uuid4()),
-        "enable.auto.commit": loop in {NO_INBOX, NO_INBOX_BATCHES},
+        "enable.auto.commit": loop.method == NO_INBOX,
         "auto.offset.reset": "earliest",
         # The default prefetch, 64 MB, would hide any growth of ours.
         "queued.max.messages.kbytes": 2048,
         "fetch.queue.backoff.ms": 10,
     }
-    bill = _Billing(int(events), fails=loop in {RUN_FAILING, BATCHES_FAILING})
-    pool = ConnectionPool(dsn, min_size=1, open=False)
-    with pool, closing(Consumer(settings)) as consumer:
-        consumer.subscribe([topic])
-        _consume(loop, consumer, pool, bill)
+    consumer = stack.enter_context(closing(Consumer(settings)))
+    consumer.subscribe([queue])
+    return consumer
+
+
+def _consume(loop: Loop, consumer: Any, pool: Any, bill: _Billing) -> None:
+    inbox, size = Inbox("billing"), loop.batch_size
+    if loop.method == RUN:
+        inbox.run(consumer, pool, {"Placed": bill}, batch_size=size, stop=bill.done)
+        return
+    with pool.connection() as connection:
+        connection.autocommit = size == 1
+        for count, record in enumerate(bill.records(consumer), 1):
+            if loop.method == PROCESS:
+                inbox.process(connection, record, bill)
+                consumer.commit(message=record, asynchronous=False)
+            else:
+                bill(connection, Message(value=record.value()))
+                if size > 1 and count % size == 0:
+                    connection.commit()
+
+
+def main(fields: str, dsn: str, address: str, queue: str, events: str) -> None:
+    loop = Loop(*json.loads(fields))
+    bill = _Billing(int(events), loop.fails_every)
+    with ConnectionPool(dsn, min_size=1, open=False) as pool, ExitStack() as stack:
+        _consume(loop, _connect(loop, address, queue, stack), pool, bill)
         seconds = time.perf_counter() - bill.began
         with pool.connection() as connection:
             count = "SELECT count(*), count(DISTINCT order_id) FROM invoice"
             [(rows, orders)] = connection.execute(count)
-    # The handler also counts the events of a batch that is rolled back.
-    least = int(events) * (0.5 if loop == BATCHES_FAILING else 1)
+    # The stop may leave a batch unfinished if one of its events has failed.
+    least = int(events) * (0.5 if loop.fails_every else 1)
     assert rows == orders >= least, f"{rows} invoices for {orders} orders"
     usage = usage_of(os.getpid())
     assert usage is not None
