@@ -7,9 +7,8 @@ from __future__ import annotations
 
 import contextlib
 import signal
-import struct
 
-from tests.servers.kafka_gateway import PRODUCE, Gateway
+from tests.servers.kafka_outage import TooFewReplicas
 from tests.servers.proxy import Direction
 from tests.system.steps import step
 from tests.system.waiting import Violation, until
@@ -21,24 +20,6 @@ _SHORT_LIMITS = {
     "CDC_RABBITMQ__DELIVERY_TIMEOUT_S": "2",
     "CDC_REDIS__TIMEOUT_S": "2",
 }
-_INIT_PRODUCER_ID = 22
-_COORDINATOR_NOT_AVAILABLE = 15
-_NOT_ENOUGH_REPLICAS_AFTER_APPEND = 20
-
-
-class _TooFewReplicas(Gateway):
-    """While ``is_out``, Kafka appends without acknowledging, and has no coordinator."""
-
-    is_out = False
-
-    async def respond(self, request):
-        is_fencing = request.api == _INIT_PRODUCER_ID and b"walferry" in request.body
-        if self.is_out and is_fencing:
-            return struct.pack(">ihqh", 0, _COORDINATOR_NOT_AVAILABLE, -1, -1)
-        response = await request.forward()
-        if self.is_out and request.api == PRODUCE:
-            return request.produced(_NOT_ENOUGH_REPLICAS_AFTER_APPEND)
-        return response
 
 
 @step("fault", 2, sink=("kafka", "stream", "redis"))
@@ -48,7 +29,7 @@ async def long_outage(system):
     async with contextlib.AsyncExitStack() as stack:
         changes, kafka = dict(_SHORT_LIMITS), None
         if system.settings["sink"] == "kafka":
-            gateway = _TooFewReplicas(system.broker.proxy.address)
+            gateway = TooFewReplicas(system.broker.proxy.address)
             kafka = await stack.enter_async_context(gateway)
             changes["CDC_KAFKA__BOOTSTRAP_SERVERS"] = kafka.address
         relays = []
