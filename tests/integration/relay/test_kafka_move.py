@@ -134,7 +134,7 @@ async def test_forgotten_setting_is_named_everywhere_and_still_works_later(move)
             plan = await relay.succeeds("recover", "--dry-run")
             assert await first.stop(60) == 0
 
-    warning, *_ = events_in(first, "rows_not_in_stream")
+    (warning,) = events_in(first, "rows_not_in_stream")
     name, value = re.search(r"(CDC_\w+)=(\w+)", warning["remedy"]).groups()
     assert name in kept["remedy"]
     assert name in plan
