@@ -220,9 +220,11 @@ def test_check_reports_unreachable_servers_on_stdout_only(folder: Path) -> None:
     } == {
         "postgres.connection": "failure",
         "kafka.broker": "failure",
+        "outbox.retention": "warning",
+        "alarms.destination": "warning",
     }
     lines = cdc(folder, "check", **given).stdout.splitlines()
-    assert len(lines) == 2
+    assert len(lines) == 4
     assert all(" -> " in line for line in lines)
 
 
