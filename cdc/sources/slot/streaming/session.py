@@ -149,7 +149,7 @@ class SlotSession(Session):
         return Problem(notice, standby_remedy(slot)) if notice else None
 
     async def run(self) -> None:
-        """Pipeline events until stopped, or raise the error that ends the session."""
+        """Publish events until stopped, or raise the error that ends the session."""
         async with (
             remedies_of(self._sink),
             reporting_copy(self._sink),
