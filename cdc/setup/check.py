@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-from cdc.check_result import Status, failure, warning
+from cdc.check_result import Status, failure, ok, warning
 from cdc.delayed.setup import check_delayed
 from cdc.errors import (
     CdcError,
@@ -109,11 +109,21 @@ def _check_alarms(settings: Settings) -> list[CheckResult]:
             Heartbeat(heartbeat)
     except BadWebhook as exc:
         return [failure("alarms.urls", str(exc), exc.hint)]
-    if destinations or heartbeat or settings.http.listen:
-        return []
+    name = "alarms.destination"
+    if destinations and heartbeat:
+        return [ok(name, "alarms and a heartbeat are sent; test them: cdc test-alarm")]
+    if settings.http.listen:
+        missing = "no heartbeat is" if destinations else "no alarms are"
+        detail = f"{missing} sent, so Prometheus must watch the relay's HTTP port"
+        return [ok(name, detail)]
+    if heartbeat:
+        return [ok(name, "only a heartbeat is sent, which stops when delivery does")]
+    if destinations:
+        detail = "alarms are sent, but no heartbeat: nobody hears of a relay that died"
+        return [warning(name, detail, "set CDC_ALARMS__HEARTBEAT")]
     return [
         warning(
-            "alarms.destination",
+            name,
             "alarms are only logged: unless you monitor `cdc status`, nobody hears"
             " when delivery stops",
             "set CDC_ALARMS__NOTIFY and CDC_ALARMS__HEARTBEAT, or CDC_HTTP__LISTEN for"

@@ -44,7 +44,12 @@ async def test_check_warns_until_retention_and_alarms_are_set_up(project):
 
     setting, value = warnings["outbox.retention"].split(" -> ")[1].strip().split("=")
     project.settings |= {setting: value, "CDC_ALARMS__NOTIFY": "http://127.0.0.1:1/"}
+    warnings = await project.check("warning")
+    assert names & warnings.keys() == {"alarms.destination"}
+
+    project.settings[warnings["alarms.destination"].split()[-1]] = "http://127.0.0.1:1/"
     assert not names & (await project.check("warning")).keys()
+    assert "alarms.destination" in await project.check("ok")
 
 
 async def test_estimate_follows_the_rate_of_the_last_day(project):
