@@ -154,18 +154,18 @@ async def test_second_instance_stands_by_on_any_rabbitmq_queue(
     shop, rabbitmq, topic, arguments, caplog
 ):
     queue, second = Rabbit(rabbitmq.url, topic, arguments), Inbox("billing")
-    names = [f"a{n}" for n in range(300)]
+    names = [f"a{n}" for n in range(600)]
     queue.send(*names)
     first = shop.running(queue, waiting_at("a5"))
 
     await first.__aenter__()
     await shop.waits_for("Transient")
-    async with shop.running(queue, inbox=second):
+    async with shop.running(queue, inbox=second, batch_size=100):
         await eventually(lambda: "standing by" in caplog.text)
         assert (second.status().applied, second.status().error) == (0, None)
         await first.__aexit__(None, None, None)
 
-        assert await shop.effects(300) == names
+        assert await shop.effects(600) == names
 
 
 @pytest.mark.rabbitmq
@@ -176,7 +176,7 @@ async def test_rabbitmq_consumer_that_is_already_waiting_gets_the_rest_in_order(
     """Cancelling before closing would activate it while earlier messages are held."""
     arguments = {"x-queue-type": "quorum", "x-single-active-consumer": True}
     queue, received = Rabbit(rabbitmq.url, topic, arguments), []
-    names = [f"a{n}" for n in range(300)]
+    names = [f"a{n}" for n in range(600)]
     queue.send(*names)
 
     with queue.channel() as channel:
@@ -186,10 +186,27 @@ async def test_rabbitmq_consumer_that_is_already_waiting_gets_the_rest_in_order(
                 topic, lambda *one: received.append(one[2].message_id)
             )
         await eventually(
-            lambda: channel.connection.process_data_events() or len(received) >= 295
+            lambda: channel.connection.process_data_events() or len(received) >= 595
         )
 
     assert received == names[5:]
+
+
+@pytest.mark.rabbitmq
+async def test_rabbitmq_keeps_the_order_when_the_batch_size_changes(
+    shop, rabbitmq, topic
+):
+    """A quorum queue puts returned messages behind those that were returned earlier."""
+    queue, names = Rabbit(rabbitmq.url, topic), [f"a{n}" for n in range(700)]
+    queue.send(*names)
+
+    for batch_size in 1000, 1:
+        shop.inbox = Inbox("billing")
+        async with shop.running(queue, waiting_at("a0"), batch_size=batch_size):
+            await shop.waits_for("Transient")
+
+    async with shop.running(queue, batch_size=100):
+        assert await shop.effects(700) == names
 
 
 @pytest.mark.rabbitmq

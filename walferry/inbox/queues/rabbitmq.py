@@ -24,8 +24,9 @@ from walferry.inbox.queues.receiver import Deliveries, QueueReceiver
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-_MIN_PREFETCH: Final = 100
-_MAX_PREFETCH: Final = 2000  # the most that a quorum queue allows
+# The same for every instance, so that a successor takes all returned messages at once.
+# If it took some and returned them too, a quorum queue would put them behind the rest.
+_PREFETCH: Final = 500
 _CHECK_EVERY_S: Final = 5.0
 _log: Final = logging.getLogger("walferry.inbox")
 
@@ -68,13 +69,13 @@ class RabbitReceiver(QueueReceiver):
         self._is_subscribed = self._has_reported_other = False
         self._check_at = inf
 
-    async def _receive(self, limit: int, timeout_s: float) -> Deliveries:
+    async def _receive(self, limit: int, timeout_s: float) -> Deliveries:  # noqa: ARG002
         if self._channel is None:
             self._channel = self._client.Channel(self._name)
             await self._channel.open(next(self._urls))
         channel = self._channel
         if not self._is_subscribed or monotonic() >= self._check_at:
-            await self._subscribe_alone(channel, limit)
+            await self._subscribe_alone(channel)
         if not self._is_subscribed:
             self._retry_later()
             return []
@@ -86,11 +87,11 @@ class RabbitReceiver(QueueReceiver):
             )
         return deliveries
 
-    async def _subscribe_alone(self, channel: Channel, limit: int) -> None:
+    async def _subscribe_alone(self, channel: Channel) -> None:
         """Subscribe if nobody else has, or check that the subscription still exists."""
         count = await channel.count_consumers()
         if not self._is_subscribed and not count:
-            await channel.subscribe(min(max(2 * limit, _MIN_PREFETCH), _MAX_PREFETCH))
+            await channel.subscribe(_PREFETCH)
             self._is_subscribed = True
             if await channel.count_consumers() > 1:  # another instance was as quick
                 await self._reset()
