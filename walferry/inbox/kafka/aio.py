@@ -57,6 +57,14 @@ def _read(record: Any) -> Message:
     return undecodable(read(replace(record, **contents)), failed.popitem()[1].error)
 
 
+async def _has_finished(commit: asyncio.Task[bool]) -> bool:
+    if not commit.done():
+        await asyncio.wait([commit], timeout=REQUEST_TIMEOUT_S)
+    if not commit.done():
+        _log.warning("offsets are not committed yet: Kafka has not answered")
+    return commit.done()
+
+
 class Aiokafka(Client):
     """The client for aiokafka. If it starts the consumer, it also stops it."""
 
@@ -77,6 +85,7 @@ class Aiokafka(Client):
         self._pattern = self._state.subscribed_pattern
         self._was_started = self._is_started = consumer._fetcher is not None
         self._fetch: asyncio.Task[None] | None = None
+        self._commit: asyncio.Task[bool] | None = None
         self.missing_topics = set(consumer.subscription())
         # getmany() would raise a deserializer's error without the record.
         self._deserializers = consumer._key_deserializer, consumer._value_deserializer
@@ -145,18 +154,28 @@ class Aiokafka(Client):
         self._consumer.resume(*(TopicPartition(*one) for one in own))
 
     async def commit(self, partitions: set[Partition]) -> bool:
+        # Cancelling a commit would orphan aiokafka's task for it, whose error asyncio
+        # then logs. So a late one continues in the background, ahead of the next.
+        if self._commit and not await _has_finished(self._commit):
+            return False
+        commit = self._commit = asyncio.create_task(
+            self._commit_positions(set(partitions)), name="walferry inbox commit"
+        )
+        return await _has_finished(commit) and commit.result()
+
+    async def _commit_positions(self, partitions: set[Partition]) -> bool:
         try:
             async with asyncio.timeout(REQUEST_TIMEOUT_S):
                 offsets = {
                     one: await self._consumer.position(TopicPartition(*one))
                     for one in partitions
                 }
-                if self._fetch and self._fetch.done() and self._fetch.exception():
-                    return False  # it may have moved positions past unread records
-                offsets |= self.first_pending()
-                await self._consumer.commit(
-                    {TopicPartition(*one): offset for one, offset in offsets.items()}
-                )
+            if self._fetch and self._fetch.done() and self._fetch.exception():
+                return False  # it may have moved positions past unread records
+            offsets |= self.first_pending()
+            await self._consumer.commit(
+                {TopicPartition(*one): offset for one, offset in offsets.items()}
+            )
         except (KafkaError, TimeoutError) as error:
             _log.warning("offsets were not committed: %r", error)
             return False
@@ -172,9 +191,9 @@ class Aiokafka(Client):
             await self._connections.close()
 
     async def close(self) -> None:
-        if self._fetch:
-            self._fetch.cancel()
-            await asyncio.gather(self._fetch, return_exceptions=True)
+        for task in filter(None, [self._fetch, self._commit]):
+            task.cancel()
+            await asyncio.gather(task, return_exceptions=True)
         self._set_deserializers(*self._deserializers)
         if not self._was_started:
             await self._stop()
