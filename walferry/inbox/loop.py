@@ -130,6 +130,8 @@ class Loop:
         reasons = self._pressure.reasons()
         for source, reason in reasons.items() - self._reported.items():
             _log.warning("slowing down topic %r: %s", source, reason)
+        for source in self._reported.keys() - reasons.keys():
+            _log.warning("topic %r is back at full speed", source)
         self._reported = reasons
         return self._pressure.paused(monotonic()) if reasons else set()
 

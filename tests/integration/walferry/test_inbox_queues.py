@@ -275,10 +275,29 @@ async def test_redis_consumer_takes_over_pending_entries_and_recreates_its_group
             assert await shop.effects(2) == ["a1", "a2"]
             assert "stranger" in caplog.text
             client.delete(topic)
+            await shop.waits_for("does not exist")
             queue.send("a3")
 
             assert await shop.effects(3) == ["a1", "a2", "a3"]
     assert queue.left() == 0
+
+
+@pytest.mark.redis
+async def test_redis_consumer_reports_the_server_s_error_until_it_is_granted_access(
+    shop, redis_url, topic
+):
+    queue, restricted = Redis(redis_url, topic), Redis(redis_url, topic)
+    restricted.url = redis_url.replace("//", f"//{topic}:secret@")
+    queue.send("a1")
+    with queue.client() as client:
+        allow = partial(client.execute_command, "ACL", "SETUSER", topic)
+        allow("on", ">secret", f"~{topic}", "+@connection")
+
+        async with shop.running(restricted):
+            await shop.waits_for("xgroup")
+            allow("+@stream")
+
+            assert await shop.effects(1) == ["a1"]
 
 
 @pytest.mark.aws

@@ -106,6 +106,8 @@ class RabbitReceiver(QueueReceiver):
                 else "standing by: queue %r has another consumer",
                 self._name,
             )
+        elif self._has_reported_other and not has_other and self._is_subscribed:
+            _log.warning("this is now the only consumer of queue %r", self._name)
         self._has_reported_other = has_other
         self._check_at = monotonic() + _CHECK_EVERY_S
 

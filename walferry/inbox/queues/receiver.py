@@ -76,8 +76,9 @@ class QueueReceiver(Receiver):
             await self.keep_alive(timeout_s)
         elif time.monotonic() < self._retry_at:
             await self._sleep(timeout_s)
-        else:
-            await self._try(request)
+        elif await self._try(request) and self._error:
+            _log.warning("reading from %r again", self._name)
+            self._error = None
 
     async def keep_alive(self, wait_s: float) -> None:
         async def request() -> None:
@@ -105,7 +106,7 @@ class QueueReceiver(Receiver):
             self._finished = []
         self._acknowledge_at = time.monotonic() + _ACKNOWLEDGE_EVERY_S
 
-    async def _try(self, request: Callable[[], Awaitable[None]]) -> None:
+    async def _try(self, request: Callable[[], Awaitable[None]]) -> bool:
         try:
             if self._is_async:
                 async with asyncio.timeout(REQUEST_TIMEOUT_S):
@@ -113,14 +114,16 @@ class QueueReceiver(Receiver):
             else:  # only the client's own time limits can end a blocking call
                 await request()
         except self._errors as error:
-            problem = f"cannot read from {self._name!r}: {error!r}"
+            # redis-py's repr() omits the message, and pika's str() can be empty.
+            cause = f"{type(error).__name__}: {error}" if str(error) else repr(error)
+            problem = f"cannot read from {self._name!r}: {cause}"
             if problem != self._error:
                 _log.warning("%s; trying again", problem)
             self._error = problem
             self._retry_later()
             await self._reset()
-        else:
-            self._error = None
+            return False
+        return True
 
     def _retry_later(self) -> None:
         # Jitter keeps the instances from connecting at the same moment.

@@ -69,8 +69,11 @@ class RedisReceiver(QueueReceiver):
     async def _join_group(self) -> None:
         group = self._name, self._group
         try:
-            await self._result(self._redis.xgroup_create(*group, "0", mkstream=True))
+            await self._result(self._redis.xgroup_create(*group, "0"))
         except ResponseError as error:
+            # Creating the stream would hide a misspelt name.
+            if "key to exist" in str(error):
+                raise ResponseError("the stream does not exist yet") from None
             if "BUSYGROUP" not in str(error):
                 raise
         for other in await self._result(self._redis.xinfo_consumers(*group)):

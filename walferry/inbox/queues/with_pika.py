@@ -100,7 +100,8 @@ class Channel:
 
     def require_open(self) -> None:
         if self._closed_by.done():
-            raise AMQPError(repr(self._closed_by.result()))
+            reason = self._closed_by.result()
+            raise reason if isinstance(reason, AMQPError) else AMQPError(repr(reason))
 
     async def acknowledge(self, up_to: int) -> None:
         self._request(
