@@ -24,8 +24,6 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 _PER_REQUEST: Final = 10
-# How long to go on collecting messages for one batch.
-_COLLECT_S: Final = 0.5
 _log: Final = logging.getLogger("walferry.inbox")
 
 
@@ -53,30 +51,20 @@ class SqsReceiver(QueueReceiver):
                 "%r is not a FIFO queue, so events can arrive in any order", name
             )
 
-    async def _receive(self, limit: int, timeout_s: float) -> Deliveries:
+    async def _receive(self, limit: int, timeout_s: float) -> Deliveries:  # noqa: ARG002
         if self._visibility_s is None:
             names = ["VisibilityTimeout"]
             reply = await self._call("get_queue_attributes", AttributeNames=names)
             self._visibility_s = int(reply["Attributes"]["VisibilityTimeout"])
-        messages = latest = await self._receive_some(ceil(timeout_s))
-        self._renew_at = monotonic() + self._visibility_s / 3
-        deadline = monotonic() + _COLLECT_S
-        while latest and len(messages) < limit and monotonic() < deadline:
-            try:
-                latest = await self._receive_some(0)
-            except self._errors:  # it recurs, unless it has passed
-                break
-            messages = messages + latest
-        return [(read(message), message["ReceiptHandle"]) for message in messages]
-
-    async def _receive_some(self, wait_s: int) -> list[Any]:
+        # One request, whatever the limit: larger batches would save few commits.
         reply = await self._call(
             "receive_message",
             MessageAttributeNames=["All"],
             MaxNumberOfMessages=_PER_REQUEST,
-            WaitTimeSeconds=wait_s,
+            WaitTimeSeconds=ceil(timeout_s),
         )
-        return list(reply.get("Messages", []))
+        self._renew_at = monotonic() + self._visibility_s / 3
+        return [(read(one), one["ReceiptHandle"]) for one in reply.get("Messages", [])]
 
     async def _acknowledge(self, receipts: Sequence[Any]) -> None:
         for failure in await self._call_for_each("delete_message_batch", receipts):
