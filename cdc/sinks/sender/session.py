@@ -259,18 +259,20 @@ class Session:
 
     def reject_waiting_until(self, position: str) -> bool:
         """Do the same up to the event at ``position``; return whether none is left."""
-        now = self._loop.time()
-        left = {
-            queue[0].number
-            for queue in self._queues
-            if position_of(queue[0].event.headers) <= position
-        }
+        now, left = self._loop.time(), self._first_of_each_key(position)
         errors = self.delays.failing_since(now - LASTING_S)
         if left - self.delays.failing_since(now).keys():
             self._scheduler.resume(now)
         self._reject_all({number: errors[number] for number in left & errors.keys()})
         # A sender that is stopping has given up its queues without rejecting them.
-        return not left and self._is_accepting
+        return self._is_accepting and not self._first_of_each_key(position)
+
+    def _first_of_each_key(self, until: str) -> set[int]:
+        return {
+            queue[0].number
+            for queue in self._queues
+            if position_of(queue[0].event.headers) <= until
+        }
 
     def _reject_all(self, errors: Mapping[int, CdcError]) -> None:
         if self._is_sending:

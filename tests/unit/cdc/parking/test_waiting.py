@@ -84,6 +84,21 @@ async def test_listed_events_are_parked_and_retried_in_order(policy):
     assert (of_key, len(shop.ids())) == (["id-1", "id-4", "id-5"], 5)
 
 
+async def test_relay_answers_as_soon_as_it_has_parked_the_last_event():
+    """It may reconnect once nothing waits, and the next session ignores the request."""
+    shop = shop_with()
+    async with shop.session() as stream:
+        play(stream, "down-a", "down-b", "down-a")
+        waiting = (await answer(shop, LIST_WAITING))["waiting"]
+        await asyncio.sleep(60)
+
+        await request(shop, PARK_WAITING, until=waiting["until"])
+        await eventually(lambda: len(shop.parked()) == 3)
+        await asyncio.sleep(0.1)
+
+        assert f"?{PARK_WAITING}" in shop.log.answers
+
+
 async def test_topic_that_is_down_has_only_its_failing_events_parked():
     """Most events are still untried, and one of those is a healthy tenant's."""
     shop = shop_with()
