@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from walferry.inbox.receiver import Receiver
 
 _POLL_S: Final = 0.25
+_MOMENT_S: Final = 0.001
 # Kafka's default max.poll.interval.ms, after which the group gives up on a member too.
 _STUCK_S: Final = 300.0
 # How long a connection that cannot be replaced gets to become writable.
@@ -148,10 +149,12 @@ class Loop:
         self._require_way_to_primary(error)
         deadline, pending = monotonic() + seconds, self._receiver.pending
         message = pending[0]
+        # The try may have waited for the database, and so may the upkeep.
+        await self._keep_alive(_MOMENT_S)
         while True:
             # The message may need the effect of a stored one.
             await self._keep_up(is_idle=False)
-            await self._keep_alive(min(max(deadline - monotonic(), 0.001), _POLL_S))
+            await self._keep_alive(min(max(deadline - monotonic(), _MOMENT_S), _POLL_S))
             if self._is_stopping() or not pending or pending[0] is not message:
                 raise _Interrupted
             if monotonic() >= deadline:

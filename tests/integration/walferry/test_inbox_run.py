@@ -348,6 +348,23 @@ async def test_outage_of_hours_does_not_end_the_consumer(shop, topics, monkeypat
         await shop.applies("a1")
 
 
+@pytest.mark.parametrize("shop", ["aiokafka"], indirect=True)
+async def test_client_that_has_cancelled_itself_is_reported(shop, topics):
+    await topics.create(shop.topic)
+    await shop.send("a1")
+    consumer = shop.consumer()
+
+    async def consume():
+        async with shop.running(apply, consumer) as task:
+            await shop.applies("a1")
+            consumer._coordinator._coordination_task.cancel()
+            await asyncio.wait([task], timeout=30)
+
+    with pytest.raises(RuntimeError):
+        await consume()
+    assert "restart" in shop.inbox.status().error
+
+
 async def test_error_that_waiting_cannot_cure_is_raised_and_reported(shop):
     await shop.database.execute("DROP TABLE walferry_inbox_failed")
 

@@ -134,6 +134,11 @@ class Aiokafka(Client):
         await asyncio.wait([fetch], timeout=timeout_s + 0.1)
         if fetch.done():
             self._fetch = None
+            if fetch.cancelled():  # passing that on would look like a requested stop
+                raise RuntimeError(
+                    "aiokafka has cancelled its own group coordination, as it can when"
+                    " max_poll_interval_ms is exceeded: restart the consumer"
+                )
             fetch.result()
 
     async def _get(self, limit: int, timeout_s: float) -> None:
