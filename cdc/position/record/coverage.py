@@ -38,7 +38,7 @@ class TransactionSample(NamedTuple):
         xmin: all transactions below this xid had ended.
         xmax: no transaction with this or a higher xid had ended.
         lsn: the WAL insert position right after the snapshot was taken.
-        at_ms: when the snapshot was taken, in Unix milliseconds.
+        at_ms: the time right after the snapshot was taken, in Unix milliseconds.
         running: the xids of the open transactions in ascending order, if known. They
             are kept in memory only.
         savepoints: the subtransactions of the open transactions, also in memory only.

@@ -176,13 +176,13 @@ SELECT EXISTS (
                           WHERE datname = pg_catalog.current_database()))
 """
 
-# The order matters: first the statement timestamp, then the snapshot, then the insert
-# LSN. The guarantees of TransactionSample hold only in this order.
+# The guarantees of TransactionSample hold only if the insert LSN and the time are read
+# after the snapshot. statement_timestamp() can precede a row that the snapshot sees.
 _SAMPLE: Final = """
 SELECT pg_catalog.pg_snapshot_xmin(s)::text, pg_catalog.pg_snapshot_xmax(s)::text,
        CASE WHEN NOT pg_catalog.pg_is_in_recovery()
             THEN pg_catalog.pg_current_wal_insert_lsn()::text END,
-       (extract(epoch FROM pg_catalog.statement_timestamp()) * 1000)::int8,
+       (extract(epoch FROM pg_catalog.clock_timestamp()) * 1000)::int8,
        ARRAY(SELECT x::text::int8 FROM pg_catalog.pg_snapshot_xip(s) AS x ORDER BY 1)
   FROM pg_catalog.pg_current_snapshot() AS s
 """

@@ -105,7 +105,7 @@ SELECT is_unchanged, partitions, found.events, added.*
   FROM found LEFT JOIN added ON true
 """
 _NOW: Final = """
-SELECT pg_current_snapshot()::text, statement_timestamp()::text,
+SELECT pg_current_snapshot()::text, clock_timestamp()::text,
        pg_postmaster_start_time()::text, {}
 """
 _CONFIRM: Final = """
@@ -312,7 +312,7 @@ class PollTable:
                     rows_between(outbox.tables, last.now, CURRENT_SNAPSHOT)
                 ),
                 now=sql.SQL("pg_current_snapshot()"),
-                at=sql.SQL("statement_timestamp()"),
+                at=sql.SQL("clock_timestamp()"),  # later than every row that it sees
                 started=sql.SQL("pg_postmaster_start_time()"),
                 most=ONE_QUERY_ROWS,
             )
