@@ -1,8 +1,13 @@
 """The interactive part of ``cdc init --from-debezium``."""
 
+import json
+import re
+
 import pytest
 
+from tests.relays.process import RelayProcess
 from tests.relays.terminal import Terminal
+from tests.relays.to_file import FileRelay
 from tests.servers.postgres import OUTBOX
 
 pytestmark = pytest.mark.postgres
@@ -54,3 +59,26 @@ async def test_unsupported_option_changes_nothing(project, connector, tmp_path):
     assert "unsupported" in report
     assert "slot.name" in report
     assert not (tmp_path / "cdc.toml").exists()
+
+
+async def test_remedy_for_the_option_on_empty_arrays_keeps_them(
+    project, connector, tmp_path
+):
+    expanding = connector.read_text("utf-16").replace("storage.String", "json.Json") + (
+        "value.converter.schemas.enable=false\n"
+        "key.converter=org.apache.kafka.connect.storage.StringConverter\n"
+        "transforms.outbox.table.expand.json.payload=true\n"
+    )
+    option = "transforms.outbox.table.json.payload.empty.array.behavior=optional_string"
+    connector.write_text(expanding + option)
+    report = await project.cdc(*COMMAND, "--yes", code=2)
+    advised = dict(re.findall(r"set\s+(CDC_\w+)=(\w+)", report))
+
+    connector.write_text(expanding)
+    await project.cdc(*COMMAND, "--yes")
+    relay = FileRelay(source=project.source, path=tmp_path / "events.jsonl")
+    async with RelayProcess(project.settings | advised) as process:
+        await process.streaming()
+        await relay.has(await project.source.insert_event(payload={"items": []}))
+
+    assert json.loads(relay.events()[-1]["value"]) == {"items": []}
