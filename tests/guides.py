@@ -19,6 +19,13 @@ def blocks(page, language):
     return re.findall(rf"(?s)```{language}\n(.*?)```", (ROOT / page).read_text("utf-8"))
 
 
+def threaded_consumer():
+    """Return the inbox guide's first program, with the ending for slow handlers."""
+    first, *others = blocks("docs/inbox.md", "python")
+    (ending,) = (block for block in others if "ThreadPoolExecutor" in block)
+    return first[: first.index("with pool")] + ending
+
+
 def is_shown(printed, shown):
     """Return whether real output is what the manual shows.
 

@@ -22,6 +22,7 @@ from redis.asyncio import Redis
 from cdc.local import LocalSqs
 from cdc.local.aws import aws_environment
 from docs.lists import ROOT
+from tests.guides import threaded_consumer
 from tests.relays.harness import Relay
 from tests.servers.redis import redis_server
 from tests.services.example_consumers import EXAMPLES, place
@@ -100,6 +101,7 @@ def block(page, part):
 
 PROGRAMS = {
     "kafka": lambda: block("inbox.md", "from confluent_kafka import"),
+    "threads": threaded_consumer,
     "faststream_kafka": lambda: EXAMPLES["with_faststream_kafka"],
     "aio_pika": lambda: EXAMPLES["with_aio_pika"],
     "faststream_rabbitmq": lambda: EXAMPLES["with_faststream_rabbitmq"],
@@ -234,7 +236,9 @@ def slow(consumer):
 
 
 @pytest.mark.kafka
-@pytest.mark.parametrize("consumer", [slow("kafka"), slow("faststream_kafka")])
+@pytest.mark.parametrize(
+    "consumer", [slow("kafka"), slow("threads"), slow("faststream_kafka")]
+)
 async def test_kafka(service_on, database, kafka, topics, topic):
     servers = kafka.bootstrap_servers
     settings = {"CDC_KAFKA__BOOTSTRAP_SERVERS": servers, "CDC_OUTBOX__TOPIC": topic}

@@ -20,6 +20,7 @@ from sqlalchemy import text
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 
 from docs.lists import ROOT
+from tests.guides import threaded_consumer
 from tests.services.transactions import uri
 from tests.waiting import eventually
 from walferry import Inbox, UsageError
@@ -101,11 +102,7 @@ async def test_documented_threads_share_the_partitions_and_stop_on_a_signal(
 ):
     await database.execute("CREATE TABLE invoice (total int)")
     await topics.create(topic, partitions=6)
-    program = block("import os").partition("consumer.subscribe")[0] + (
-        "pool = ConnectionPool(os.environ['DATABASE_URL'], min_size=6, open=True)\n"
-        + block("import signal")
-    )
-    program = program.replace("consumer = Consumer(", "settings = (")
+    program = threaded_consumer()
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-c"),
         program.replace("billing", topic).replace("outbox.event.order", topic),

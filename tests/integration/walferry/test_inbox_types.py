@@ -8,6 +8,7 @@ from textwrap import indent
 import pytest
 
 from docs.lists import ROOT
+from tests.guides import threaded_consumer
 
 PYRIGHT = "pyright@1.1.414"
 # What the page takes for granted, and the results that callers can rely on.
@@ -63,9 +64,14 @@ CHECKERS = [
 @pytest.mark.parametrize("checker", CHECKERS)
 def test_type_checker_accepts_the_manual_and_the_examples(checker, tmp_path):
     page = "".join(one.read_text("utf-8") for one in ROOT.glob("docs/inbox*.md"))
+    threaded = threaded_consumer()
+    programs = [
+        threaded if threaded.endswith(block) else block
+        for block in re.findall(r"(?ms)^```python\n(.*?)^```", page)
+    ]
     functions = [
         f"async def block_{number}() -> None:\n{indent(block, '    ')}"
-        for number, block in enumerate(re.findall(r"(?ms)^```python\n(.*?)^```", page))
+        for number, block in enumerate(programs)
     ]
     manual = tmp_path / "manual.py"
     manual.write_text("\n".join([CONTEXT, *functions]), "utf-8")
