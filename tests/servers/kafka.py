@@ -170,10 +170,10 @@ class Topics:
     async def prefer(self, name: str, brokers: Sequence[int]) -> None:
         """Reorder the replicas of all partitions; the first is the preferred leader."""
         places: list[Any] = [
-            (partition, list(brokers), {})
+            (partition, list(brokers))
             for partition in range(len(await self.leaders(name)))
         ]
-        request = AlterPartitionReassignmentsRequest(30_000, [(name, places, {})], {})
+        request = AlterPartitionReassignmentsRequest(30_000, [(name, places)])
         answer = await self._admin._send_request(request)
         assert answer.error_code == 0, answer
 
