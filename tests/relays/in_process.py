@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from pydantic import SecretStr
 
+from cdc.errors import DecodingFailed
 from cdc.outbox import DEFAULT_TOPIC, Columns, EventMapping, TableName, Template
 from cdc.relay.config import RelayConfig
 from cdc.relay_states import State
@@ -93,7 +94,9 @@ async def running(
         if task.done():
             await task
         yield session
-        session.stop()
+        # A session that is stopped leaves a decoding error for the next one to report.
+        if not isinstance(session.stream.failure, DecodingFailed):
+            session.stop()
         async with asyncio.timeout(15):
             await task
     finally:
