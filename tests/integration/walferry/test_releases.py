@@ -19,7 +19,8 @@ OLDEST = [
     "django==4.2",
     "dramatiq==1.17.0",
     "kombu==5.3.0",
-    "sqlalchemy==2.0.0",
+    # SQLAlchemy 2.0.0 cannot be imported on Python 3.13, which 2.0.31 supports.
+    "sqlalchemy==2.0.0" if sys.version_info < (3, 13) else "sqlalchemy==2.0.31",
 ]
 TESTS = [
     "emit",
