@@ -91,6 +91,9 @@ class JsonlReadBack(RecordReader):
                     events = enumerate(map(_event_in, lines), first)
                     yield [(number, event) for number, event in events if event]
                     first += len(lines)
+                    # to_thread() need not suspend if its thread finishes first. Its
+                    # pending callback then holds the lines until the event loop runs.
+                    await asyncio.sleep(0)
         except OSError as exc:
             raise SinkUnavailable(
                 f"{self._path} cannot be read: {exc.strerror}",

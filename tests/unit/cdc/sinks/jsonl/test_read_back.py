@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import tracemalloc
+from concurrent.futures import ThreadPoolExecutor, wait
 from typing import TYPE_CHECKING, Any
 
 import orjson
@@ -143,7 +145,18 @@ async def test_line_that_is_not_an_event_is_skipped(path: Path, line: bytes) -> 
     assert await held(path) == ["1", "2"]
 
 
-async def test_large_file_is_read_in_bounded_memory(path: Path) -> None:
+class BlockingExecutor(ThreadPoolExecutor):
+    """Finishes each job before it is awaited, as can happen on a busy machine."""
+
+    def submit(self, *args, **kwargs):
+        future = super().submit(*args, **kwargs)
+        wait([future], timeout=60)
+        return future
+
+
+@pytest.mark.parametrize("executor", [ThreadPoolExecutor, BlockingExecutor])
+async def test_large_file_is_read_in_bounded_memory(path: Path, executor) -> None:
+    asyncio.get_running_loop().set_default_executor(executor())
     line = orjson.dumps(
         {"id": "x" * 1000, "topic": "orders", "value": "v" * 6000, "timestamp_ms": 5}
     )
