@@ -11,6 +11,7 @@ from walferry import __main__ as program
 pytestmark = pytest.mark.postgres
 RECORDINGS = sorted(Path(__file__).parents[2].glob("released/*/inbox.sql"))
 RETRYING = sorted(Path(__file__).parents[2].glob("released/*/inbox_retrying.sql"))
+WITH_ORIGIN = [one for one in RETRYING if not one.parent.name.startswith("0.7.")]
 OTHER_HEADERS = ("type", b"Placed"), ("odd", b"\xfe"), ("empty", None)
 
 
@@ -70,3 +71,21 @@ async def test_retrying_events_are_whole_and_keep_their_attempts_and_their_order
         raw = name.encode()
         assert (one.topic, one.key, one.value) == ("orders", raw[:1], b"\xff" + raw)
         assert one.headers == (("id", raw), *OTHER_HEADERS)
+
+
+@pytest.mark.parametrize("recording", WITH_ORIGIN, ids=lambda path: path.parent.name)
+async def test_retrying_events_keep_their_origin(source_of, recording):
+    database, origins = await source_of(), {}
+    await database.execute(recording.read_text("utf-8"))
+    await database.execute("UPDATE walferry_inbox_failed SET failed_at = '2000-01-01'")
+
+    def apply(_connection, event):
+        origins[event.id] = event.partition, event.offset, event.place
+
+    with psycopg.connect(database.dsn, autocommit=True) as db:
+        Inbox("billing", attempts=2).retry_due(db, apply)
+
+    assert origins == {
+        name: (0, offset, f"orders, partition 0, offset {offset}")
+        for offset, name in enumerate(["a1", "a2", "b1", "b2", "c1"])
+    }
