@@ -13,7 +13,8 @@ from functools import partial
 from importlib import import_module
 from importlib.metadata import PackageNotFoundError, version
 from importlib.util import find_spec
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
+from urllib.parse import unquote
 
 from walferry.connections import run
 from walferry.errors import MissingTables, UsageError
@@ -45,6 +46,29 @@ _CONNECT_S: Final = 10
 # share.
 _UNSUPPORTED_OPTIONS: Final = "unsupported startup parameter"
 
+# Lenient, because the errors that quote a DSN are about those that are malformed.
+_PASSWORDS: Final = (
+    re.compile(r"\A(?:[^@]*?://)?+[^:]*:(.*)@", re.DOTALL),
+    re.compile(
+        r"(?:password|pwd|secret)\s*=\s*"
+        r"('(?:[^'\\]|\\.)*'(?!\S)|.*?(?=[\s&]\w+\s*=|\Z))",
+        re.DOTALL | re.IGNORECASE,
+    ),
+)
+_DELIMITERS: Final = re.compile(r"""[\s@:/?#&=,;\[\]'"\\]+""")
+_URL_FORMAT: Final = (
+    "; a URL has the form postgresql://user:password@host/database, with any special"
+    " characters in the password percent-encoded"
+)
+
+
+class _Parser(argparse.ArgumentParser):
+    def error(self, message: str) -> NoReturn:
+        """Report a mistake, which may quote a URL that was given without --dsn."""
+        for word in message.split():
+            message = message.replace(word, _without_password(word, word))
+        super().error(message)
+
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run a command and return its exit code."""
@@ -60,6 +84,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
         is_usage = isinstance(exc, UsageError)
         if not is_usage and not options.dsn:
             message += "; select the database with --dsn or DATABASE_URL"
+        elif not is_usage:
+            masked = _without_password(message, options.dsn)
+            message = masked + _URL_FORMAT * (masked != message)
         sys.stderr.write(f"error: {message}\n")
         return 2 if is_usage and not isinstance(exc, MissingTables) else 1
     if written:
@@ -67,8 +94,21 @@ def main(arguments: Sequence[str] | None = None) -> int:
     return int(code)
 
 
+def _without_password(text: str, dsn: str) -> str:
+    """Mask a DSN's password, and each part that a driver may take for something else.
+
+    With ``app:ab@cd@host``, for example, libpq cannot resolve the host ``cd@host``.
+    """
+    passwords = [one for pattern in _PASSWORDS for one in pattern.findall(dsn)]
+    parts = {part for one in passwords for part in _DELIMITERS.split(one)}
+    parts |= {one for part in parts for one in _DELIMITERS.split(unquote(part))}
+    for part in sorted(filter(None, parts), key=len, reverse=True):
+        text = re.sub(rf"(?i)(?<!\w){re.escape(part)}(?!\w)", "***", text)
+    return re.sub(rf"\*\*\*(?:{_DELIMITERS.pattern}\*\*\*)+", "***", text)
+
+
 def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(
+    parser = _Parser(
         "walferry",
         description="Commands for a service that uses the walferry library.",
         epilog=_OTHER_COMMANDS,
