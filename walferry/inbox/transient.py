@@ -5,6 +5,7 @@ Drivers are recognized by their error attributes and class names; none is import
 
 from __future__ import annotations
 
+import re
 from traceback import walk_tb
 from types import TracebackType
 from typing import TYPE_CHECKING, Final
@@ -37,6 +38,9 @@ _FROM_POOLER: Final = {
     "58000",  # system_error: PgCat and Odyssey
     "XX000",  # internal_error: Supavisor
 }
+# psycopg reports libpq's limit on a statement's parameters like a lost connection: as
+# an OperationalError without a SQLSTATE. libpq's part of the text may be translated.
+_TOO_MANY_PARAMETERS: Final = re.compile(r"sending [\w ]+ failed: .*\b65535\b")
 
 
 def causes(error: object) -> Iterator[BaseException]:
@@ -109,6 +113,8 @@ def _is_disconnect(error: BaseException) -> bool:
         return isinstance(error, OSError) and _passed_through_asyncpg(error)
     # InterfaceError also stands for mistakes such as a wrong number of arguments.
     kind, text = type(error).__name__, str(error)
+    if _TOO_MANY_PARAMETERS.match(text):
+        return False
     is_gone = "connection" in text and ("closed" in text or "released" in text)
     has_failed = kind in {"OperationalError", "ConnectionTimeout"}
     # asyncpg, between the server's last message and the closing of its socket.
