@@ -26,6 +26,10 @@ if TYPE_CHECKING:
 
 _NAME: Final = "rabbitmq.queue"
 _MAX_ARGUMENTS: Final = 30
+_SHARED: Final = (
+    "its consumers share the messages, as task workers do; for events, whose order"
+    " matters, create a queue with --single-active-consumer"
+)
 
 
 async def make_queue(
@@ -33,7 +37,7 @@ async def make_queue(
 ) -> list[str]:
     """Bind a queue to the relay's exchange so that it receives every event.
 
-    A missing queue is created. An existing one keeps its arguments. Returns a line for
+    A missing queue is created. An existing one keeps its arguments. Returns lines for
     the user if the queue was created.
     """
     _require_valid(name)
@@ -56,6 +60,8 @@ async def make_queue(
             )
             await broker.request_on_own_channel(connection, declare)
             made = [f"queue {name} created"]
+            if not single_active_consumer:
+                made.append(_SHARED)
         elif single_active_consumer:
             await _require_single_active_consumer(broker, connection, name)
         bind = request(
@@ -77,9 +83,8 @@ async def check_queue(broker: Broker, name: str) -> CheckResult:
         try:
             if not await _exists(broker, connection, name):
                 text = f"queue {name} does not exist on RabbitMQ at {broker.where}"
-                return failure(
-                    _NAME, text, shell_command("cdc", "init", "--queue", name)
-                )
+                create = ("cdc", "init", "--queue", name, "--single-active-consumer")
+                return failure(_NAME, text, shell_command(*create))
             found = await _settings_of(broker, connection, name)
             if found is None:
                 text = f"RabbitMQ does not say how queue {name} was declared"

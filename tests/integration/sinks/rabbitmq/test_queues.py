@@ -25,7 +25,9 @@ async def test_queue_is_created_once_and_gets_every_event(
 ) -> None:
     sink = sink_to(rabbitmq.url, topic)
 
-    assert await sink.make_queue(topic) == [f"queue {topic} created"]
+    created, advice = await sink.make_queue(topic)
+    assert created == f"queue {topic} created"
+    assert "--single-active-consumer" in advice
     assert await sink.make_queue(topic) == []
 
     async with sink:
@@ -92,7 +94,8 @@ async def test_missing_queue_error_gives_the_create_command(
 ) -> None:
     found = await sink_to(rabbitmq.url, topic).check_queue(topic)
 
-    assert (found.status, found.remedy) == (Status.FAILURE, f"cdc init --queue {topic}")
+    remedy = f"cdc init --queue {topic} --single-active-consumer"
+    assert (found.status, found.remedy) == (Status.FAILURE, remedy)
 
 
 async def test_queue_is_not_created_for_a_direct_exchange(
@@ -122,5 +125,5 @@ async def test_denied_queue_creation_gives_the_grant_command(
     for command in (found.remedy, refused.value.hint):
         await asyncio.to_thread(control, *shlex.split(command)[1:])
 
-    assert await sink.make_queue("q-1") == ["queue q-1 created"]
+    assert "queue q-1 created" in await sink.make_queue("q-1")
     assert (await sink.check_queue("q-1")).status is Status.OK

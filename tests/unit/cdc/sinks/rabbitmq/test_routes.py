@@ -309,7 +309,7 @@ def test_message_returned_by_the_default_exchange_reports_a_missing_queue() -> N
     [
         (
             "order.placed",
-            "leads to no queue: bind one (`cdc init --queue NAME` creates",
+            "leads to no queue: bind one (`cdc init --queue NAME",
         ),
         (f"shop{SEPARATOR}order.placed", "leads to no queue: bind one to the exchange"),
         (f"{SEPARATOR}celery", "does not exist: its first consumer creates it"),
