@@ -27,6 +27,8 @@ class Channel:
         self._name = queue
         self._connection: Any = None
         self._channel: Any = None
+        self._underlay: Any = None
+        self._tag: str | None = None
         self._arrived: Deliveries = []
         self._has_arrived = asyncio.Event()
 
@@ -34,6 +36,7 @@ class Channel:
         self._connection = aio_pika.Connection(aio_pika.connection.make_url(url))
         await _request(self._connection.connect())
         self._channel = await _request(self._connection.channel())
+        self._underlay = await self._channel.get_underlay_channel()
 
     async def count_consumers(self) -> int:
         queue = await _request(self._channel.get_queue(self._name))
@@ -42,7 +45,7 @@ class Channel:
     async def subscribe(self, prefetch: int) -> None:
         await _request(self._channel.set_qos(prefetch_count=prefetch))
         queue = await self._channel.get_queue(self._name, ensure=False)
-        await _request(queue.consume(self._on_message))
+        self._tag = await _request(queue.consume(self._on_message))
 
     async def _on_message(self, message: Any) -> None:
         self._arrived.append((read(message), message.delivery_tag))
@@ -60,10 +63,14 @@ class Channel:
     def require_open(self) -> None:
         if self._channel.is_closed:
             raise ChannelInvalidStateError("the broker has closed the channel")
+        # aiormq removes the tag on the broker's notice. Only its newest releases also
+        # have a callback for that.
+        if self._tag and self._tag not in self._underlay.consumers:
+            raise ChannelInvalidStateError("the broker has cancelled the subscription")
 
     async def acknowledge(self, up_to: int) -> None:
-        channel = await self._channel.get_underlay_channel()
-        await _request(channel.basic_ack(up_to, multiple=True))
+        self.require_open()
+        await _request(self._underlay.basic_ack(up_to, multiple=True))
 
     async def close(self) -> None:
         with suppress(*ERRORS):

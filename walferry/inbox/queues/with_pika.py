@@ -6,14 +6,17 @@ each request has a time limit. ``BlockingConnection`` has neither, and is deprec
 
 from __future__ import annotations
 
+import logging
+import ssl
 import threading
 from concurrent.futures import FIRST_COMPLETED, Future, wait
 from contextlib import suppress
 from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import parse_qsl
 
 import pika
-from pika.exceptions import AMQPError
+from pika.exceptions import AMQPError, ConsumerCancelled
 
 from walferry.inbox.message import read
 from walferry.inbox.queues.receiver import CLOSE_TIMEOUT_S, REQUEST_TIMEOUT_S
@@ -27,6 +30,20 @@ ERRORS: Final = (AMQPError,)
 _NO_SUCH_QUEUE: Final = "walferry: a consumer closes its channel (this is no error)"
 
 
+class _Thread(threading.Thread):
+    is_closing = False
+
+
+def _is_worth_logging(_record: logging.LogRecord) -> bool:
+    """Drop pika's error for each delivery on a channel that we are abandoning."""
+    thread = threading.current_thread()
+    return not (isinstance(thread, _Thread) and thread.is_closing)
+
+
+logging.getLogger("pika.connection").addFilter(_is_worth_logging)
+logging.getLogger("pika.channel").addFilter(_is_worth_logging)
+
+
 class Channel:
     """Only the thread calls pika. Its requests take a callback for their reply."""
 
@@ -36,14 +53,14 @@ class Channel:
         self._channel: Any = None
         self._arrived = SimpleQueue[tuple[Any, ...]]()
         self._closed_by = Future[BaseException]()
-        self._thread = threading.Thread(
+        self._thread = _Thread(
             target=self._run, name="walferry inbox pika", daemon=True
         )
 
     async def open(self, url: str) -> None:
         connected = Future[Any]()
         self._connection = pika.SelectConnection(
-            pika.URLParameters(url),
+            _parameters(url),
             on_open_callback=connected.set_result,
             on_open_error_callback=self._on_disconnect,
             on_close_callback=self._on_disconnect,
@@ -63,6 +80,11 @@ class Channel:
     def _open_channel(self, reply: Callable[[Any], None]) -> None:
         channel = self._connection.channel(on_open_callback=reply)
         channel.add_on_close_callback(self._on_close)
+        channel.add_on_cancel_callback(self._on_cancel)
+
+    def _on_cancel(self, _frame: Any) -> None:
+        self._thread.is_closing = True
+        self._on_close(None, ConsumerCancelled())
 
     def _on_close(self, _closed: Any, reason: BaseException) -> None:
         if not self._closed_by.done():
@@ -111,6 +133,7 @@ class Channel:
     async def close(self) -> None:
         if not self._thread.is_alive():
             return
+        self._thread.is_closing = True
         # pika always cancels the subscription before it closes a channel. After an
         # error, the broker closes the channel without that.
         if self._channel and self._channel.consumer_tags:
@@ -141,3 +164,18 @@ class Channel:
         wait([reply, self._closed_by], timeout_s, FIRST_COMPLETED)
         self.require_open()
         return reply.result(0)
+
+
+def _parameters(url: str) -> Any:
+    """Read a URL, including aio-pika's option ``cafile``, which pika lacks."""
+    address, _, query = url.partition("?")
+    options = query.split("&")
+    others = [one for one in options if not one.startswith("cafile=")]
+    parameters = pika.URLParameters(f"{address}?{'&'.join(others)}")
+    if (tls := parameters.ssl_options) and others != options:
+        cafile = dict(parse_qsl(query)).get("cafile")
+        if "ssl_options=" in query:  # which may hold a client certificate
+            tls.context.load_verify_locations(cafile)
+        else:
+            tls.context = ssl.create_default_context(cafile=cafile)
+    return parameters
