@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING
 
 import structlog
 
-from cdc.position import parse
 from cdc.sinks.kafka.stores.published_offsets import PublishedOffsets
 
 if TYPE_CHECKING:
+    from cdc.position import Position
     from cdc.sinks.kafka.stores.positions import KafkaPositions
 
 _log = structlog.get_logger("cdc.sinks.kafka")
@@ -31,15 +31,15 @@ def follow_move(positions: KafkaPositions, cluster_id: str) -> None:
             f" cluster {cluster_id}",
             remedy="`cdc audit` shows whether the earlier events were copied",
         )
-        if _was_stopped_on_request(positions.document):
+        if _was_stopped_on_request(positions.position):
             positions.offsets = PublishedOffsets()
+        # This cluster has its own ACLs, under which no topic has been read yet.
+        positions.offsets.unread = set(positions.offsets.topics)
     positions.offsets.cluster_id = cluster_id
 
 
-def _was_stopped_on_request(document: bytes) -> bool:
-    try:
-        position = parse(document)
-    except ValueError:
-        return False  # reported when the position is used
+def _was_stopped_on_request(position: Position | None) -> bool:
+    if position is None:
+        return False
     stop = position.last_stop
     return stop is not None and (stop.kind, stop.term) == ("requested", position.term)

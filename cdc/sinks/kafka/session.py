@@ -17,13 +17,13 @@ from cdc.outbox.event import reference_of
 from cdc.sinks.interface import Withdrawn
 from cdc.sinks.kafka.client.batches import KafkaDelivery
 from cdc.sinks.kafka.client.connections import FETCHES
-from cdc.sinks.kafka.client.errors import FenceUnsupported
+from cdc.sinks.kafka.client.errors import FenceRevoked, FenceUnsupported
 from cdc.sinks.kafka.client.packer import spread
 from cdc.sinks.kafka.client.producer import Producer
 from cdc.sinks.kafka.client.topics import IllegalTopic, TopicDirectory
 from cdc.sinks.kafka.cluster_move import follow_move
 from cdc.sinks.kafka.exactly_once import fallback
-from cdc.sinks.kafka.exactly_once.takeover import ExactlyOnce, is_refusal
+from cdc.sinks.kafka.exactly_once.takeover import ExactlyOnce, is_forbidden, is_refusal
 from cdc.sinks.kafka.sender import Sender
 from cdc.sinks.kafka.stores.published_offsets import PublishedOffsets
 from cdc.sinks.kafka.topic_queues import fail
@@ -304,6 +304,9 @@ async def _take_over(
         is_outage = has_fenced or (isinstance(exc, SinkUnavailable) and is_early)
         if state.settings.require_exactly_once or (is_outage and not is_refusal(exc)):
             raise
+        # So is a lost ACL, unless the relay could not read back anything anyway.
+        if is_forbidden(exc) and positions.offsets.read_back:
+            raise FenceRevoked(exc) from exc
         _log.warning("delivery_at_least_once", reason=str(exc), remedy=exc.hint)
         is_final = isinstance(exc, FenceUnsupported)
         return None, Fallback.NO_FENCING if is_final else Fallback.AT_LEAST_ONCE

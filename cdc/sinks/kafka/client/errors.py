@@ -36,7 +36,9 @@ _DENIED: Final = (
 
 
 COMPRESSION_REMEDY: Final = "pip install 'walferry[compression]'"
-
+OR_DUPLICATES: Final = (
+    "or, to accept duplicates, restart with CDC_KAFKA__DELIVERY=at_least_once"
+)
 
 CLIENT_CERTIFICATE_REMEDY: Final = (
     "the broker probably requires a client certificate from an authority that it"
@@ -110,6 +112,21 @@ class FenceUnsupported(SinkDenied):
     """The cluster cannot fence producers the way Apache Kafka does."""
 
     hint = "set CDC_KAFKA__DELIVERY=at_least_once, and deduplicate in consumers"
+
+
+class FenceRevoked(SinkUnavailable):
+    """A relay that has delivered exactly once may no longer use its transactional id.
+
+    ACLs are often replaced one by one, so this is an outage: even a relay that is just
+    starting waits for it to end.
+    """
+
+    kind = SinkDenied.kind
+    section = SinkDenied.section
+
+    def __init__(self, denial: CdcError) -> None:
+        hint = f"grant that ({denial.hint}; also remove any Deny ACL), {OR_DUPLICATES}"
+        super().__init__(str(denial), hint=hint)
 
 
 class TlsFailure(SinkDenied):

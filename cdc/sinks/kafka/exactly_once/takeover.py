@@ -27,7 +27,12 @@ from aiokafka.errors import (
 from aiokafka.structs import TopicPartition
 
 from cdc.errors import RequirementMissing, SinkDenied, SinkUnavailable
-from cdc.sinks.kafka.client.errors import COMPRESSION_REMEDY, FenceUnsupported, named
+from cdc.sinks.kafka.client.errors import (
+    COMPRESSION_REMEDY,
+    OR_DUPLICATES,
+    FenceUnsupported,
+    named,
+)
 from cdc.sinks.kafka.client.options import lacks_codec
 from cdc.sinks.kafka.client.topics import grant, missing_acls, without_transactional_id
 from cdc.sinks.kafka.exactly_once.fence import Fence
@@ -72,10 +77,17 @@ _MS: Final = 1000
 _log = structlog.get_logger("cdc.sinks.kafka")
 
 
+def is_forbidden(error: Exception) -> bool:
+    """Return whether Kafka has answered that the relay lacks the ACL to fence."""
+    return isinstance(error.__cause__, TransactionalIdAuthorizationFailed)
+
+
 def is_refusal(error: Exception) -> bool:
     """Return whether Kafka has answered that the relay cannot or may not fence."""
-    return isinstance(error, FenceUnsupported) or isinstance(
-        error.__cause__, (TransactionalIdAuthorizationFailed, *_NOT_IMPLEMENTED)
+    return (
+        isinstance(error, FenceUnsupported)
+        or isinstance(error.__cause__, _NOT_IMPLEMENTED)
+        or is_forbidden(error)
     )
 
 
@@ -141,8 +153,7 @@ class ExactlyOnce:
                 " CDC_KAFKA__DELIVERY=at_least_once",
             ) from exc
         except TransactionalIdAuthorizationFailed as exc:
-            settings = self._producer.settings
-            raise without_transactional_id(settings, fence.transactional_id) from exc
+            raise self._forbidden() from exc
         except (KafkaError, NotImplementedError) as exc:
             # Transient errors were already retried, so this cluster probably has no
             # transactions.
@@ -161,6 +172,10 @@ class ExactlyOnce:
                 remedy="`cdc audit` shows any duplicates; raise the brokers'"
                 " transactional.id.expiration.ms if relays stay stopped for longer",
             )
+
+    def _forbidden(self) -> SinkDenied:
+        settings = self._producer.settings
+        return without_transactional_id(settings, self._fence.transactional_id)
 
     def has_taken_over(self, topic: Topic) -> bool:
         """Return whether events can be sent to a topic without causing duplicates.
@@ -219,6 +234,8 @@ class ExactlyOnce:
             raise FenceUnsupported(
                 f"the cluster does not support transactions: {exc!r}"
             ) from exc
+        except TransactionalIdAuthorizationFailed as exc:
+            raise self._forbidden() from exc
         except (KafkaError, OSError) as exc:
             raise named(exc, "exactly-once delivery") from exc
         unread = {
@@ -229,15 +246,19 @@ class ExactlyOnce:
         compressed = {topic.name for topic in topics if lacks_codec(topic.compression)}
         unreadable = await self._read_back(unread, compressed & {*wanted}, limit_s)
         self._unread |= unread
+        with contextlib.suppress(TimeoutError):  # the next position also stores them
+            async with asyncio.timeout(limit_s):
+                await self._store_offsets()
         settings = self._producer.settings
-        return {
+        reasons = {
             place.topic: f"is not fenced yet: no marker in partition {place.partition}"
             for place in unread
-        } | {
-            name: missing_acls(settings, name, right)
-            for names, right in ((denied, "Write"), (unreadable, "Read"))
-            for name in names
         }
+        for name in denied:
+            reasons[name] = missing_acls(settings, name, "Write")
+        for name in unreadable:
+            reasons[name] = f"{missing_acls(settings, name, 'Read')}, {OR_DUPLICATES}"
+        return reasons
 
     def _accepts_markers(self, topic: Topic) -> bool:
         self._min_in_sync[topic.name] = topic.min_in_sync
@@ -302,24 +323,29 @@ class ExactlyOnce:
         for name, offsets in known.items():
             self.offsets.add(name, ids[name], offsets)
         self._not_stored |= {place.topic for place in new}
-        # During this write, another task may add a topic or be cancelled.
-        if written := set(self._not_stored):
-            await self._positions.write_offsets(self.offsets)
-            self._not_stored -= written
+        await self._store_offsets()
         return {
             TopicPartition(name, partition): known[name][partition]
             for name, partitions in wanted.items()
             for partition in range(self._taken_over.get(name, 0), partitions)
         }
 
+    async def _store_offsets(self) -> None:
+        """Store the offsets, if the next run must know of a change to a topic."""
+        # During this write, another task may add a topic or be cancelled.
+        if written := set(self._not_stored):
+            await self._positions.write_offsets(self.offsets)
+            self._not_stored -= written
+
     async def _read_back(
         self, starts: dict[TopicPartition, int], compressed: set[str], limit_s: float
     ) -> set[str]:
         """Read Kafka to find the events that earlier runs of the relay have written.
 
-        Returns the topics that must wait for a Read ACL. Topics wait only if the
-        settings require exactly-once delivery. Otherwise an unreadable topic falls back
-        to at-least-once delivery.
+        Returns the topics that must wait for a Read ACL. A topic waits if the settings
+        require exactly-once delivery, or if it was read back before: it may then hold
+        events that would be repeated. Any other unreadable topic falls back to
+        at-least-once delivery.
 
         Args:
             starts: the offset at which to start in each partition. A partition is
@@ -350,11 +376,14 @@ class ExactlyOnce:
             # Let the next run start reading after the marker. Other producers may write
             # a lot to a topic that this relay rarely uses.
             self.offsets.acknowledged(place.topic, place.partition, end)
-        settings = self._producer.settings
         for place in reading.deleted:
             # Not an error: retention does the same to an idle topic.
             _log.info("records_deleted", topic=place.topic, partition=place.partition)
-        if settings.require_exactly_once:
+        self._not_stored |= self.offsets.note_reading(
+            read={place.topic for place in reading.ends} - reading.denied,
+            unreadable=reading.compressed,
+        )
+        if self._producer.settings.require_exactly_once:
             if reading.compressed:
                 raise RequirementMissing(
                     f"topic {min(reading.compressed)} is compressed by the broker, and"
@@ -362,10 +391,16 @@ class ExactlyOnce:
                     hint=COMPRESSION_REMEDY,
                 )
             return reading.denied
-        self.unreadable |= reading.compressed | reading.denied
-        self.denied |= reading.denied
+        revoked = reading.denied & self.offsets.read_back
+        self._fall_back(reading.compressed, reading.denied - revoked)
+        return revoked
+
+    def _fall_back(self, compressed: set[str], denied: set[str]) -> None:
+        """Deliver at least once to the topics that cannot be read back."""
+        self.unreadable |= compressed | denied
+        self.denied |= denied
         self._positions.set_pace(appends_once=not self.unreadable)
-        for topic in reading.compressed:
+        for topic in compressed:
             _log.warning(
                 "topic_at_least_once",
                 topic=topic,
@@ -373,15 +408,14 @@ class ExactlyOnce:
                 " installed: the latest events may be duplicated",
                 remedy=COMPRESSION_REMEDY,
             )
-        for topic in reading.denied:
+        for topic in denied:
             _log.warning(
                 "topic_at_least_once",
                 topic=topic,
                 reason="it may not be read: after a crash its latest events may be"
                 " duplicated",
-                remedy=grant(settings, topic, "Read"),
+                remedy=grant(self._producer.settings, topic, "Read"),
             )
-        return set()
 
     def accept(self, batch: EventBatch) -> None:
         """Update the state for duplicate detection before a batch is sent or queued.

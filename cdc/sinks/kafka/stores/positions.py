@@ -26,6 +26,7 @@ import structlog
 from cdc.errors import CdcError, SinkDenied
 from cdc.outbox.event import position_of
 from cdc.outbox.event_position import transaction_of
+from cdc.position import parse
 from cdc.position.record import end_of
 from cdc.sinks import StoredPosition, WriteInterval
 from cdc.sinks.kafka.client.cluster import KafkaClient
@@ -39,6 +40,7 @@ from cdc.sinks.stores.newest_parked import newest_parked
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from cdc.position import Position
     from cdc.sinks.kafka.client.producer import Producer
     from cdc.sinks.kafka.settings import KafkaSettings
     from cdc.sinks.kafka.stores.indexed_log import Index
@@ -109,6 +111,14 @@ class KafkaPositions(CompactedTopic):
         """
         self.pace = _EXACTLY_ONCE if appends_once else _AT_LEAST_ONCE
 
+    @property
+    def position(self) -> Position | None:
+        """The position that was last read; None if it is missing or malformed."""
+        try:
+            return parse(self.document)
+        except ValueError:
+            return None  # reported when the position is used
+
     async def read(self, name: str) -> StoredPosition | None:
         """Return the latest position of a relay's latest run; None if there is none.
 
@@ -121,6 +131,10 @@ class KafkaPositions(CompactedTopic):
             self._latest = name, max(documents, default=0)
             self.document = documents.get(self._latest[1], b"")
             self._offsets_term = max(offsets, default=0)
+            if self.offsets.unread is None:
+                # Earlier releases recorded only whether they read back every topic.
+                has_read_all = self.position and self.position.appends_once
+                self.offsets.unread = set(() if has_read_all else self.offsets.topics)
         if not documents:
             return None
         return StoredPosition(name, max(documents), documents[max(documents)])

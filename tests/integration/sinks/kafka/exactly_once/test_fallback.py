@@ -70,7 +70,11 @@ async def has_fenced(coordinator, topic, monkeypatch):
 
 @pytest.mark.parametrize(
     ("error", "raised"),
-    [(COORDINATOR_NOT_AVAILABLE, SinkUnavailable), (UNKNOWN_SERVER_ERROR, SinkDenied)],
+    [
+        (COORDINATOR_NOT_AVAILABLE, SinkUnavailable),
+        (TRANSACTIONAL_ID_AUTHORIZATION_FAILED, SinkUnavailable),
+        (UNKNOWN_SERVER_ERROR, SinkDenied),
+    ],
 )
 async def test_new_process_of_a_relay_that_has_fenced_waits_unless_told_otherwise(
     has_fenced, coordinator, topics, topic, error, raised
@@ -84,15 +88,6 @@ async def test_new_process_of_a_relay_that_has_fenced_waits_unless_told_otherwis
     weaker = has_fenced.model_copy(update={"delivery": chosen})
     assert not await publish(Relay(weaker), event(topic, 300))
     assert [one.value for one in await topics.read_to_end(topic)] == [b"100", b"300"]
-
-
-async def test_relay_that_has_fenced_falls_back_when_its_acl_is_revoked(
-    has_fenced, coordinator
-):
-    coordinator.error = TRANSACTIONAL_ID_AUTHORIZATION_FAILED
-
-    async with Relay(has_fenced).leading() as sink:
-        assert sink.active_fallbacks == {Fallback.AT_LEAST_ONCE}
 
 
 async def test_sink_asks_to_reconnect_once_the_coordinator_is_back(
