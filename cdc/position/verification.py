@@ -497,9 +497,20 @@ def _published_after(switch: Lsn, position: Position, server: ServerState) -> st
     return ""
 
 
-def _raise_limit(wal_bytes: int) -> str:
-    """Suggest a limit of 1.5 times the WAL that the slot would have had to retain."""
-    return f"raise max_slot_wal_keep_size to at least {wal_bytes * 3 // 2 // _MB + 1}MB"
+def _limit_advice(wal_bytes: int, limit_mb: int) -> str:
+    """Suggest a limit of 1.5 times the WAL that the relay had yet to read.
+
+    If the server allows that much already, the relay's lag does not explain the loss.
+    """
+    needed_mb = wal_bytes * 3 // 2 // _MB + 1
+    if 0 <= limit_mb < needed_mb:
+        return f"raise max_slot_wal_keep_size to at least {needed_mb}MB"
+    limit = "unlimited" if limit_mb < 0 else f"{limit_mb}MB"
+    return (
+        f"that is less WAL than max_slot_wal_keep_size allows ({limit}): unless it was"
+        " raised, a long transaction probably held the slot back; end it, and set"
+        " idle_in_transaction_session_timeout"
+    )
 
 
 def _why_ahead(gap_bytes: int, limit_mb: int) -> str:
@@ -510,7 +521,7 @@ def _why_ahead(gap_bytes: int, limit_mb: int) -> str:
     return (
         f"that is more WAL than max_slot_wal_keep_size allows ({limit_mb}MB), so it was"
         " probably invalidated and then recreated, as Patroni does; if so,"
-        f" {_raise_limit(gap_bytes)}"
+        f" {_limit_advice(gap_bytes, limit_mb)}"
     )
 
 
@@ -536,7 +547,7 @@ def _verify_slot(position: Position, server: ServerState) -> None:
         if server.timeline != position.identity.timeline:
             why += f" on the server that was promoted to timeline {server.timeline}"
         elif reason in (None, WAL_REMOVED):
-            advice = f"; {_raise_limit(wal_bytes)}"
+            advice = f"; {_limit_advice(wal_bytes, server.wal_limit_mb)}"
         raise SlotGone(
             f"slot {name} is lost{why}: the WAL after {left_at} is gone{advice}",
             cause=MismatchCause.INVALIDATED,

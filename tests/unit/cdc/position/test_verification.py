@@ -109,7 +109,7 @@ def test_unchanged_server_passes() -> None:
     [
         ({"slot": None}, MismatchCause.DROPPED, "no longer exists"),
         (
-            {"slot": slot(1000, wal_status=WalStatus.LOST)},
+            {"slot": slot(1000, wal_status=WalStatus.LOST), "wal_limit_mb": 0},
             MismatchCause.INVALIDATED,
             "raise max_slot_wal_keep_size to at least 1MB",
         ),
@@ -400,3 +400,17 @@ def test_plain_recovery_is_not_offered_on_an_older_timeline() -> None:
 )
 def test_only_a_known_timeline_of_the_same_cluster_can_be_older(server) -> None:
     refuse_older_timeline(position(timeline=2), seen(**server))
+
+
+@pytest.mark.parametrize(
+    ("limit_mb", "is_too_low"), [(32, True), (60, True), (61, False), (-1, False)]
+)
+def test_only_a_higher_wal_limit_is_advised(limit_mb: int, *, is_too_low: bool) -> None:
+    """A slot that a transaction holds back is lost although the relay keeps up."""
+    lost, end = slot(1000, wal_status=WalStatus.LOST), Lsn(1000 + (40 << 20))
+    server = seen(slot=lost, wal_position=end, wal_limit_mb=limit_mb)
+
+    found = str(disagreement(position(), server))
+
+    assert ("to at least 61MB" in found) is is_too_low
+    assert ("long transaction" in found) is not is_too_low
