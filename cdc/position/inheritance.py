@@ -24,6 +24,11 @@ ACCEPT: Final = (
     " relay with CDC_SLOT__TAKEOVER=true"
 )
 REMEDY: Final = f"{ACCEPT}; only if they were not: cdc recover --yes"
+LEFTOVER: Final = (
+    "CDC_SLOT__TAKEOVER is set, but not needed: if the relay ever loses its position,"
+    " all rows count as published, and retention deletes even the parked ones"
+)
+LEFTOVER_REMEDY: Final = "remove CDC_SLOT__TAKEOVER from the settings"
 
 
 def inheriting(first: Position) -> Position:

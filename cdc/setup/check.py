@@ -15,6 +15,7 @@ from cdc.errors import (
     RecordRefused,
 )
 from cdc.parking.store import ParkingStore, required_parking_place
+from cdc.position import inheritance
 from cdc.relay.leadership import stored_position
 from cdc.relay.lock import lock_holder
 from cdc.relay.ownership import require_original
@@ -88,8 +89,16 @@ async def check_all(
         results += await check_delayed(config)
     if position is not None:
         results += await _check_last_stop(position, sink, config.on_refused)
+        results += _check_takeover(settings, position)
     results += _check_retention(settings) + _check_alarms(settings)
     return list(dict.fromkeys(results))
+
+
+def _check_takeover(settings: Settings, position: Position) -> list[CheckResult]:
+    """Warn of ``CDC_SLOT__TAKEOVER`` if the next start does not need it."""
+    if not settings.slot.takeover or inheritance.has_inherited_rows(position):
+        return []
+    return [warning("slot.takeover", inheritance.LEFTOVER, inheritance.LEFTOVER_REMEDY)]
 
 
 def _check_retention(settings: Settings) -> list[CheckResult]:

@@ -94,6 +94,16 @@ async def take_over(
     )
 
 
+def warn_of_leftover_takeover(position: Position) -> None:
+    """Warn that ``CDC_SLOT__TAKEOVER`` is set, unless it has rows to take over."""
+    if not inheritance.has_inherited_rows(position):
+        _log.warning(
+            "settings_warning",
+            reason=inheritance.LEFTOVER,
+            remedy=inheritance.LEFTOVER_REMEDY,
+        )
+
+
 def warn_of_inherited_rows(position: Position) -> None:
     """Warn if the operator has yet to say whether the rows found were published."""
     if inheritance.has_inherited_rows(position):

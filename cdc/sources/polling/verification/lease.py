@@ -32,7 +32,11 @@ from cdc.sources.polling.verification.state import (
     load_state,
     open_connection,
 )
-from cdc.table.published.preexisting_rows import cover, warn_of_inherited_rows
+from cdc.table.published.preexisting_rows import (
+    cover,
+    warn_of_inherited_rows,
+    warn_of_leftover_takeover,
+)
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -153,6 +157,8 @@ class PollLease(LeaderLease):
         if has_lost_position:
             position = inheritance.inheriting(position)
         if state.config.source.is_takeover:
+            if not has_lost_position:
+                warn_of_leftover_takeover(position)
             position = inheritance.taken_over(position)
         if has_lost_position:
             warn_of_inherited_rows(position)

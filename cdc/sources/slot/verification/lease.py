@@ -53,7 +53,11 @@ from cdc.sources.slot.verification.state import (
 )
 from cdc.table.catalog.identity import read_catalog
 from cdc.table.catalog.slot_use import read_slot_use
-from cdc.table.published.preexisting_rows import take_over, warn_of_inherited_rows
+from cdc.table.published.preexisting_rows import (
+    take_over,
+    warn_of_inherited_rows,
+    warn_of_leftover_takeover,
+)
 from slots.catalog import get_slot
 from slots.errors import SlotBusy
 from slots.lsn import ZERO, Lsn
@@ -232,6 +236,8 @@ class Lease(SlotState, LeaderLease):
             position = await take_over(self.connection, position, tables.values())
         position = await self.cover(position, tables)
         if self.config.source.is_takeover:
+            if not is_inherited:
+                warn_of_leftover_takeover(position)
             position = inheritance.taken_over(position)
         elif is_inherited and not isinstance(self.positions, NoPositions):
             position = inheritance.inheriting(position)
