@@ -122,6 +122,15 @@ SELECT pg_catalog.set_config(name, value, false)
 _HIGHEST_PID: Final = 1 << 22
 """The limit of Linux. Nearly all of the pids that PgBouncer makes up are higher."""
 
+# A walsender keeps its slot and its locks until this timeout if a proxy has dropped the
+# client, and other tools advise turning it off for the whole server. A shorter value is
+# set too, so that reloading the server's configuration cannot change it in mid-stream.
+_CAP_SENDER_TIMEOUT: Final = """
+SELECT pg_catalog.set_config(name, LEAST(NULLIF(setting::int, 0), 60000)::text, false)
+  FROM pg_catalog.pg_settings
+ WHERE name = 'wal_sender_timeout' AND source NOT IN ('user', 'database user', 'client')
+"""
+
 _PREPARED_AFTER: Final = 5
 """How often a statement runs before it is prepared; psycopg's default.
 
@@ -391,6 +400,8 @@ async def _set_after_startup(
             await connection.run(statement, limit_s=limit_s)
     if version >= _TRANSACTION_TIMEOUT_SINCE:
         await connection.run("SET transaction_timeout = 0", limit_s=limit_s)
+    if replication:
+        await connection.run(_CAP_SENDER_TIMEOUT, limit_s=limit_s)
     if replication and version >= _SHUTDOWN_TIMEOUT_SINCE:
         # Otherwise a shutdown waits for a frozen consumer until wal_sender_timeout.
         # Unconfirmed changes are sent again later.

@@ -37,8 +37,6 @@ SELECT pg_catalog.current_setting('server_version_num')::int AS version,
        (SELECT setting::bigint FROM pg_catalog.pg_settings
          WHERE name = 'max_slot_wal_keep_size') AS slot_wal_keep_mb,
        (SELECT setting::bigint FROM pg_catalog.pg_settings
-         WHERE name = 'wal_sender_timeout') AS wal_sender_timeout_ms,
-       (SELECT setting::bigint FROM pg_catalog.pg_settings
          WHERE name = 'idle_replication_slot_timeout') AS idle_slot_timeout_s,
        (SELECT setting FROM pg_catalog.pg_settings
          WHERE name = 'output_plugin_libraries') AS plugin_libraries,
@@ -51,6 +49,10 @@ SELECT pg_catalog.current_setting('server_version_num')::int AS version,
        pg_catalog.clock_timestamp() AS clock
 """  # noqa: S608 - no input
 
+_SENDER_TIMEOUT: Final = """
+SELECT setting::int, source FROM pg_catalog.pg_settings
+ WHERE name = 'wal_sender_timeout'
+"""
 _OWN_WALSENDER: Final = """
 SELECT pg_catalog.pg_backend_pid(), pg_catalog.pg_postmaster_start_time()::text
 """
@@ -81,7 +83,6 @@ class ServerInfo:
     max_wal_senders: int
     used_wal_senders: int
     slot_wal_keep_mb: int
-    wal_sender_timeout_ms: int
     idle_slot_timeout_s: int | None
     plugin_libraries: str | None
     tracks_commits: bool
@@ -98,9 +99,22 @@ class Walsender(NamedTuple):
     server_started_at: str
 
 
+class SenderTimeout(NamedTuple):
+    """A session's ``wal_sender_timeout``, where 0 is none, and where it was set."""
+
+    seconds: float
+    source: str
+
+
 async def read_server(connection: Connection) -> ServerInfo:
     (server,) = await connection.records(ServerInfo, _SERVER)
     return server
+
+
+async def read_sender_timeout(replication: Connection) -> SenderTimeout:
+    """Return the timeout in force on a replication connection, before it streams."""
+    ((milliseconds, source),) = await replication.rows(_SENDER_TIMEOUT)
+    return SenderTimeout(milliseconds / 1000, source)
 
 
 async def own_walsender(replication: Connection) -> Walsender:

@@ -73,8 +73,6 @@ class SourceInfo:
             root table.
         partitioned: the tables that are partitioned.
         base_types: maps the oid of each domain type to the oid of its underlying type.
-        wal_sender_timeout_s: Postgres disconnects the relay if the relay sends no
-            status update for this long; 0 disables the timeout.
 
     """
 
@@ -82,4 +80,3 @@ class SourceInfo:
     tables: Mapping[TableName, int]
     partitioned: frozenset[TableName]
     base_types: Mapping[int, int]
-    wal_sender_timeout_s: float

@@ -24,6 +24,7 @@ from cdc.sources.slot.verification.server_checks import (
     slot_requirements,
     warnings,
 )
+from cdc.table.catalog.server import read_sender_timeout
 from cdc.table.catalog.statements import grant_replication, identifier
 from cdc.table.catalog.tables import read_tables
 from cdc.table.requirements.check import CONNECT_TIMEOUT_S
@@ -47,12 +48,14 @@ if TYPE_CHECKING:
 
     from psycopg.errors import Diagnostic
 
-    from cdc.table.catalog.server import ServerInfo
+    from cdc.table.catalog.server import SenderTimeout, ServerInfo
     from cdc.table.catalog.source_config import SourceConfig
     from slots.postgres import Connection, Target
     from slots.state import Reading, Slot
 
 PUBLICATION_AGE: Final = "publication.age"
+
+_REPLICATION: Final = "postgres.replication"
 
 _TRIAL_TIMEOUT_S: Final = 2.0
 """Slot creation waits for open write transactions, but loads the plugin first."""
@@ -87,7 +90,8 @@ async def check_replication(
     that the plugin loads. ``disk`` is the configured space for WAL.
     """
     results = [_pooler(connection, server), *decoding_requirements(server, config)]
-    results.append(await _replication_privilege(target, server))
+    privilege, sender_timeout = await _try_replication(target, server)
+    results.append(privilege)
     may_decode = all(each.status is not Status.FAILURE for each in results)
 
     slot = await get_slot(connection, config.slot)
@@ -115,6 +119,7 @@ async def check_replication(
         *replication_coverage(tables, config, server.version),
         *warnings(
             server,
+            sender_timeout=sender_timeout,
             are_rows_ordered=is_new or await is_upgraded(connection, config),
             retained=most_retained(reading),
             space=space,
@@ -164,26 +169,31 @@ def _pooler(connection: Connection, server: ServerInfo) -> CheckResult:
     )
 
 
-async def _replication_privilege(target: Target, server: ServerInfo) -> CheckResult:
-    """Test the replication privilege by opening a replication connection."""
-    name = "postgres.replication"
+async def _try_replication(
+    target: Target, server: ServerInfo
+) -> tuple[CheckResult, SenderTimeout | None]:
+    """Test the privilege by opening a replication connection, and read its timeout."""
     try:
         async with await connect(
             target, replication=True, timeout_s=CONNECT_TIMEOUT_S
         ) as connection:
             await connection.run("IDENTIFY_SYSTEM")
+            timeout = await read_sender_timeout(connection)
     except SlotError as exc:
-        if exc.sqlstate == pg_errors.TooManyConnections.sqlstate:
-            remedy = limit_remedy(server, "max_wal_senders", server.max_wal_senders)
-            return failure(name, f"no walsender is free: {exc}", remedy)
-        if exc.hint and not isinstance(exc, PermissionDenied):
-            detail = f"no replication connection for role {server.role}: {exc}"
-            return failure(name, detail, exc.hint)
-        # The same role has just opened an ordinary connection, so the privilege must be
-        # missing. The error text is localized and cannot be matched.
-        detail = f"role {server.role} may not replicate: {exc}"
-        return failure(name, detail, replication_grant(server))
-    return ok(name, f"role {server.role} may replicate")
+        return failure(_REPLICATION, *_replication_refused(exc, server)), None
+    return ok(_REPLICATION, f"role {server.role} may replicate"), timeout
+
+
+def _replication_refused(exc: SlotError, server: ServerInfo) -> tuple[str, str]:
+    """Return why a replication connection failed, and the remedy."""
+    if exc.sqlstate == pg_errors.TooManyConnections.sqlstate:
+        remedy = limit_remedy(server, "max_wal_senders", server.max_wal_senders)
+        return f"no walsender is free: {exc}", remedy
+    if exc.hint and not isinstance(exc, PermissionDenied):
+        return f"no replication connection for role {server.role}: {exc}", exc.hint
+    # The same role has just opened an ordinary connection, so the privilege must be
+    # missing. The error text is localized and cannot be matched.
+    return f"role {server.role} may not replicate: {exc}", replication_grant(server)
 
 
 def replication_grant(server: ServerInfo) -> str:

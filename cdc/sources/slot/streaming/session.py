@@ -46,7 +46,7 @@ from cdc.sources.slot.streaming.whole_transactions import WholeTransactions
 from cdc.sources.slot.verification.lease import hold_leadership
 from cdc.sources.slot.verification.requirements import require
 from cdc.sources.slot.verification.state import slot_in_use
-from cdc.table.catalog.server import own_walsender
+from cdc.table.catalog.server import own_walsender, read_sender_timeout
 from cdc.wal import in_progress, pgoutput, wal2json
 from slots.catalog import advance_slot
 from slots.errors import ServerUnavailable, SlotError
@@ -192,7 +192,7 @@ class SlotSession(Session):
             else former.wal2json_options(info)
         )
         replication = await lease.hand_over()
-        async with self._new_stream(replication, lease.connection, info) as stream:
+        async with await self._new_stream(replication, lease, info) as stream:
             if self._streams_in_progress:
                 options |= in_progress.OPTIONS
                 self._runtime.fallbacks.discard(Fallback.NO_STREAMING)
@@ -263,11 +263,13 @@ class SlotSession(Session):
                 watching = monitor.poll(stream, walsender)
                 await self._run_with_monitors(pipeline, watching, monitor.wanted)
 
-    def _new_stream(
-        self, replication: Connection, connection: Connection, info: SourceInfo
+    async def _new_stream(
+        self, replication: Connection, lease: Lease, info: SourceInfo
     ) -> ReplicationStream:
         source, interval_s = self._config.source, self._config.status_interval_s
-        if timeout_s := info.wal_sender_timeout_s:
+        async with replication.within(QUERY_TIMEOUT_S):
+            timeout_s = (await read_sender_timeout(replication)).seconds
+        if timeout_s:
             interval_s = min(interval_s, timeout_s / _MIN_UPDATES_PER_TIMEOUT)
         if source.uses_publication:
             return ReplicationStream(
@@ -278,7 +280,7 @@ class SlotSession(Session):
             )
         return CheckedStream(
             replication,
-            before_rows=partial(require_same_tables, connection, source, info),
+            before_rows=partial(require_same_tables, lease.connection, source, info),
             status_interval_s=interval_s,
             sender_timeout_s=timeout_s,
         )

@@ -52,7 +52,6 @@ async def require(connection: Connection, config: SourceConfig) -> SourceInfo:
             table.table_name for table in tables if table.is_partitioned
         ),
         base_types=await base_types(connection),
-        wal_sender_timeout_s=server.wal_sender_timeout_ms / 1000,
     )
 
 

@@ -25,7 +25,7 @@ from slots.text import counted
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from cdc.table.catalog.server import ServerInfo
+    from cdc.table.catalog.server import SenderTimeout, ServerInfo
     from cdc.table.catalog.source_config import SourceConfig
     from slots.state import Slot
 
@@ -333,12 +333,14 @@ def second_slot(name: str) -> str:
 def warnings(
     server: ServerInfo,
     *,
+    sender_timeout: SenderTimeout | None = None,
     are_rows_ordered: bool = False,
     retained: int = 0,
     space: int | None = None,
 ) -> Iterator[CheckResult]:
     """Check for server settings that work now but may cause trouble later.
 
+    ``sender_timeout`` is that of a replication connection, if one could be opened.
     ``are_rows_ordered`` means that the outbox tables have ``txid`` and ``seq`` columns.
     Recovery can sort rows by these columns, so ``track_commit_timestamp`` may be off.
     ``retained`` is the WAL that slots retain now, and ``space`` what the disk can hold.
@@ -358,7 +360,8 @@ def warnings(
         )
     elif server.idle_slot_timeout_s is not None:
         yield ok(name, "an idle slot is never invalidated")
-    yield _wal_sender_timeout(server)
+    if sender_timeout is not None:
+        yield _wal_sender_timeout(server, sender_timeout)
     yield _prepared_transactions(server)
     yield _commit_timestamps(server, are_rows_ordered=are_rows_ordered)
 
@@ -381,11 +384,20 @@ def _wal_limit(server: ServerInfo, retained: int, space: int | None) -> CheckRes
     return warning(name, detail, remedy)
 
 
-def _wal_sender_timeout(server: ServerInfo) -> CheckResult:
-    name = "postgres.wal_sender_timeout"
-    seconds = server.wal_sender_timeout_ms / 1000
+def _wal_sender_timeout(server: ServerInfo, timeout: SenderTimeout) -> CheckResult:
+    name, seconds = "postgres.wal_sender_timeout", timeout.seconds
     if seconds >= _SHORT_WAL_SENDER_TIMEOUT_S:
         return ok(name, f"wal_sender_timeout is {seconds:g} s")
+    role, database = sql.Identifier(server.role), sql.Identifier(server.database)
+    remedies = {
+        "client": "remove wal_sender_timeout from the options in CDC_POSTGRES__DSN",
+        "database user": statement(
+            "ALTER ROLE {} IN DATABASE {} SET wal_sender_timeout = '60s';",
+            role,
+            database,
+        ),
+    }
+    for_role = statement("ALTER ROLE {} SET wal_sender_timeout = '60s';", role)
     return warning(
         name,
         f"wal_sender_timeout is {seconds:g} s: a short pause of the relay or the"
@@ -393,9 +405,7 @@ def _wal_sender_timeout(server: ServerInfo) -> CheckResult:
         if seconds
         else "wal_sender_timeout is 0: after a network failure the slot stays in use"
         " until TCP times out",
-        statement(
-            "ALTER ROLE {} SET wal_sender_timeout = '60s';", sql.Identifier(server.role)
-        ),
+        remedies.get(timeout.source, for_role),
     )
 
 

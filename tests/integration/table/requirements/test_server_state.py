@@ -99,7 +99,7 @@ async def test_prepared_transactions_and_risky_settings_are_reported(
         "18",
         settings={
             "max_prepared_transactions": "5",
-            "wal_sender_timeout": "0",
+            "wal_sender_timeout": "5s",
             "idle_replication_slot_timeout": "2min",
         },
     )

@@ -32,17 +32,6 @@ async def test_source_info_matches_server(stage: Stage) -> None:
     assert facts.slot.confirmed_flush_lsn is not None
     assert facts.tables == {OUTBOX: oid}
     assert facts.partitioned == frozenset()
-    assert facts.wal_sender_timeout_s == 60.0
-
-
-async def test_database_level_wal_sender_timeout_overrides_the_servers(
-    stage: Stage,
-) -> None:
-    await stage.run(
-        f"ALTER DATABASE {stage.source.database} SET wal_sender_timeout = '1500ms'"
-    )
-
-    assert (await stage.facts()).wal_sender_timeout_s == 1.5
 
 
 async def test_nested_domains_resolve_to_bytea(

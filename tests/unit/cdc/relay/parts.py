@@ -77,7 +77,6 @@ def facts() -> SourceInfo:
         tables={TableName("public", "outbox"): OUTBOX_OID},
         partitioned=frozenset(),
         base_types={},
-        wal_sender_timeout_s=60.0,
     )
 
 

@@ -14,7 +14,7 @@ from cdc.sources.slot.verification.server_checks import (
     requirements,
     warnings,
 )
-from cdc.table.catalog.server import ServerInfo
+from cdc.table.catalog.server import SenderTimeout, ServerInfo
 from cdc.table.catalog.source_config import SourceConfig
 from cdc.table.requirements.server import clock
 
@@ -36,7 +36,6 @@ GOOD = ServerInfo(
     max_wal_senders=10,
     used_wal_senders=3,
     slot_wal_keep_mb=51200,
-    wal_sender_timeout_ms=60000,
     idle_slot_timeout_s=0,
     plugin_libraries="pgoutput, test_decoding",
     tracks_commits=True,
@@ -63,6 +62,24 @@ def judged(server: ServerInfo, plugin: str = "pgoutput") -> dict[str, CheckResul
         clock(server, NOW),
     ]
     return {each.name: each for each in found}
+
+
+@pytest.mark.parametrize(
+    ("timeout", "said", "remedy"),
+    [
+        (SenderTimeout(0, "user"), "is 0", "ALTER ROLE"),
+        (SenderTimeout(2.5, "session"), "2.5 s", "ALTER ROLE"),
+        (SenderTimeout(0, "client"), "is 0", "CDC_POSTGRES__DSN"),
+    ],
+)
+def test_risky_sender_timeout_warns(
+    timeout: SenderTimeout, said: str, remedy: str
+) -> None:
+    results = warnings(GOOD, sender_timeout=timeout)
+
+    (found,) = [each for each in results if each.status is Status.WARNING]
+    assert said in found.detail
+    assert remedy in found.remedy
 
 
 def test_suitable_server_passes() -> None:
@@ -122,8 +139,6 @@ def test_pgoutput_converts_other_encodings() -> None:
         ({"is_standby": True}, "primary", "a standby"),
         ({"slot_wal_keep_mb": -1}, "max_slot_wal_keep_size", "disk is full"),
         ({"idle_slot_timeout_s": 60}, "idle_replication_slot_timeout", "60 s"),
-        ({"wal_sender_timeout_ms": 0}, "wal_sender_timeout", "is 0"),
-        ({"wal_sender_timeout_ms": 2500}, "wal_sender_timeout", "2.5 s"),
         ({"old_prepared": ["a'b", "c"]}, "prepared_transactions", "2 prepared"),
         ({"clock": NOW + timedelta(hours=2)}, "clock", "7200 s ahead of"),
         ({"clock": NOW - timedelta(minutes=2)}, "clock", "120 s behind"),
