@@ -5,7 +5,6 @@
 # server knows that setting, and set CDC_SLOT__PLUGIN=wal2json.
 #
 # RabbitMQ in place of Kafka: docker compose --profile rabbitmq up relay-to-rabbitmq
-version: "3.8"
 
 x-relay: &relay
   # No `image`: services are built in parallel, and a shared tag makes the builds collide.
@@ -87,6 +86,8 @@ services:
   rabbitmq:
     image: rabbitmq:4-management
     profiles: [rabbitmq]
+    # As root, the health check could create the Erlang cookie, which the broker cannot read.
+    user: rabbitmq
     environment:
       RABBITMQ_DEFAULT_USER: demo
       RABBITMQ_DEFAULT_PASS: demo
@@ -99,7 +100,7 @@ services:
 
   init-rabbitmq:
     <<: *to-rabbitmq
-    command: [init, --yes, --queue, orders]
+    command: [init, --yes, --queue, orders, --single-active-consumer]
     healthcheck: {disable: true}
     depends_on:
       postgres: {condition: service_healthy}

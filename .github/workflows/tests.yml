@@ -26,6 +26,44 @@ jobs:
       - run: make demo
       - run: make test
 
+  compose:
+    name: An event through Docker Compose, to ${{ matrix.broker }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 20
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - broker: kafka
+            relay: relay
+            read: >-
+              docker compose exec -T kafka /opt/kafka/bin/kafka-console-consumer.sh
+              --bootstrap-server kafka:9092 --topic outbox.event.order
+              --from-beginning --max-messages 1 --timeout-ms 10000
+          - broker: rabbitmq
+            relay: relay-to-rabbitmq
+            read: >-
+              curl --silent --max-time 10 --user demo:demo
+              --json '{"count": 1, "ackmode": "ack_requeue_true", "encoding": "auto"}'
+              http://127.0.0.1:15672/api/queues/%2F/orders/get
+    env:
+      COMPOSE_PROFILES: ${{ matrix.broker }}
+    steps:
+      - uses: actions/checkout@08c6903cd8c0fde910a37f88322edcfb5dd907a8 # v5.0.0
+        with:
+          persist-credentials: false
+      - run: docker compose up --detach ${{ matrix.relay }}
+      - name: Commit an event
+        run: >-
+          docker compose exec -T postgres psql -U postgres -c
+          "INSERT INTO outbox (aggregatetype, aggregateid, type, payload)
+          VALUES ('order', '1', 'OrderPlaced', to_jsonb('through-compose'::text))"
+      - name: See it arrive
+        timeout-minutes: 3
+        run: until ${{ matrix.read }} | grep through-compose; do sleep 2; done
+      - if: failure()
+        run: docker compose logs
+
   check:
     name: Linters and unit tests, Python ${{ matrix.python }}
     runs-on: ubuntu-24.04

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import shlex
-from configparser import ConfigParser
+from collections import defaultdict
 from pathlib import Path
 
 import pytest
@@ -19,10 +19,12 @@ UNIT = ROOT / "deploy" / "systemd" / "walferry.service"
 
 @pytest.fixture
 def service() -> dict[str, str]:
-    unit = ConfigParser(interpolation=None, delimiters=["="])
-    unit.optionxform = str  # type: ignore[assignment,method-assign]
-    unit.read(UNIT)
-    return dict(unit["Service"])
+    """Return the directives; the values of a repeated one are joined by spaces."""
+    section = UNIT.read_text("utf-8").partition("[Service]")[2].partition("\n[")[0]
+    values = defaultdict(list)
+    for name, value in re.findall(r"(?m)^(\w+)=(.*)", section):
+        values[name].append(value)
+    return {name: " ".join(parts) for name, parts in values.items()}
 
 
 def test_only_permanent_failures_prevent_restart(
@@ -46,6 +48,11 @@ def test_unit_starts_without_a_password_file(service: dict[str, str]) -> None:
     assert service["SetCredential"] == rf"{name}:\n"
 
 
+def test_temporary_files_go_to_the_state_directory(service: dict[str, str]) -> None:
+    """A dynamic user can write to no other folder on a disk."""
+    assert f"TMPDIR=%S/{service['StateDirectory']}" in service["Environment"].split()
+
+
 def test_documented_command_line_has_the_settings_of_the_unit(
     service: dict[str, str],
 ) -> None:
@@ -53,11 +60,12 @@ def test_documented_command_line_has_the_settings_of_the_unit(
     (line,) = re.findall(r"(?m)^sudo systemd-run .*", manual)
     *options, program, _command = shlex.split(line)
     name, _, file = service["LoadCredential"].partition(":")
+    settings = " ".join(re.findall(r"\bCDC_\S+", service["Environment"]))
 
     assert dict(one.split("=", 1) for one in options if "=" in one) == {
         "WorkingDirectory": service["WorkingDirectory"],
         "EnvironmentFile": service["EnvironmentFile"],
-        "Environment": service["Environment"].replace(f"%d/{name}", file),
+        "Environment": settings.replace(f"%d/{name}", file),
     }
     assert program == service["ExecStart"].split()[0]
 
