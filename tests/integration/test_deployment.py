@@ -11,6 +11,7 @@ import re
 import shutil
 import subprocess
 import sys
+import tomllib
 import zipfile
 from importlib.machinery import EXTENSION_SUFFIXES
 from pathlib import Path
@@ -80,14 +81,31 @@ def test_wheel_contains_exactly_the_packages(wheel: Path) -> None:
     assert any(name.endswith("/licenses/LICENSE") for name in names)
 
 
-def test_base_install_has_no_dependencies_and_cli_names_extra(
-    wheel: Path, tmp_path: Path
-) -> None:
+@pytest.fixture
+def programs(wheel: Path, tmp_path: Path) -> Path:
+    """The ``bin`` folder of a new environment that has nothing but the wheel."""
     checked(sys.executable, "-m", "venv", "--without-pip", tmp_path / "venv")
     programs = tmp_path / "venv" / "bin"
     install = (sys.executable, "-m", "pip", "--python", programs / "python", "install")
     checked(*install, "--quiet", "--disable-pip-version-check", "--no-index", wheel)
+    return programs
 
+
+@pytest.mark.compiled
+def test_release_checks_a_wheels_core_without_any_dependency(programs: Path) -> None:
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))
+    name, *arguments = project["tool"]["cibuildwheel"]["test-command"].split()
+    command = programs / name, *(one.format(project=ROOT) for one in arguments)
+
+    checked(*command, cwd=programs)
+    next(programs.parent.rglob("_frames.*.so")).unlink()
+
+    assert "_frames" in run(*command, cwd=programs).stderr
+
+
+def test_base_install_has_no_dependencies_and_cli_names_extra(
+    programs: Path, tmp_path: Path
+) -> None:
     checked(programs / "python", "-c", "from walferry import emit", cwd=tmp_path)
     for command in ("cdc", "slots"):
         refused = run(programs / command, "--help", cwd=tmp_path)

@@ -42,8 +42,10 @@ def test_every_import_of_the_commands_is_a_declared_dependency():
     assert undeclared == []
 
 
-def test_wheel_test_installs_what_it_imports():
-    assert "relay" in PROJECT["tool"]["cibuildwheel"]["test-extras"]
+def test_release_needs_no_wheel_of_a_dependency():
+    """``test_deployment.py`` runs the wheels' test in such an environment."""
+    assert PROJECT["project"]["dependencies"] == []
+    assert {"test-extras", "test-requires"}.isdisjoint(PROJECT["tool"]["cibuildwheel"])
 
 
 def test_compose_init_waits_for_both_servers():
@@ -54,6 +56,13 @@ def test_compose_init_waits_for_both_servers():
             assert services[init]["depends_on"][server] == {
                 "condition": "service_healthy"
             }
+
+
+def test_compose_queue_keeps_its_order_and_its_broker_can_read_its_cookie():
+    services = yaml.safe_load((ROOT / "docker-compose.yml").read_bytes())["services"]
+
+    assert "--single-active-consumer" in services["init-rabbitmq"]["command"]
+    assert services["rabbitmq"]["user"] == "rabbitmq"
 
 
 def test_compose_relays_share_no_image_tag_and_can_write_to_tmp():
