@@ -17,6 +17,7 @@ from cdc.table.requirements.init import (
     table_steps,
 )
 from cdc.table.requirements.plan import Plan, execute, read_catalog
+from cdc.table.requirements.turn import turn
 from cdc.wiring import relay_of, sink_of
 from slots.errors import SlotError
 from slots.postgres import connect
@@ -52,7 +53,7 @@ async def create_in_steps(
 
     Yields what each step has created, which stays if a later step fails. ``queues``
     names additional queues to create. ``approved`` holds the SQL statements that the
-    user has confirmed, if any.
+    user has confirmed, if any. Commands that run at the same time take turns.
     """
     config, sink = relay_of(settings), sink_of(settings)
     positions = sink.positions
@@ -61,23 +62,26 @@ async def create_in_steps(
         if queues
         else None
     )
-    yield await positions.make()
-    yield await sink.make()
-    if make_queue is not None:
-        for name in queues:
-            yield await make_queue(name)
-    if config.on_refused == "park":
-        yield await required_parking_place(sink).make()
-    elif sink.parking is not None and (
-        config.on_refused == "skip" or isinstance(sink.parking, TableParking)
-    ):
-        # Best effort: the relay can run without a parking store, but records skipped
-        # events there. After a stop, `cdc parked park` needs the store, and the relay's
-        # role may lack the privilege to create tables.
-        with suppress(CdcError, SlotError):
-            yield await sink.parking.make()
+    async with turn(config.target):
+        yield await positions.make()
+        yield await sink.make()
+        if make_queue is not None:
+            for name in queues:
+                yield await make_queue(name)
+        if config.on_refused == "park":
+            yield await required_parking_place(sink).make()
+        elif sink.parking is not None and (
+            config.on_refused == "skip" or isinstance(sink.parking, TableParking)
+        ):
+            # Best effort: the relay can run without a parking store, but records
+            # skipped events there. After a stop, `cdc parked park` needs the store, and
+            # the relay's role may lack the privilege to create tables.
+            with suppress(CdcError, SlotError):
+                yield await sink.parking.make()
     yield await setup_of(settings).init(positions, approved)
-    yield await create_delayed_tables(config, approved)
+    if config.source.moves_delayed:
+        async with turn(config.target):
+            yield await create_delayed_tables(config, approved)
 
 
 def _queue_maker(
@@ -108,7 +112,7 @@ def with_queues(sink: Sink) -> Sink:
 async def upgrade_outbox(settings: Settings, approved: Plan) -> list[str]:
     """Create the outbox tables, or upgrade them; return what was done."""
     config = relay_of(settings)
-    async with await connect(config.target) as connection:
+    async with turn(config.target), await connect(config.target) as connection:
         catalog = await read_catalog(connection, config.source)
         await refuse_unsuitable_tables(catalog, config.source)
         steps = await table_steps(catalog, config.source, upgrade=True)

@@ -36,6 +36,7 @@ from cdc.table.requirements.plan import Catalog, Plan, Step, execute, read_catal
 from cdc.table.requirements.require import refuse_failures
 from cdc.table.requirements.server import common_requirements
 from cdc.table.requirements.tables import table_requirements
+from cdc.table.requirements.turn import turn
 from slots.errors import SlotBusy, SlotError
 from slots.postgres import SCAN_LIMIT_S, Connection, statement_limit
 
@@ -128,7 +129,11 @@ class PollingSetup:
     async def init(self, positions: PositionStore, approved: Plan | None) -> list[str]:
         """Create what is missing, and record the point from which rows are polled."""
         config = self._config
-        async with open_connection(config) as connection, positions:
+        async with (
+            turn(config.target),
+            open_connection(config) as connection,
+            positions,
+        ):
             stored = await stored_position(positions, config.name)
             if stored is not None:
                 await require_own_polls(connection, config, stored, is_leader=False)
