@@ -59,6 +59,9 @@ _GO_OPTIONS: Final = re.compile(
 )
 """Options of GORM, pgx and lib/pq, which are safe to name even after a password."""
 
+_NO_PASSWORD: Final = "no password supplied"  # noqa: S105 - libpq's message
+_WRONG_PASSWORD: Final = re.compile("(password|SASL) authentication failed")
+
 _CHECK_FILE: Final = (
     "put the password into that file and let this user read it, or correct"
     " CDC_POSTGRES__PASSWORD_FILE (or --password-file)"
@@ -345,6 +348,29 @@ async def current_password(target: Target) -> str | None:
     if "\0" in password:
         raise BadConnectionSettings(f"{source} contains a NUL byte")
     return password
+
+
+async def blame_empty_password_file(target: Target, refusal: str) -> None:
+    """Raise PasswordUnavailable if a login has failed for lack of the file's password.
+
+    ``refusal`` is libpq's error message, without secrets.
+    """
+    file = target.password_file
+    if file is None or target.password_command is not None:
+        return
+    # The file is not read again in the first case: it may have been filled by now.
+    if _NO_PASSWORD in refusal:
+        outcome = "asks for a password"
+    elif _WRONG_PASSWORD.search(refusal) and not await asyncio.to_thread(
+        may_hold_password, file
+    ):
+        outcome = "rejects the password from the DSN, PGPASSWORD or .pgpass"
+    else:
+        return
+    raise PasswordUnavailable(
+        f"password file {file} is empty, and {address(target)} {outcome}",
+        hint=_CHECK_FILE,
+    )
 
 
 def may_hold_password(file: Path) -> bool:
