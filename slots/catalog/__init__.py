@@ -10,6 +10,7 @@ from slots.catalog.change import (
     drop_slot,
     has_failover_slots,
     read_standbys,
+    try_slot,
 )
 from slots.catalog.disk_usage import read_checkpoint, read_disk_usage
 from slots.catalog.export import Exported, create_slot_with_snapshot
@@ -31,4 +32,5 @@ __all__ = [
     "read_disk_usage",
     "read_standbys",
     "read_wal_directory",
+    "try_slot",
 ]

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from contextlib import contextmanager
+import secrets
+from contextlib import asynccontextmanager, contextmanager
 from typing import TYPE_CHECKING, Final
 
 from psycopg import sql
@@ -17,6 +18,7 @@ from slots.errors import (
 )
 from slots.lsn import ZERO, Lsn
 from slots.postgres import SCAN_LIMIT_S, statement_limit
+from slots.postgres.pooled import PooledConnection, session_needed
 from slots.state.failover import (
     FAILOVER_SINCE,
     HAS_PATRONI,
@@ -25,7 +27,7 @@ from slots.state.failover import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import AsyncIterator, Iterator, Sequence
 
     from slots.postgres import Connection
     from slots.state import Slot
@@ -52,6 +54,12 @@ SELECT {WANTS_FAILOVER_FLAG} AS wants_flag, {HAS_PATRONI} AS has_patroni,
   FROM pg_catalog.pg_replication_slots WHERE slot_type = 'physical' AND NOT temporary
 """  # noqa: S608 - made of constants
 
+# One statement, so that the slot cannot stay behind in a pooler's session.
+_TRIAL: Final = sql.SQL("""
+SELECT pg_catalog.pg_drop_replication_slot(slot_name)
+  FROM pg_catalog.pg_create_logical_replication_slot({}, {}, true)
+""")
+
 
 async def create_slot(  # noqa: PLR0913 - mirrors the server function's arguments
     connection: Connection,
@@ -75,6 +83,8 @@ async def create_slot(  # noqa: PLR0913 - mirrors the server function's argument
     means False for physical, temporary and two-phase slots. For other slots, None
     leaves the choice to :func:`failover_flag`.
     """
+    if temporary:
+        _require_session(connection)
     if (plugin and not (temporary or two_phase)) or failover:
         failover = await failover_flag(connection, wanted=failover)
     if plugin is None:
@@ -83,16 +93,39 @@ async def create_slot(  # noqa: PLR0913 - mirrors the server function's argument
     else:
         function = "pg_create_logical_replication_slot"
         arguments = [name, plugin, temporary, two_phase, *([True] if failover else [])]
+    async with _creating(connection, name, timeout_s):
+        return await _call(connection, function, arguments, returns="lsn") or ZERO
+
+
+async def try_slot(connection: Connection, plugin: str, *, timeout_s: float) -> None:
+    """Create a logical slot and drop it again; fails as :func:`create_slot` does."""
+    name = f"cdc_trial_{secrets.token_hex(6)}"
+    async with _creating(connection, name, timeout_s):
+        with permitted():
+            await connection.run(_TRIAL.format(name, plugin))
+
+
+@asynccontextmanager
+async def _creating(
+    connection: Connection, name: str, timeout_s: float
+) -> AsyncIterator[None]:
+    """Limit how long the block's new slot waits for open transactions."""
     try:
         # Waiting for a transaction is a lock wait, so lock_timeout must be off.
         async with statement_limit(connection, timeout_s, lock_s=0):
-            return await _call(connection, function, arguments, returns="lsn") or ZERO
+            yield
     except QueryInterrupted as exc:
         raise SlotNotReady(
             f"slot {name} was not ready within {timeout_s:g} s: it waits for every"
             " write transaction that was open when its creation began",
             hint=WAKE_STANDBY if await is_standby(connection) else "",
         ) from exc
+
+
+def _require_session(connection: Connection) -> None:
+    # A pooler's session outlives its client, and even DISCARD ALL keeps the slot.
+    if isinstance(connection, PooledConnection):
+        raise session_needed(connection, "a temporary slot")
 
 
 async def drop_slot(connection: Connection, name: str) -> None:
@@ -134,6 +167,8 @@ async def copy_slot(
     without a gap. Raises SlotMissing, or ServerRefused if the source is lost (55000).
     """
     slot = await existing_slot(connection, source)
+    if slot.temporary:
+        _require_session(connection)
     arguments = [source, target, slot.temporary]
     arguments += [plugin] if plugin and slot.is_logical else []
     await _call(connection, f"pg_copy_{slot.slot_type}_replication_slot", arguments)

@@ -31,7 +31,7 @@ from slots.postgres.driver_errors import TOO_MANY_CONNECTIONS_REMEDY
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-_POOLER: Final = (
+POOLER_REMEDY: Final = (
     "this looks like a connection pooler, which blocks a feature that is needed here:"
     " put the Postgres server's direct address in CDC_POSTGRES__DSN (or --dsn); a relay"
     " can also run through a pooler with CDC_SOURCE=polling"
@@ -59,8 +59,8 @@ _WRONG_ROLE: Final = "session is (not )?read-only|hot standby mode"
 # Messages of libpq (fe-connect.c, fe-secure-openssl.c) and PgBouncer, matched after
 # quoted names have been removed. The first match wins.
 _WORDS: Final[tuple[tuple[str, type[SlotError], str | None], ...]] = (
-    ("unsupported startup parameter", ServerRefused, _POOLER),
-    ("no such database|no such user|bouncer", ServerRefused, _POOLER),
+    ("unsupported startup parameter", ServerRefused, POOLER_REMEDY),
+    ("no such database|no such user|bouncer", ServerRefused, POOLER_REMEDY),
     (_WRONG_ROLE, ServerUnavailable, _ROLE),
     (
         "Connection refused|timeout expired|resolve|No such file",
@@ -85,8 +85,8 @@ _CODES: Final[tuple[tuple[str, type[SlotError], str | None], ...]] = (
     ("42", BadConnectionSettings, _OPTIONS),
     ("22", BadConnectionSettings, _OPTIONS),
     ("55P02", BadConnectionSettings, _OPTIONS),
-    ("08P01", ServerRefused, _POOLER),
-    ("0A", ServerRefused, _POOLER),
+    ("08P01", ServerRefused, POOLER_REMEDY),
+    ("0A", ServerRefused, POOLER_REMEDY),
     ("53300", ServerUnavailable, TOO_MANY_CONNECTIONS_REMEDY),
     ("57P", ServerUnavailable, _NOT_READY),
 )
@@ -149,7 +149,7 @@ def refusal(
     if not any(cause.error_class.retryable for cause in known):
         answers = [_by_code(code, replication=replication) for code in codes()]
         # A pooler can be recognized only by its messages, not by its SQLSTATEs.
-        poolers = [cause for cause in known if cause.hint == _POOLER]
+        poolers = [cause for cause in known if cause.hint == POOLER_REMEDY]
         known = [*poolers, *answers] if answers else known
     worth_retry = [cause for cause in known if cause.error_class.retryable]
     found = next(iter(worth_retry or known), _Classification(ServerUnavailable))

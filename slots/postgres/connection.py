@@ -159,7 +159,7 @@ class Connection(psycopg.AsyncConnection[TupleRow]):
     async def configure(self, settings: Mapping[str, str]) -> dict[str, str]:
         """Change settings for all later statements; return their previous values.
 
-        Unlike a plain ``SET``, this is also safe through a transaction pooler.
+        A pooled connection overrides this, so unlike a plain ``SET`` it is always safe.
         """
         rows = await self.rows(_SET, (list(settings), list(settings.values())))
         return {name: before for name, before, _ in rows}

@@ -19,7 +19,8 @@ import psycopg
 from psycopg import sql
 from psycopg.pq import TransactionStatus
 
-from slots.errors import ServerUnavailable
+from slots.errors import ServerRefused, ServerUnavailable
+from slots.postgres.connect_errors import POOLER_REMEDY
 from slots.postgres.connection import Connection
 from slots.postgres.short_transactions import IDLE_LIMIT
 
@@ -42,10 +43,39 @@ _SETTINGS_RESULTS: Final = 2
 _UNSET: Final = "\0"
 """The old value of a setting that was left to the server."""
 
-_POOLER_REMEDY: Final = (
+_UNAVAILABLE_REMEDY: Final = (
     "with a pooler, check that it is not paused and has a free server connection"
     f" (PgBouncer: SHOW DATABASES, SHOW POOLS); otherwise {ServerUnavailable.hint}"
 )
+
+# Any of the start-up options would do in place of jit.
+_IS_DEDICATED: Final = """
+SELECT FROM pg_catalog.pg_settings WHERE name = 'jit' AND source = 'client'
+ UNION ALL
+SELECT FROM pg_catalog.pg_stat_activity
+ WHERE pid = pg_catalog.pg_backend_pid() AND backend_type = 'walsender'
+"""
+
+
+async def may_share_session(connection: Connection, limit_s: float) -> bool:
+    """Return whether other clients may get the server session of a new connection.
+
+    A pooler reports a made-up pid to its clients. So do some proxies, but the session
+    is ours alone if it was started with our options, or as a walsender. A session pool
+    cannot be told from a transaction pool, and so counts as shared.
+    """
+    pid = await connection.row("SELECT pg_catalog.pg_backend_pid()", limit_s=limit_s)
+    if pid == (connection.info.backend_pid,):
+        return False
+    return not await connection.rows(_IS_DEDICATED, limit_s=limit_s)
+
+
+def session_needed(connection: Connection, what: str) -> ServerRefused:
+    """Return the error for an operation that cannot share its server session."""
+    return ServerRefused(
+        f"{connection.address}: {what} needs a server session of its own",
+        hint=POOLER_REMEDY,
+    )
 
 
 class PooledConnection(Connection):
@@ -94,7 +124,7 @@ class PooledConnection(Connection):
                 yield
         except ServerUnavailable as exc:
             if exc.hint == ServerUnavailable.hint:
-                exc.hint = _POOLER_REMEDY
+                exc.hint = _UNAVAILABLE_REMEDY
             raise
 
     def beginning(self, begin: bytes) -> bytes:

@@ -8,7 +8,10 @@ dropped when its connection closes.
 from __future__ import annotations
 
 import time
+from contextlib import asynccontextmanager, suppress
 from typing import TYPE_CHECKING, Final
+
+import psycopg
 
 from cdc.errors import CdcError
 from cdc.wal import pgoutput, wal2json
@@ -17,10 +20,14 @@ from slots.catalog import get_slot
 from slots.errors import SlotBusy, SlotError
 from slots.lsn import Lsn
 from slots.postgres import connect
+from slots.postgres.connecting import DEFAULT_TIMEOUTS
+from slots.postgres.pooled import PooledConnection
 
 if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+
     from cdc.relay.config import RelayConfig
-    from slots.postgres import Connection
+    from slots.postgres import Connection, Target
 
 _SEARCH_S: Final = 2.0
 """A search pauses after this long, and the next call continues it."""
@@ -80,6 +87,25 @@ async def is_drained(config: RelayConfig, acknowledged: Lsn) -> bool:
         await events.close()
 
 
+async def _own_session(target: Target) -> Connection:
+    """Open a connection whose server session, and so its temporary slot, ends with it.
+
+    Through a pooler, only a replication connection has such a session.
+    """
+    connection = await connect(target)
+    if not isinstance(connection, PooledConnection):
+        return connection
+    await connection.close()
+    replication = await connect(target, replication=True)
+    replication.cursor_factory = psycopg.AsyncClientCursor  # it takes no parameters
+    try:
+        await replication.configure(DEFAULT_TIMEOUTS)
+    except BaseException:
+        await replication.close()
+        raise
+    return replication
+
+
 class UnreadEvents:
     """Finds the commit time of the oldest unacknowledged event in a slot.
 
@@ -114,7 +140,7 @@ class UnreadEvents:
         a lost connection, the slot's confirmed LSN may be lower.
         """
         if self._connection is None:
-            self._connection = await connect(self._config.target)
+            self._connection = await _own_session(self._config.target)
         connection, name = self._connection, self._config.source.slot
         slot = await get_slot(connection, name)
         since = slot.confirmed_flush_lsn if slot else None, acknowledged
@@ -137,11 +163,13 @@ class UnreadEvents:
 
         Also returns False if the search cannot reach the end of the WAL in time.
         """
+        self._connection = connection = await connect(self._config.target)
         deadline = time.monotonic() + _DRAINED_LIMIT_S
-        while time.monotonic() < deadline:
-            await self.search(acknowledged, even_active=True)
-            if not self._copy or self.is_complete:
-                break
+        async with self._keeping_session(connection):
+            while time.monotonic() < deadline:
+                await self.search(acknowledged, even_active=True)
+                if not self._copy or self.is_complete:
+                    break
         return self.is_complete
 
     async def close(self) -> None:
@@ -149,6 +177,22 @@ class UnreadEvents:
         connection, self._connection, self._copy = self._connection, None, ""
         if connection is not None:
             await connection.close()
+
+    @asynccontextmanager
+    async def _keeping_session(self, connection: Connection) -> AsyncIterator[None]:
+        """Keep a pooler on one server session for the block, and leave no copy there.
+
+        If this process is killed, the pooler closes the session of the transaction.
+        """
+        if not isinstance(connection, PooledConnection):
+            yield
+            return
+        async with connection.within(None), connection.transaction():
+            try:
+                yield
+            finally:
+                with suppress(SlotError):  # the server drops it after any error
+                    await self._drop_copy(connection)
 
     async def _copy_slot(self, connection: Connection, name: str) -> None:
         # A backend that decodes a huge row outlives its connection. Each further search
