@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from functools import lru_cache
 from typing import TYPE_CHECKING, Final
 
 from walferry import sqlite
@@ -21,7 +20,7 @@ if TYPE_CHECKING:
 
     from walferry.connections import Steps
     from walferry.inbox.message import Arrival
-    from walferry.inbox.tables import Tables
+    from walferry.inbox.tables import Store
 
 # Insert in id order, or two consumers with the same events could deadlock.
 _TAKE: Final = """{before}
@@ -69,68 +68,58 @@ SELECT event_id FROM {taken} WHERE consumer = $1 AND event_id = ANY (CAST($2 AS 
 _IS_TAKEN: Final = "SELECT true FROM {taken} WHERE consumer = $1 AND event_id = $2"
 
 
-@lru_cache(maxsize=64)
-def _sql(template: str, tables: Tables) -> str:
-    return template.format(**tables._asdict())
-
-
-def is_taken(tables: Tables, consumer: str, arrival: Arrival) -> Steps[bool]:
-    """Return whether the inbox has recorded this event as applied by ``consumer``."""
-    table, dialect = tables.taken, POSTGRES
+def is_taken(store: Store, arrival: Arrival) -> Steps[bool]:
+    """Return whether the inbox has recorded this event as applied."""
+    table, dialect = store.tables.taken, POSTGRES
     if (yield from is_sqlite()):
         table, dialect = sqlite.without_schema(table), SQLITE
-    values = consumer, arrival.event_id
+    values = store.consumer, arrival.event_id
     return bool((yield Query(_IS_TAKEN.format(taken=table), values, dialect=dialect)))
 
 
-def taken_among(tables: Tables, consumer: str, ids: set[str]) -> Steps[set[str]]:
+def taken_among(store: Store, ids: set[str]) -> Steps[set[str]]:
     """Return which of the ids that :func:`take` refused are applied, and not parked."""
     if not ids or (yield from is_sqlite()):
         return ids
-    rows = yield Query(_TAKEN_AMONG.format(taken=tables.taken), (consumer, list(ids)))
+    rows = yield Query(store.sql(_TAKEN_AMONG), (store.consumer, list(ids)))
     return {event_id for (event_id,) in rows}
 
 
-def take_id(tables: Tables, consumer: str, event_id: str) -> Steps[bool]:
+def take_id(store: Store, event_id: str) -> Steps[bool]:
     """Record an id, whatever is parked; return whether it is new."""
-    sql = _REGARDLESS.format(taken=tables.taken)
-    return bool((yield Query(sql, (consumer, [event_id]))))
+    return bool((yield Query(store.sql(_REGARDLESS), (store.consumer, [event_id]))))
 
 
-def take_one(
-    tables: Tables, consumer: str, arrival: Arrival, *, by_key: bool
-) -> Steps[bool]:
+def take_one(store: Store, arrival: Arrival) -> Steps[bool]:
     """Record a message's id in the inbox; return whether the caller should apply it.
 
     False means that it is a duplicate, or is parked (set aside for a later retry).
     """
     if isinstance(arrival.message, ParkedMessage):
-        return (yield from release(tables, consumer, arrival, by_key=by_key))
-    return bool((yield from take(tables, consumer, [arrival], by_key=by_key)))
+        return (yield from release(store, arrival))
+    return bool((yield from take(store, [arrival])))
 
 
-def take(
-    tables: Tables, consumer: str, arrivals: Sequence[Arrival], *, by_key: bool
-) -> Steps[set[str]]:
+def take(store: Store, arrivals: Sequence[Arrival]) -> Steps[set[str]]:
     """Deduplicate messages by inserting their ids into the inbox table.
 
-    Returns the ids of the messages that ``consumer`` should process now.
+    Returns the ids of the messages that the consumer should process now.
 
     A message that must wait for a failed one with the same key is stored for later.
     Its id is then neither inserted nor returned.
     """
     ids = [arrival.event_id for arrival in arrivals]
     if (yield from is_sqlite()):
-        return (yield from sqlite.take(tables.taken, consumer, ids))
+        return (yield from sqlite.take(store.tables.taken, store.consumer, ids))
     keys = keys_of(arrivals)
     if len(ids) == 1 and len(keys) <= 1:
-        values = consumer, ids[0], keys[0] if keys else None
-        rows = yield Query(_sql(_TAKE_SINGLE, tables), values)
+        values = store.consumer, ids[0], keys[0] if keys else None
+        rows = yield Query(store.sql(_TAKE_SINGLE), values)
     else:
-        rows = yield Query(_sql(_TAKE_NORMALLY, tables), (consumer, ids, keys))
+        rows = yield Query(store.sql(_TAKE_NORMALLY), (store.consumer, ids, keys))
     if not rows:
         # Either all are duplicates, or an event or key has a recorded failure.
-        free = yield from park_behind(tables, consumer, arrivals, by_key=by_key)
+        free = yield from park_behind(store, arrivals)
         ids = [arrival.event_id for arrival in free]
-        rows = yield Query(_sql(_AFTER_FAILURES, tables), (consumer, ids))
+        rows = yield Query(store.sql(_AFTER_FAILURES), (store.consumer, ids))
     return {event_id for event_id, _ in rows}

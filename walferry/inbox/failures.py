@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from walferry.connections import Rows, Steps
-    from walferry.inbox.tables import Tables
+    from walferry.inbox.tables import Store
 
 
 def is_event(parameter: str) -> str:
@@ -180,20 +180,19 @@ def describe(error: object) -> str:
     return text.replace("\0", "")[:_ERROR_LENGTH].encode("utf-8", "replace").decode()
 
 
-def count_failure(  # noqa: PLR0913 - the inbox's settings
-    tables: Tables,
-    consumer: str,
+def count_failure(
+    store: Store,
     arrival: Arrival,
     error: object,
     *,
     attempts: int,
-    by_key: bool,
-    store: bool = False,
+    is_acknowledged: bool = False,
 ) -> Steps[bool]:
     """Record a handler's failure; return whether the message is now parked or applied.
 
     A message is parked after at most ``attempts`` failures. Transient errors do not
-    count as failures. Until then the broker must redeliver it, unless ``store`` is set.
+    count as failures. Until then the broker must redeliver it, unless
+    ``is_acknowledged`` is set.
 
     Roll back the handler's transaction before calling this. That transaction has stored
     the event's id in the inbox, so the event would appear to be applied. A call from
@@ -202,17 +201,16 @@ def count_failure(  # noqa: PLR0913 - the inbox's settings
     if is_transient(error):
         return False
     message = arrival.message
-    is_stored = store or isinstance(message, ParkedMessage)
-    stored = _values(consumer, arrival, awaits_redelivery=not is_stored)
+    is_stored = is_acknowledged or isinstance(message, ParkedMessage)
+    stored = _values(store, arrival, awaits_redelivery=not is_stored)
     values = (*stored, describe(error), 1 if is_permanent(error) else attempts)
-    if rows := (yield Query(_COUNT.format(**tables._asdict()), values)):
+    if rows := (yield Query(store.sql(_COUNT), values)):
         [(is_parked, number, _)] = rows
-        if is_parked and by_key:
-            later = consumer, message.ordered_by, number
-            yield Query(_PARK_LATER.format(**tables._asdict()), later, has_rows=False)
+        if is_parked and store.by_key:
+            later = store.consumer, message.ordered_by, number
+            yield Query(store.sql(_PARK_LATER), later, has_rows=False)
         return bool(is_parked)
-    is_taken_here = _IS_TAKEN_HERE.format(**tables._asdict())
-    if (yield Query(is_taken_here, (consumer, arrival.event_id))):
+    if (yield Query(store.sql(_IS_TAKEN_HERE), (store.consumer, arrival.event_id))):
         raise UsageError(
             f"event {arrival.event_id} was taken in this transaction, and would be lost"
             " if that commits: roll it back, and call failed() in another one"
@@ -220,13 +218,12 @@ def count_failure(  # noqa: PLR0913 - the inbox's settings
     return True
 
 
-def park_behind(
-    tables: Tables, consumer: str, arrivals: Sequence[Arrival], *, by_key: bool
-) -> Steps[list[Arrival]]:
+def park_behind(store: Store, arrivals: Sequence[Arrival]) -> Steps[list[Arrival]]:
     """Store the messages that must wait for an earlier one, in that one's state.
 
     Returns the messages in ``arrivals`` that are not stored, for the caller to apply.
     """
+    tables, consumer, by_key = store.tables, store.consumer, store.by_key
     direction = "ASC" if by_key else "DESC"
     rows = yield Query(
         _BLOCKING_EVENTS.format(**tables._asdict(), direction=direction),
@@ -245,41 +242,37 @@ def park_behind(
             continue
         ahead = [blocking[key] for key in keys_of([arrival]) if key in blocking]
         if are_parked := [is_parked for other, is_parked in ahead if other < number]:
-            values = _values(consumer, arrival, awaits_redelivery=False)
-            yield Query(_STORE.format(**tables._asdict()), (*values, any(are_parked)))
+            values = _values(store, arrival, awaits_redelivery=False)
+            yield Query(store.sql(_STORE), (*values, any(are_parked)))
         else:
             free.append(arrival)
     return free
 
 
-def release(
-    tables: Tables, consumer: str, arrival: Arrival, *, by_key: bool
-) -> Steps[bool]:
+def release(store: Store, arrival: Arrival) -> Steps[bool]:
     """Claim a stored message for a retry; return whether the caller should apply it.
 
     This removes the message from the table of failures and stores its id in the inbox.
     Returns False if the message was already applied, or must wait for an earlier one.
     """
-    values = (consumer, arrival.event_id, keys_of([arrival]), by_key)
-    return bool((yield Query(_RELEASE.format(**tables._asdict()), values)))
+    values = (store.consumer, arrival.event_id, keys_of([arrival]), store.by_key)
+    return bool((yield Query(store.sql(_RELEASE), values)))
 
 
-def list_parked(
-    tables: Tables, consumer: str, limit: int, *, by_key: bool
-) -> Steps[list[ParkedMessage]]:
+def list_parked(store: Store, limit: int) -> Steps[list[ParkedMessage]]:
     """Return up to ``limit`` parked messages, oldest first."""
-    rows = yield Query(_LIST.format(**tables._asdict()), (consumer, limit, by_key))
+    rows = yield Query(store.sql(_LIST), (store.consumer, limit, store.by_key))
     return [from_row(*row) for row in rows]
 
 
-def stored_ids(tables: Tables, consumer: str) -> Steps[Rows]:
+def stored_ids(store: Store) -> Steps[Rows]:
     """Return the id and ordering key of every stored message, oldest first."""
-    return (yield Query(_LIST_IDS.format(**tables._asdict()), (consumer,)))
+    return (yield Query(store.sql(_LIST_IDS), (store.consumer,)))
 
 
-def find(tables: Tables, consumer: str, event_id: str) -> Steps[ParkedMessage | None]:
+def find(store: Store, event_id: str) -> Steps[ParkedMessage | None]:
     """Load a stored message by id; None if it has since been applied."""
-    rows = yield Query(_FIND.format(**tables._asdict()), (consumer, event_id))
+    rows = yield Query(store.sql(_FIND), (store.consumer, event_id))
     return from_row(*rows[0]) if rows else None
 
 
@@ -300,13 +293,13 @@ def from_row(*row: Any) -> ParkedMessage:
 
 
 def _values(
-    consumer: str, arrival: Arrival, *, awaits_redelivery: bool
+    store: Store, arrival: Arrival, *, awaits_redelivery: bool
 ) -> tuple[object, ...]:
     message = arrival.message
     require_content(message)
     origin = states.Origin(message.partition, message.offset, message.place)
     return (
-        consumer,
+        store.consumer,
         arrival.event_id,
         message.ordered_by,
         message.topic,

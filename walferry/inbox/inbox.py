@@ -81,11 +81,10 @@ class Inbox:
             raise UsageError("an inbox needs its consumer's name: Inbox('billing')")
         self._consumer = consumer
         self._attempts = attempts
-        self._by_key = park_key
         self._id_of = id_of
         self._key_of = key_of
         self._schema = schema
-        self._tables = tables.in_schema(schema)
+        self._store = tables.Store(tables.in_schema(schema), consumer, park_key)
         self._parks_without_id = park_without_id
         self._totals = Totals()
         self._loops: list[Loop] = []
@@ -151,7 +150,9 @@ class Inbox:
 
         if type(batch_size) is not int or batch_size < 1:
             raise UsageError(f"batch_size must be 1 or more, not {batch_size!r}")
-        pruning = None if keep is None else Pruning(self._tables, keep, self._consumer)
+        pruning = (
+            None if keep is None else Pruning(self._store.tables, keep, self._consumer)
+        )
         processor = replace(
             self._processor(database, handler),
             parks_without_id=True,
@@ -411,7 +412,7 @@ class Inbox:
 
         """
         steps = versions.expect_version(
-            *(self._tables, self._consumer, str(aggregate), version), skip_gap=skip_gap
+            self._store, str(aggregate), version, skip_gap=skip_gap
         )
         return run(connection, steps, autocommit=None)
 
@@ -452,9 +453,7 @@ class Inbox:
         message is selected before any key's second message, so that one key cannot
         crowd out the others.
         """
-        steps = failures.list_parked(
-            self._tables, self._consumer, limit, by_key=self._by_key
-        )
+        steps = failures.list_parked(self._store, limit)
         return run_committed(connection, steps)
 
     def prune(self, connection: Any, *, keep: timedelta = KEEP) -> Any:
@@ -482,27 +481,21 @@ class Inbox:
         return Processor(
             database=database,
             handler=handler,
-            tables=self._tables,
-            consumer=self._consumer,
+            store=self._store,
             attempts=self._attempts,
-            by_key=self._by_key,
             identify=self._identify,
             parks_without_id=self._parks_without_id,
             totals=self._totals,
         )
 
     def _take_one(self, message: Any) -> Steps[bool]:
-        return take_one(
-            self._tables, self._consumer, self._arrival(message), by_key=self._by_key
-        )
+        return take_one(self._store, self._arrival(message))
 
     def _take(self, messages: list[Any]) -> Steps[list[Any]]:
         if any(isinstance(message, ParkedMessage) for message in messages):
             raise UsageError("parked messages are taken one by one: use take()")
         arrivals = [self._arrival(message) for message in messages]
-        new = yield from take(
-            self._tables, self._consumer, arrivals, by_key=self._by_key
-        )
+        new = yield from take(self._store, arrivals)
         taken = []
         for message, (own, *_) in zip(messages, arrivals, strict=True):
             if own in new:
@@ -512,9 +505,7 @@ class Inbox:
 
     def _failed(self, message: Any, error: object) -> Steps[bool]:
         return failures.count_failure(
-            *(self._tables, self._consumer, self._arrival(message), error),
-            attempts=self._attempts,
-            by_key=self._by_key,
+            self._store, self._arrival(message), error, attempts=self._attempts
         )
 
     def _arrival(self, message: Any) -> Arrival:

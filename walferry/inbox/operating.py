@@ -11,7 +11,7 @@ from walferry.inbox.status import ParkedEvent, Stored
 
 if TYPE_CHECKING:
     from walferry.connections import Steps
-    from walferry.inbox.tables import Tables
+    from walferry.inbox.tables import Store, Tables
 
 _OF_CONSUMER: Final = "(CAST($1 AS text) IS NULL OR consumer = $1)"
 _COUNT: Final = f"""
@@ -105,25 +105,23 @@ def summarize(
     return Summary(parked, retrying, [ParkedEvent(*row) for row in rows])
 
 
-def survey(tables: Tables, consumer: str) -> Steps[Stored]:
+def survey(store: Store) -> Steps[Stored]:
     """Describe a consumer's stored messages, for its status."""
-    parked, retrying, oldest = yield from summarize(tables, consumer, 1)
+    parked, retrying, oldest = yield from summarize(store.tables, store.consumer, 1)
     rows = []
     if parked or retrying:
-        rows = yield Query(_FIRST.format(**tables._asdict()), (consumer,))
+        rows = yield Query(store.sql(_FIRST), (store.consumer,))
     first = ParkedEvent(*rows[0]) if rows else None
     return Stored(parked, retrying, next(iter(oldest), None), first)
 
 
-def count_waiting(
-    tables: Tables, consumer: str, patience_s: float, *, by_key: bool
-) -> Steps[dict[str, int]]:
+def count_waiting(store: Store, patience_s: float) -> Steps[dict[str, int]]:
     """Count each topic's messages that wait behind others, and may soon be applied.
 
     That excludes keys that are parked, or have been failing for over ``patience_s``.
     """
-    sql = _COUNT_WAITING.format(**tables._asdict())
-    return dict((yield Query(sql, (consumer, patience_s, by_key))))
+    values = store.consumer, patience_s, store.by_key
+    return dict((yield Query(store.sql(_COUNT_WAITING), values)))
 
 
 def request_retry(tables: Tables, consumer: str, event_id: str | None) -> Steps[int]:

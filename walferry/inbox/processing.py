@@ -51,7 +51,7 @@ if TYPE_CHECKING:
     from walferry.connections import Steps
     from walferry.inbox.message import Message
     from walferry.inbox.status import Totals
-    from walferry.inbox.tables import Tables
+    from walferry.inbox.tables import Store
 
 Outcome = Literal["applied", "duplicate", "parked", "skipped"]
 Result = Outcome | Literal["retrying", "waiting"]
@@ -115,14 +115,16 @@ class Processor:
 
     database: Any
     handler: handlers.Handlers[Any]
-    tables: Tables
-    consumer: str
+    store: Store
     attempts: int
-    by_key: bool
     identify: Callable[[Message], Arrival]
     parks_without_id: bool
     totals: Totals
     stores_failures: bool = False
+
+    @property
+    def consumer(self) -> str:
+        return self.store.consumer
 
     async def process(self, message: Message, retries: Retries) -> Result:
         """Run the handler on a message, unless it is a duplicate, until it is stored.
@@ -246,7 +248,7 @@ class Processor:
         require_content(message)
         event_id, known, _ = self._identify_leniently(message)
         # It is parked without a look at its key, so it must not join retrying rows.
-        keyed = known if self.by_key else with_ordering_key(known, None)
+        keyed = known if self.store.by_key else with_ordering_key(known, None)
         return Arrival(event_id, keyed, problem)
 
     def require_no_transaction(self) -> None:
@@ -311,10 +313,9 @@ class Processor:
     def failure_count(self, arrival: Arrival, error: object) -> Steps[bool]:
         """Return the queries that count a failure, and say if no attempts are left."""
         return failures.count_failure(
-            *(self.tables, self.consumer, arrival, error),
+            *(self.store, arrival, error),
             attempts=self.attempts,
-            by_key=self.by_key,
-            store=self.stores_failures,
+            is_acknowledged=self.stores_failures,
         )
 
     async def _count_failure(self, arrival: Arrival, error: Exception) -> Result:
@@ -347,7 +348,7 @@ class Processor:
     async def _apply(self, arrival: Arrival) -> Result:
         if arrival.defect:
             raise PermanentError(arrival.defect)
-        steps = take_one(self.tables, self.consumer, arrival, by_key=self.by_key)
+        steps = take_one(self.store, arrival)
         async with transaction(self.database) as connection:
             if not await ask(connection, steps):
                 is_duplicate = await self._is_taken(connection, arrival)
@@ -364,15 +365,15 @@ class Processor:
         self, arrivals: Sequence[Arrival | None], results: list[Result]
     ) -> None:
         """Add to ``results`` after each message, so that they show which one failed."""
-        inbox, batch = (self.tables, self.consumer), list(filter(None, arrivals))
+        batch = list(filter(None, arrivals))
         if not batch:
             results.extend("skipped" for _ in arrivals)
             return
         async with transaction(self.database) as connection:
             boundary = await Boundary.begin(self.database, connection)
-            new = await ask(connection, take(*inbox, batch, by_key=self.by_key))
+            new = await ask(connection, take(self.store, batch))
             refused = {str(arrival.event_id) for arrival in batch} - new
-            stored = refused - await ask(connection, taken_among(*inbox, refused))
+            stored = refused - await ask(connection, taken_among(self.store, refused))
             await ask(connection, _execute(_FORBID_COMMIT))
             for arrival in arrivals:
                 if arrival is None:
@@ -395,7 +396,7 @@ class Processor:
         raise RuntimeError(_ROLLED_BACK)
 
     async def _is_taken(self, connection: Any, arrival: Arrival) -> bool:
-        return await ask(connection, is_taken(self.tables, self.consumer, arrival))
+        return await ask(connection, is_taken(self.store, arrival))
 
     async def _has_other_taken_id(self, connection: Any, arrival: Arrival) -> bool:
         """Deduplicate a message that was parked without an id, if it has one by now."""
@@ -404,7 +405,7 @@ class Processor:
         own = self._identify_leniently(arrival.message)
         if own.defect or own.event_id == arrival.event_id:
             return False
-        steps = take_id(self.tables, self.consumer, own.event_id)
+        steps = take_id(self.store, own.event_id)
         return not await ask(connection, steps)
 
     async def _call_handler(self, connection: Any, message: Message) -> None:

@@ -172,7 +172,7 @@ class DueMessages:
 
     def _list(self, limit: int) -> Steps[list[str]]:
         topics = None if self._topics is None else list(self._topics)
-        rows = yield self._query(_LIST_DUE, self._processor.by_key, topics, limit)
+        rows = yield self._query(_LIST_DUE, self._processor.store.by_key, topics, limit)
         return [event_id for (event_id,) in rows]
 
     def _claim(self) -> Steps[_Stored | None]:
@@ -181,12 +181,12 @@ class DueMessages:
     def _find_next(self, previous: _Stored) -> Steps[_Stored | None]:
         processor = self._processor
         values = processor.consumer, previous.message.ordered_by, previous.number
-        return _one(Query(_FIND_NEXT.format(**processor.tables._asdict()), values))
+        return _one(Query(processor.store.sql(_FIND_NEXT), values))
 
     def _query(self, sql: str, *further: object) -> Query:
         processor = self._processor
         due = processor.consumer, self._pauses_s, processor.attempts, self._max_pause_s
-        return Query(sql.format(**processor.tables._asdict()), (*due, *further))
+        return Query(processor.store.sql(sql), (*due, *further))
 
 
 def _one(query: Query) -> Steps[_Stored | None]:
@@ -225,14 +225,14 @@ async def retry_all(processor: Processor) -> int:
 
 
 async def _retry_pass(processor: Processor, blocked: set[tuple[str, str]]) -> int:
-    applied, inbox = 0, (processor.tables, processor.consumer)
-    listing = failures.stored_ids(*inbox)
+    applied, store = 0, processor.store
+    listing = failures.stored_ids(store)
     for event_id, key in await committed(processor.database, listing):
-        is_keyed = processor.by_key and key is not None
+        is_keyed = store.by_key and key is not None
         queue = ("key", key) if is_keyed else ("id", event_id)
         if queue in blocked:
             continue
-        lookup = failures.find(*inbox, event_id)
+        lookup = failures.find(store, event_id)
         if message := await committed(processor.database, lookup):
             try:
                 result = await processor.attempt(Arrival(event_id, message))

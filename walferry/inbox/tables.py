@@ -5,6 +5,7 @@ The inbox is not partitioned by commit time, because replayed records have none.
 
 from __future__ import annotations
 
+from functools import lru_cache
 from importlib import resources
 from typing import Final, NamedTuple
 
@@ -34,6 +35,28 @@ class Tables(NamedTuple):
     failed: str
     offsets: str
     versions: str
+
+
+class Store(NamedTuple):
+    """One consumer's rows in the tables.
+
+    Attributes:
+        by_key: whether a parked message holds back the later ones of its key.
+
+    """
+
+    tables: Tables
+    consumer: str
+    by_key: bool
+
+    def sql(self, template: str) -> str:
+        """Put the tables' names into a statement."""
+        return _with_names(template, self.tables)
+
+
+@lru_cache(maxsize=256)
+def _with_names(template: str, tables: Tables) -> str:
+    return template.format(**tables._asdict())
 
 
 def in_schema(schema: str) -> Tables:

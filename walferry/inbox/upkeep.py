@@ -91,11 +91,10 @@ class Upkeep:
 
     async def _scan(self, topics: set[str] | None) -> None:
         processor, began = self._processor, monotonic()
-        inbox = processor.tables, processor.consumer
-        summary = await committed(processor.database, operating.survey(*inbox))
+        summary = await committed(processor.database, operating.survey(processor.store))
         processor.totals.stored = summary
         if self._pressure.needs_count():
-            steps = operating.count_waiting(*inbox, PATIENCE_S, by_key=processor.by_key)
+            steps = operating.count_waiting(processor.store, PATIENCE_S)
             waiting = await committed(processor.database, steps)
             self._pressure.note_waiting(waiting, monotonic())
         if summary.parked or summary.retrying:

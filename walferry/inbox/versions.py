@@ -9,7 +9,7 @@ from walferry.errors import UsageError, VersionMissing
 
 if TYPE_CHECKING:
     from walferry.connections import Steps
-    from walferry.inbox.tables import Tables
+    from walferry.inbox.tables import Store
 
 _NEXT: Final = """
 INSERT INTO {versions} AS v (consumer, aggregate, version)
@@ -27,7 +27,7 @@ SELECT version FROM {versions} WHERE consumer = $1 AND aggregate = $2
 
 
 def expect_version(
-    tables: Tables, consumer: str, aggregate: str, version: int, *, skip_gap: bool
+    store: Store, aggregate: str, version: int, *, skip_gap: bool
 ) -> Steps[bool]:
     """Check that ``version`` is an aggregate's next version, and store it if so.
 
@@ -42,11 +42,11 @@ def expect_version(
             f"version {version} of {aggregate!r} would be skipped as old: versions"
             " are counted from 1. If yours start at 0, pass version + 1"
         )
-    names = tables._asdict()
+    consumer = store.consumer
     values = (consumer, aggregate, version, skip_gap)
-    if (yield Query(_NEXT.format(**names), values)):
+    if (yield Query(store.sql(_NEXT), values)):
         return True
-    rows = yield Query(_LAST.format(**names), (consumer, aggregate))
+    rows = yield Query(store.sql(_LAST), (consumer, aggregate))
     last = rows[0][0] if rows else 0
     if version <= last:
         return False
