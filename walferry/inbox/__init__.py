@@ -1,9 +1,10 @@
 """Idempotent consumers: an event's id is stored in the transaction that applies it.
 
-Start with ``inbox.py``, the public class. ``processing.py`` has the retry loop,
-``deduplication.py`` the id tracking and ``failures.py`` the parking, whose states are
-in ``states.py``. All state lives in the consumer's database, so any broker works.
-``loop.py`` is the loop of ``run()``, with a receiver from ``kafka/`` or ``queues/``.
+Start with ``inbox.py``, the public class. A message is identified (``identifying.py``),
+scheduled (``scheduler.py``) and then applied (``processing.py``). ``deduplication.py``
+tracks the ids and ``failures.py`` parks, with the states in ``states.py``. All state
+lives in the consumer's database, so any broker works. ``loop.py`` is the loop of
+``run()``, with a receiver from ``kafka/`` or ``queues/``.
 
 To *take* an event is to store its id. To *park* a message is to set it aside in a table
 after repeated failures, like a dead-letter queue.
@@ -13,7 +14,7 @@ from walferry.inbox.brokers import RabbitQueue, RedisStream, SqsQueue
 from walferry.inbox.failures import ParkedMessage
 from walferry.inbox.inbox import Inbox
 from walferry.inbox.message import Message
-from walferry.inbox.status import ParkedEvent, Status
+from walferry.inbox.status import ParkedEvent, SourceStatus, Status
 
 __all__ = [
     "Inbox",
@@ -22,6 +23,7 @@ __all__ = [
     "ParkedMessage",
     "RabbitQueue",
     "RedisStream",
+    "SourceStatus",
     "SqsQueue",
     "Status",
 ]

@@ -1,101 +1,93 @@
-"""Separates the events of a batch: flushes, and checks deferred constraints.
-
-No order of calls to a session's commit hooks would be right for all of them, so such a
-session gets no batches. A ``SET LOCAL`` stays in effect, because Postgres does not list
-custom settings, and undoes them only by a rollback.
-"""
+"""One try at applying several messages in one transaction."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+import logging
+from itertools import takewhile
+from typing import TYPE_CHECKING, Final
 
-from walferry.connections import Query, is_session, is_sqlite, resolved, sync_session
-from walferry.transactions import ask, is_pool
+from walferry.inbox import guard
+from walferry.inbox.batch_boundary import Boundary, CommitHooks
+from walferry.inbox.deduplication import take, taken_among
+from walferry.inbox.failures import ParkedMessage
+from walferry.transactions import ask, is_open, transaction
 
 if TYPE_CHECKING:
-    from walferry.connections import Steps
+    from collections.abc import Iterable, Sequence
 
-# No row if nothing is deferrable. Otherwise the constraints that are only deferred on
-# request, since SET CONSTRAINTS has no word for "as declared".
-_DEFERRABLE: Final = """
-SELECT string_agg(
-    DISTINCT CAST(CAST(connamespace AS regnamespace) AS text) || '.'
-        || quote_ident(conname), ', '
-) FILTER (WHERE NOT condeferred AND has_schema_privilege(connamespace, 'USAGE'))
-FROM pg_catalog.pg_constraint WHERE condeferrable HAVING count(*) > 0
-"""
-_MAX_FLUSHES: Final = 100  # as in Session.commit()
+    from walferry.inbox.batch_sizes import BatchSizes
+    from walferry.inbox.message import Arrival
+    from walferry.inbox.processing import Processor, Result
+
+_log: Final = logging.getLogger("walferry.inbox")
 
 
-class CommitHooks(Exception):
-    """The session has a hook that expects a commit for each event."""
+def next_size(processor: Processor, sizes: BatchSizes) -> int:
+    """Return the most messages for the next transaction."""
+    return 1 if processor.totals.has_commit_hooks else sizes.next()
 
 
-class Boundary:
-    """Separates the events of one transaction."""
+def batch_of(arrivals: Iterable[Arrival]) -> list[Arrival]:
+    """Return the messages up to the first that needs a transaction of its own."""
+    return list(takewhile(_can_share, arrivals))
 
-    def __init__(self, database: Any, connection: Any, check: Query | None) -> None:
-        self._connection = connection
-        self._check = check
-        self._session = resolved(connection) if is_session(connection) else None
-        self._is_from_factory = is_pool(database)
-        session = sync_session(self._session)
-        is_kept = session is not None and not session.expire_on_commit
-        self._kept = {id(one): one for one in session} if is_kept else {}
 
-    @classmethod
-    async def begin(cls, database: Any, connection: Any) -> Boundary:
-        """Call this before the first handler."""
-        boundary = cls(database, connection, await ask(connection, _deferred_check()))
+def _can_share(arrival: Arrival) -> bool:
+    is_stored = isinstance(arrival.message, ParkedMessage)
+    return not (is_stored or arrival.defect or arrival.error)
+
+
+async def attempt_batch(
+    processor: Processor, batch: Sequence[Arrival], sizes: BatchSizes
+) -> list[Result]:
+    """Return the messages' results, which are none if the batch has failed.
+
+    That counts against no message, because the one that failed may succeed alone.
+    """
+    processor.require_no_transaction()
+    results: list[Result] = []
+    try:
+        await _apply(processor, batch, results)
+    except CommitHooks as hooks:
+        processor.totals.has_commit_hooks = True
+        _log.warning("consumer %r does not use batches: %s", processor.consumer, hooks)
+        return []
+    except Exception as error:  # noqa: BLE001 - a single attempt meets it, if it recurs
+        _log.warning("consumer %r failed on a batch: %r", processor.consumer, error)
+        # Any of them may have failed the commit, so continue with the first.
+        sizes.failed(len(results) if len(results) < len(batch) else 0)
+        return []
+    sizes.finished(len(results))
+    for arrival, result in zip(batch, results, strict=True):
+        processor.count(arrival, result)
+    return results
+
+
+async def _apply(
+    processor: Processor, batch: Sequence[Arrival], results: list[Result]
+) -> None:
+    """Add to ``results`` after each message, so that they show which one failed."""
+    database, store = processor.database, processor.store
+    async with transaction(database) as connection:
+        boundary = await Boundary.begin(database, connection)
+        new = await ask(connection, take(store, batch))
+        refused = {str(arrival.event_id) for arrival in batch} - new
+        stored = refused - await ask(connection, taken_among(store, refused))
+        await guard.forbid_commit(connection)
+        for arrival in batch:
+            if (event_id := str(arrival.event_id)) not in new:
+                results.append("waiting" if event_id in stored else "duplicate")
+                continue
+            new.remove(event_id)  # the batch may contain duplicates
+            with processor.span(arrival):
+                await processor.call_handler(connection, arrival.message)
+                # After a rollback, each later statement could commit by itself.
+                if not is_open(connection):
+                    raise RuntimeError(guard.ROLLED_BACK)
+                if new:
+                    await boundary.end_event()
+            results.append("applied")
+        await guard.allow_commit(connection)
         boundary.require_no_hooks()
-        return boundary
-
-    def require_no_hooks(self) -> None:
-        """Raise CommitHooks if the application listens to the session's commits."""
-        if self._session is None:
-            return
-        events = sync_session(self._session).dispatch
-        for hook in (*events.before_commit, *events.after_commit):
-            if not getattr(hook, "__module__", "").startswith("walferry."):
-                name = getattr(hook, "__qualname__", None) or repr(hook)
-                raise CommitHooks(f"its session has the commit hook {name}")
-
-    async def end_event(self) -> None:
-        """Write an event's pending changes, and check its deferred constraints."""
-        self.require_no_hooks()  # the handler may have added one
-        if hasattr(self._session, "run_sync"):
-            await self._session.run_sync(self._reset)  # type: ignore[union-attr]
-        elif self._session is not None:
-            self._reset(self._session)
-        if self._check:
-            await ask(self._connection, _run(self._check))
-
-    def _reset(self, session: Any) -> None:
-        """Keep the next handler from reading this one's objects, which go stale."""
-        for _ in range(_MAX_FLUSHES):
-            session.flush()
-            if not (session.new or session.dirty or session.deleted):
-                break
-        else:
-            raise RuntimeError("a flush hook keeps changing the session")
-        if self._is_from_factory:  # each event would have had a new session
-            session.expunge_all()
-            return
-        for one in list(session):  # the application may still hold some of them
-            if id(one) not in self._kept:
-                session.expire(one)
-
-
-def _deferred_check() -> Steps[Query | None]:
-    """Return the statement that runs deferred triggers; None saves its round trip."""
-    if (yield from is_sqlite()) or not (rows := (yield Query(_DEFERRABLE))):
-        return None
-    body = "SET CONSTRAINTS ALL IMMEDIATE; SET CONSTRAINTS ALL DEFERRED;"
-    if immediate := rows[0][0]:
-        body += f" SET CONSTRAINTS {immediate} IMMEDIATE;"
-    # One statement, because some drivers accept no more.
-    return Query(f"DO $walferry$ BEGIN {body} END $walferry$", has_rows=False)
-
-
-def _run(query: Query) -> Steps[None]:
-    yield query
+        return
+    raise RuntimeError(guard.ROLLED_BACK)

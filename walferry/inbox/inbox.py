@@ -2,33 +2,29 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
 from uuid import UUID
 
 from walferry.connections import run
 from walferry.errors import UsageError
-from walferry.inbox import failures, handlers, retrying, tables, versions
+from walferry.inbox import failures, handlers, repeating, retrying, tables, versions
 from walferry.inbox.aws import aws_message
 from walferry.inbox.brokers import receiver_for
 from walferry.inbox.deduplication import take, take_one
 from walferry.inbox.failures import ParkedMessage
-from walferry.inbox.message import (
-    Arrival,
-    Message,
-    event_id,
-    read,
-    with_ordering_key,
-)
-from walferry.inbox.processing import Outcome, Processor, Retries, outcome_of
+from walferry.inbox.identifying import Identifier
+from walferry.inbox.message import Arrival, Message, event_id, read
+from walferry.inbox.processing import Outcome, Processor
 from walferry.inbox.pruning import KEEP, Pruning, prune
+from walferry.inbox.repeating import Retries
 from walferry.inbox.status import Status, Totals
 from walferry.transactions import complete, run_committed
 
 if TYPE_CHECKING:
     import asyncio
-    import threading
     from collections.abc import Awaitable, Coroutine, Iterable
     from datetime import timedelta
 
@@ -38,6 +34,8 @@ if TYPE_CHECKING:
     from walferry.outbox import AsyncConnection
 
 T = TypeVar("T")
+
+_ADDING_LOOP: Final = threading.Lock()
 
 
 class Inbox:
@@ -79,15 +77,23 @@ class Inbox:
     ) -> None:
         if not consumer:
             raise UsageError("an inbox needs its consumer's name: Inbox('billing')")
-        self._consumer = consumer
         self._attempts = attempts
-        self._id_of = id_of
-        self._key_of = key_of
+        self._identifier = Identifier(
+            id_of=id_of,
+            key_of=key_of,
+            by_key=park_key,
+            parks_without_id=park_without_id,
+        )
         self._schema = schema
         self._store = tables.Store(tables.in_schema(schema), consumer, park_key)
-        self._parks_without_id = park_without_id
         self._totals = Totals()
         self._loops: list[Loop] = []
+        self._failed_loops: list[Loop] = []  # until their source has a new one
+
+    @property
+    def name(self) -> str:
+        """The consumer's name."""
+        return self._store.consumer
 
     @overload
     def run(
@@ -97,6 +103,7 @@ class Inbox:
         handler: Handlers[Awaitable[object]],
         *,
         batch_size: int = ...,
+        concurrency: int = ...,
         keep: timedelta | None = ...,
         retry_delay_s: float | None = ...,
         stop: threading.Event | asyncio.Event | None = ...,
@@ -110,6 +117,7 @@ class Inbox:
         handler: Handlers[object],
         *,
         batch_size: int = ...,
+        concurrency: int = ...,
         keep: timedelta | None = ...,
         retry_delay_s: float | None = ...,
         stop: threading.Event | asyncio.Event | None = ...,
@@ -122,6 +130,7 @@ class Inbox:
         handler: Handlers[Any],
         *,
         batch_size: int = 1,
+        concurrency: int = 1,
         keep: timedelta | None = None,
         retry_delay_s: float | None = None,
         stop: threading.Event | asyncio.Event | None = None,
@@ -140,40 +149,48 @@ class Inbox:
             database: as for :meth:`process`.
             handler: as for :meth:`process`.
             batch_size: the most events in one transaction.
+            concurrency: the most handlers that run at once, each in its own
+                transaction and for another key. They run in threads, or in tasks with
+                an asynchronous database, and must lock the rows that keys share.
             keep: prune the ids that are older than this.
             retry_delay_s: a fixed pause between a message's attempts, and the first
                 wait after a transient error.
             stop: an event that makes the call return.
 
         """
-        from walferry.inbox.loop import Loop
+        from walferry.inbox.loop import Loop, Options
+        from walferry.inbox.pools import for_workers
 
-        if type(batch_size) is not int or batch_size < 1:
-            raise UsageError(f"batch_size must be 1 or more, not {batch_size!r}")
-        pruning = (
-            None if keep is None else Pruning(self._store.tables, keep, self._consumer)
-        )
+        _check_sizes(batch_size=batch_size, concurrency=concurrency)
+        store = self._store
+        pruning = None if keep is None else Pruning(store.tables, keep, store.consumer)
+        if concurrency > 1:
+            database = for_workers(database, concurrency)
+        processor = self._processor(database, handler)
+        processor.require_no_transaction()
+        receiver = receiver_for(consumer, database, store.consumer)
         processor = replace(
-            self._processor(database, handler),
-            parks_without_id=True,
+            processor,
+            identifier=replace(self._identifier, parks_without_id=True),
             stores_failures=True,
         )
-        processor.require_no_transaction()
-        loop = Loop(
-            receiver_for(consumer, database, self._consumer),
-            processor,
-            batch_size=batch_size,
-            retry_delay_s=retry_delay_s,
-            pruning=pruning,
-            stop=stop,
-        )
-        self._loops = [*(other for other in self._loops if not other.has_ended), loop]
+        options = Options(batch_size, concurrency, retry_delay_s, pruning, stop)
+        loop = Loop(receiver, processor, options)
+        with _ADDING_LOOP:
+            known = [*self._failed_loops, *self._loops]
+            self._failed_loops = [
+                one
+                for one in known
+                if one.has_ended and one.failure and one.queue != loop.queue
+            ]
+            self._loops = [*(one for one in self._loops if not one.has_ended), loop]
         return complete(database, loop.run())
 
     def status(self) -> Status:
         """Report on this inbox and its :meth:`run`, without I/O, from any thread."""
         loops = self._loops
         return self._totals.status(
+            [loop.status() for loop in (*self._failed_loops, *loops)],
             is_alive=bool(loops) and all(loop.is_alive for loop in loops),
             error=next(filter(None, (loop.error for loop in loops)), None),
         )
@@ -232,11 +249,7 @@ class Inbox:
         """
         retries = Retries(retry_delay_s, transient_timeout_s)
         processor, whole = self._processor(database, handler), _whole(message)
-
-        async def work() -> Outcome:
-            return outcome_of(await processor.process(whole, retries))
-
-        return complete(database, work())
+        return complete(database, repeating.process(processor, whole, retries))
 
     @overload
     def process_many(
@@ -283,11 +296,7 @@ class Inbox:
         batch = [_whole(message) for message in messages]
         retries = Retries(retry_delay_s, transient_timeout_s)
         processor = self._processor(database, handler)
-
-        async def work() -> list[Outcome]:
-            return [*map(outcome_of, await processor.process_many(batch, retries))]
-
-        return complete(database, work())
+        return complete(database, repeating.process_many(processor, batch, retries))
 
     @overload
     def retry_due(
@@ -467,9 +476,7 @@ class Inbox:
             keep: how long to keep an id.
 
         """
-        return prune(
-            connection, keep=keep, consumer=self._consumer, schema=self._schema
-        )
+        return prune(connection, keep=keep, consumer=self.name, schema=self._schema)
 
     @staticmethod
     def create_table(schema: str = tables.SCHEMA) -> str:
@@ -483,8 +490,7 @@ class Inbox:
             handler=handler,
             store=self._store,
             attempts=self._attempts,
-            identify=self._identify,
-            parks_without_id=self._parks_without_id,
+            identifier=self._identifier,
             totals=self._totals,
         )
 
@@ -514,12 +520,18 @@ class Inbox:
         found = read(message)
         if isinstance(found, ParkedMessage):
             return Arrival(found.event_id, found)
-        return self._identify(found)
+        return self._identifier.strictly(found)
 
-    def _identify(self, message: Message) -> Arrival:
-        if self._key_of is not None:
-            message = with_ordering_key(message, self._key_of(message))
-        return Arrival(self._id_of(message), message)
+
+def _check_sizes(**sizes: int) -> None:
+    for name, size in sizes.items():
+        if type(size) is not int or size < 1:
+            raise UsageError(f"{name} must be 1 or more, not {size!r}")
+    if min(sizes.values()) > 1:
+        raise UsageError(
+            "concurrent batches would deadlock: pass concurrency for handlers that"
+            " wait, or batch_size for quick ones, but not both"
+        )
 
 
 def _whole(message: Any) -> Message:

@@ -1,7 +1,8 @@
 """The loop behind ``Inbox.run()``, for every broker: receive, apply, acknowledge.
 
-A message that fails is finished too: it waits in the table for its retries. After a
-transient error, the loop waits and receives nothing new.
+Only the loop waits, and only it uses the broker. Workers try a transaction once, and
+report. A message that fails is finished too: it waits in the table for its retries.
+After a transient error, the scheduler keeps it for another try.
 """
 
 from __future__ import annotations
@@ -12,164 +13,204 @@ import threading
 from contextlib import suppress
 from math import inf
 from time import monotonic
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
-from walferry.errors import UsageError
+from walferry.inbox.applying import Applier
 from walferry.inbox.backpressure import Backpressure
-from walferry.inbox.batch_sizes import BatchSizes
-from walferry.inbox.processing import Retries
 from walferry.inbox.retrying import time_to_park_s
 from walferry.inbox.signals import set_by_signal
-from walferry.inbox.transient import is_read_only
+from walferry.inbox.status import SourceStatus
 from walferry.inbox.upkeep import Upkeep
-from walferry.transactions import reconnects
+from walferry.inbox.workers import workers_for
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from walferry.inbox.processing import Processor, Result
+    from walferry.inbox.processing import Processor
     from walferry.inbox.pruning import Pruning
     from walferry.inbox.receiver import Receiver
+    from walferry.inbox.workers import Work
 
 _POLL_S: Final = 0.25
 _MOMENT_S: Final = 0.001
+# While there is other work, a broker that had nothing is not asked again for this long.
+_AFTER_EMPTY_S: Final = 0.05
 # Kafka's default max.poll.interval.ms, after which the group gives up on a member too.
 _STUCK_S: Final = 300.0
-# How long a connection that cannot be replaced gets to become writable.
-_READ_ONLY_S: Final = 30.0
 _log: Final = logging.getLogger("walferry.inbox")
 
 
-class _Interrupted(Exception):
-    """The wait for a retry has ended early, and the message is not finished."""
+class Options(NamedTuple):
+    """The further arguments of ``Inbox.run()``, which describes them."""
+
+    batch_size: int
+    concurrency: int
+    retry_delay_s: float | None
+    pruning: Pruning | None
+    stop: threading.Event | asyncio.Event | None
 
 
 class Loop:
-    """One call of ``Inbox.run()``, which describes the arguments."""
+    """One call of ``Inbox.run()``. Any thread may ask for its state."""
 
     def __init__(
-        self,
-        receiver: Receiver,
-        processor: Processor,
-        *,
-        batch_size: int,
-        retry_delay_s: float | None,
-        pruning: Pruning | None,
-        stop: threading.Event | asyncio.Event | None,
+        self, receiver: Receiver, processor: Processor, options: Options
     ) -> None:
-        self._processor = processor
-        self._sizes = BatchSizes(batch_size)
-        self._retries = Retries(retry_delay_s, inf, self._wait)
+        batch_size, concurrency, delay_s, pruning, stop = options
+        self.queue = receiver.queue
         self._receiver = receiver
-        pause_s = time_to_park_s(processor.attempts, retry_delay_s)
+        self._consumer = processor.consumer
+        self._concurrency = concurrency
+        pause_s = time_to_park_s(processor.attempts, delay_s)
         self._pressure = Backpressure(pause_s, receiver.source_of)
-        self._upkeep = Upkeep(processor, pruning, retry_delay_s, self._pressure)
+        self._upkeep = Upkeep(processor, pruning, delay_s, self._pressure, concurrency)
+        self._applier = Applier(
+            *(processor, receiver, self._pressure, self._upkeep),
+            batch_size=batch_size,
+            concurrency=concurrency,
+            retry_delay_s=delay_s,
+        )
+        self._workers = workers_for(processor.database, concurrency)
         self._signalled = threading.Event()
         self._stop = stop or self._signalled
         self._polled_at = monotonic()
-        self._reported: dict[str, str] = {}
-        self._read_only_since = inf
-        self._is_idle = True
-        self._error: str | None = None
+        self._empty_at = -inf
+        self._slowed: dict[str, str] = {}
+        self.failure: str | None = None
         self.has_ended = False
 
     @property
     def is_alive(self) -> bool:
-        return not self.has_ended and monotonic() - self._polled_at < _STUCK_S
+        since = min(self._polled_at, self._workers.busy_since)
+        return not self.has_ended and monotonic() - since < _STUCK_S
 
     @property
     def error(self) -> str | None:
-        return self._error or self._upkeep.error or self._receiver.error
+        own = self.failure or self._applier.error or self._upkeep.error
+        return own or self._receiver.error
+
+    def status(self) -> list[SourceStatus]:
+        return [self._status_of(source) for source in self._receiver.status()]
+
+    def _status_of(self, source: SourceStatus) -> SourceStatus:
+        name = source.name
+        if self.has_ended or self.failure:
+            return SourceStatus(name, "stopped", self.failure or "run() has returned")
+        if not self.is_alive:
+            reason = "a handler or a request has not returned for five minutes"
+            return SourceStatus(name, "waiting", reason)
+        if outage := self._applier.outage or self._upkeep.outage:
+            return SourceStatus(name, "waiting", outage)
+        if source.state == "consuming" and (cause := self._slowed.get(name)):
+            return SourceStatus(name, "paused", cause)
+        return source
 
     async def run(self) -> None:
         try:
             with set_by_signal(self._signalled):
-                while not self._is_stopping():
-                    await self._turn()
+                await self._consume()
                 await self._receiver.acknowledge()
         except asyncio.CancelledError:
             await self._receiver.acknowledge()
-            raise
-        except Exception as error:
-            # In a background task, nobody may see the exception until shutdown.
-            _log.exception("consumer %r has stopped", self._processor.consumer)
-            self._error = repr(error)
             raise
         finally:
             self.has_ended = True
             await self._receiver.close()
 
-    async def _turn(self) -> None:
-        """Do the upkeep that is due, receive if necessary, and run one transaction."""
-        receiver = self._receiver
-        await self._keep_up(is_idle=self._is_idle)
-        receiver.pause(self._sources_to_pause())
-        if not receiver.pending:
-            timeout_s = 0 if self._upkeep.has_work() else _POLL_S
-            await receiver.receive(self._sizes.limit, timeout_s)
-            self._polled_at, self._is_idle = monotonic(), not receiver.pending
-        elif monotonic() - self._polled_at > _POLL_S:
-            await self._keep_alive(0)
-        if receiver.pending:
-            with suppress(_Interrupted):
-                self._finish(
-                    await self._processor.process_next(
-                        receiver.pending, self._sizes, self._retries
-                    )
-                )
-            self._error, self._read_only_since = None, inf
+    async def _consume(self) -> None:
+        workers = self._workers
+        try:
+            while workers.running or not self._is_stopping():
+                await self._wait()
+                await workers.collect(0)
+                self._pause_sources()
+                await self._start_work()
+        except Exception as error:
+            # In a background task, nobody may see the exception until shutdown.
+            _log.exception("consumer %r has stopped", self._consumer)
+            self.failure = repr(error)
+            while workers.running:
+                with suppress(Exception):  # the first one is raised
+                    await workers.collect(_POLL_S)
+            raise
+        finally:
+            await workers.close()
 
-    async def _keep_up(self, *, is_idle: bool) -> None:
-        if self._upkeep.is_due(is_idle=is_idle):
-            await self._upkeep.run(self._receiver.topics())
+    async def _wait(self) -> None:
+        """Use the broker, and return once work may start or a short time has passed."""
+        now, workers = monotonic(), self._workers
+        until = min(self._next_start(), now + _POLL_S)
+        is_busy = bool(workers.running)
+        if self._applier.wants_more() and not self._is_stopping():
+            # The loop cannot wait for both the workers and the broker. If other work
+            # may soon start, it waits for the workers, and only glances at the broker.
+            timeout_s = max(until - now, 0)
+            if self._applier.has_waiting() or (is_busy and self._upkeep.is_active()):
+                until, timeout_s, is_busy = min(until, now + _AFTER_EMPTY_S), 0, True
+            is_due = timeout_s or now >= self._empty_at + _AFTER_EMPTY_S
+            if is_due and await self._receive(timeout_s):
+                return
+        elif until > now and not is_busy:
+            await self._keep_alive(max(until - now, _MOMENT_S))
+        elif now - self._polled_at > _POLL_S:
+            await self._keep_alive(_MOMENT_S if self._applier.is_full() else 0)
+        if is_busy:
+            await workers.collect(min(until, self._next_start()) - monotonic())
+
+    async def _receive(self, timeout_s: float) -> bool:
+        await self._receiver.receive(self._applier.receive_limit, timeout_s)
+        self._polled_at = monotonic()
+        has_arrivals = self._applier.schedule_arrivals()
+        self._empty_at = -inf if has_arrivals else self._polled_at
+        return has_arrivals
 
     async def _keep_alive(self, wait_s: float) -> None:
         await self._receiver.keep_alive(wait_s)
         self._polled_at = monotonic()
+        self._applier.schedule_arrivals()
 
-    def _sources_to_pause(self) -> set[str]:
-        reasons = self._pressure.reasons()
-        for source, reason in reasons.items() - self._reported.items():
-            _log.warning("slowing down topic %r: %s", source, reason)
-        for source in self._reported.keys() - reasons.keys():
-            _log.warning("topic %r is back at full speed", source)
-        self._reported = reasons
-        return self._pressure.paused(monotonic()) if reasons else set()
-
-    def _finish(self, results: Sequence[Result]) -> None:
-        now = monotonic()
-        for result in results:
-            self._pressure.note(self._receiver.finish().topic, result, now)
-        if "retrying" in results:
-            self._upkeep.expect_retries()
-
-    async def _wait(self, seconds: float, error: Exception | None) -> None:
-        """Wait for the message's next try, unless the message or the loop goes."""
-        self._error = repr(error)
-        self._require_way_to_primary(error)
-        deadline, pending = monotonic() + seconds, self._receiver.pending
-        message = pending[0]
-        # The try may have waited for the database, and so may the upkeep.
-        await self._keep_alive(_MOMENT_S)
-        while True:
-            # The message may need the effect of a stored one.
-            await self._keep_up(is_idle=False)
-            await self._keep_alive(min(max(deadline - monotonic(), _MOMENT_S), _POLL_S))
-            if self._is_stopping() or not pending or pending[0] is not message:
-                raise _Interrupted
-            if monotonic() >= deadline:
-                return
-
-    def _require_way_to_primary(self, error: Exception | None) -> None:
-        if not is_read_only(error) or reconnects(self._processor.database):
-            self._read_only_since = inf
+    async def _start_work(self) -> None:
+        """Start what is due. Without concurrency, that is one transaction at most."""
+        if self._is_stopping():
             return
-        self._read_only_since = min(self._read_only_since, monotonic())
-        if monotonic() - self._read_only_since > _READ_ONLY_S:
-            raise UsageError(
-                "the database stays read-only, and run() cannot replace a bare"
-                " connection: restart the consumer, and give run() a pool or an engine"
-            ) from error
+        if self._upkeep.next_chore(is_idle=self._is_idle()) <= monotonic():
+            await self._workers.start(self._upkeep.chore(self._receiver.topics()))
+            return
+        for _ in range(self._free_workers()):
+            if not (work := self._next_work()):
+                return
+            await self._workers.start(work)
+
+    def _next_work(self) -> Work | None:
+        # Also during a transient error: its message may need a stored one's effect.
+        if self._upkeep.next_retry(is_idle=self._is_idle()) <= monotonic():
+            return self._upkeep.retry()
+        return self._applier.next_work()
+
+    def _next_start(self) -> float:
+        """Return when work can start, unless a message or a report comes before."""
+        if self._is_stopping():
+            return inf
+        is_idle = self._is_idle()
+        chore_at = self._upkeep.next_chore(is_idle=is_idle)
+        if not self._free_workers():
+            return chore_at
+        retry_at = self._upkeep.next_retry(is_idle=is_idle)
+        return min(chore_at, retry_at, self._applier.next_start())
+
+    def _free_workers(self) -> int:
+        return self._concurrency - len(self._workers.running) + self._upkeep.has_chore
+
+    def _is_idle(self) -> bool:
+        """Return whether no new message waits, here or in the broker."""
+        return self._empty_at > -inf and not self._applier.has_waiting()
+
+    def _pause_sources(self) -> None:
+        reasons = self._pressure.reasons()
+        for source, reason in reasons.items() - self._slowed.items():
+            _log.warning("slowing down topic %r: %s", source, reason)
+        for source in self._slowed.keys() - reasons.keys():
+            _log.warning("topic %r is back at full speed", source)
+        self._slowed = reasons
+        self._applier.pause(self._pressure.paused(monotonic()) if reasons else set())
 
     def _is_stopping(self) -> bool:
         return self._signalled.is_set() or self._stop.is_set()

@@ -99,12 +99,14 @@ class Arrival(NamedTuple):
     """A message with the event id under which the inbox records it.
 
     ``defect`` says why no handler can be given the message. If that is for lack of a
-    usable id, the id is a substitute.
+    usable id, the id is a substitute. With ``error``, the message cannot even be
+    parked, and the consumer must stop at it.
     """
 
     event_id: str
     message: Message
     defect: str | None = None
+    error: Exception | None = None
 
 
 def unidentified(message: Message, defect: str) -> Arrival:

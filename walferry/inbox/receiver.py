@@ -8,37 +8,55 @@ the same messages, as after a rebalance, because the slower one only finds dupli
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections import deque
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from walferry.inbox.message import Message
+    from walferry.inbox.status import SourceStatus
 
 
 class Receiver(ABC):
     """Waits out its broker's outages. With a synchronous client, it never suspends.
 
     Attributes:
-        pending: the messages that were received and are not yet finished, in order.
-        held: the same for paused sources.
+        queue: the name of its queue or stream; empty for Kafka.
         paused: the sources from which nothing is received for now.
+        has_revoked: whether unfinished messages have gone to another consumer. The
+            loop resets it.
 
     """
 
-    def __init__(self) -> None:
-        self.pending: deque[Message] = deque()
-        self.held: list[Message] = []
+    def __init__(self, queue: str = "") -> None:
+        self.queue = queue
         self.paused: set[str] = set()
+        self.has_revoked = False
+        # By identity, because a redelivered message is equal to the first delivery.
+        self._unfinished: dict[int, Message] = {}
+        self._arrived: list[Message] = []
 
-    def pause(self, sources: set[str]) -> None:
-        """Set aside the unfinished messages of these sources, and of no others."""
-        self.paused = sources
-        if sources or self.held:
-            messages, self.held = [*self.held, *self.pending], []
-            self.pending.clear()
-            for message in messages:
-                is_paused = self.source_of(message.topic) in sources
-                (self.held if is_paused else self.pending).append(message)
+    def take_arrivals(self) -> list[Message]:
+        """Return the messages that have arrived since the last call, in order."""
+        arrived, self._arrived = self._arrived, []
+        return [message for message in arrived if self.is_unfinished(message)]
+
+    def is_unfinished(self, message: Message) -> bool:
+        return id(message) in self._unfinished
+
+    def finish(self, message: Message) -> None:
+        """Acknowledge a message within a second. They may finish in any order."""
+        if self._unfinished.pop(id(message), None) is not None:
+            self._note_finished(message)
+
+    def _add(self, message: Message) -> None:
+        self._unfinished[id(message)] = message
+        self._arrived.append(message)
+
+    def _revoke(self, messages: Iterable[Message]) -> None:
+        for message in messages:
+            del self._unfinished[id(message)]
+            self.has_revoked = True
 
     @property
     @abstractmethod
@@ -46,27 +64,33 @@ class Receiver(ABC):
         """What keeps messages from arriving, as far as that is known."""
 
     @abstractmethod
+    def status(self) -> list[SourceStatus]:
+        """Describe each source, and at least one, without I/O and from any thread."""
+
+    @abstractmethod
     def source_of(self, topic: str) -> str:
         """Name what pauses together with a topic: the topic itself, or its queue."""
 
     @abstractmethod
     def topics(self) -> set[str] | None:
-        """Return the topics whose stored messages to retry; None for all."""
+        """Return the topics that it reads; None for a queue, which may have any."""
 
     @abstractmethod
     async def receive(self, limit: int, timeout_s: float) -> None:
-        """Add about ``limit`` messages to ``pending``, waiting only for the first."""
+        """Let about ``limit`` messages arrive, waiting only for the first.
+
+        This also does what :meth:`keep_alive` does.
+        """
 
     @abstractmethod
     async def keep_alive(self, wait_s: float) -> None:
         """Keep the unfinished messages from going to another consumer, and wait.
 
-        A message that has gone all the same may be removed from ``pending``.
+        A message that has gone all the same may be revoked.
         """
 
     @abstractmethod
-    def finish(self) -> Message:
-        """Remove the first pending message, and acknowledge it within a second."""
+    def _note_finished(self, message: Message) -> None: ...
 
     @abstractmethod
     async def acknowledge(self) -> None:

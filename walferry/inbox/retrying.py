@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from collections import deque
 from time import monotonic
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from walferry.connections import Query
 from walferry.inbox import failures, states
@@ -13,9 +13,11 @@ from walferry.inbox.message import Arrival
 from walferry.transactions import committed
 
 if TYPE_CHECKING:
+    from collections.abc import Coroutine
+
     from walferry.connections import Steps
     from walferry.inbox.failures import ParkedMessage
-    from walferry.inbox.processing import Processor, Result
+    from walferry.inbox.processing import Processor
 
 # After each failure of a message that has attempts left; the last one repeats. They are
 # short at first, because an event often fails only until another one is applied.
@@ -97,86 +99,103 @@ class _Stall(NamedTuple):
     until: float
 
 
+class Retried(NamedTuple):
+    """What became of a try: the message if it was applied, or its transient error."""
+
+    event_id: str | None = None
+    applied: _Stored | None = None
+    stall: _Stall | None = None
+
+
 class DueMessages:
-    """A queue of the messages whose pause is over, and of those behind them."""
+    """A queue of the messages whose pause is over, and of those behind them.
+
+    Its coroutines change nothing here, so they may run in any thread.
+    """
 
     def __init__(self, processor: Processor, delay_s: float | None = None) -> None:
         self._processor = processor
         self._pauses_s = _pauses_s(delay_s)
         self._max_pause_s = _MAX_PAUSE_S
         self._topics: set[str] | None = None
-        self._ids = deque[str]()
-        self._applied_last: _Stored | None = None
+        # A due id, or an applied message whose successor is next.
+        self._queue = deque[str | _Stored]()
         self._stalled: dict[str, _Stall] = {}
 
     def __bool__(self) -> bool:
-        return bool(self._ids or self._applied_last)
+        return bool(self._queue)
 
     @property
     def error(self) -> str | None:
         """The transient error that holds up a message with attempts left, if any."""
-        return next((stall.error for stall in self._stalled.values()), None)
+        return next((stall.error for stall in self._stalled.copy().values()), None)
 
-    def clear(self) -> None:
-        self._ids.clear()
-        self._stalled.clear()
-        self._applied_last = None
-
-    async def load(
-        self,
-        limit: int,
-        topics: set[str] | None = None,
-        max_pause_s: float = _MAX_PAUSE_S,
-    ) -> None:
-        """Replace the queue. This reads all of the consumer's stored messages."""
+    def select(self, topics: set[str] | None, max_pause_s: float) -> None:
+        """Say which messages count as due from now on."""
         self._topics, self._max_pause_s = topics, min(max_pause_s, _MAX_PAUSE_S)
-        ids = await committed(self._processor.database, self._list(limit))
+
+    async def find(self, limit: int) -> list[str]:
+        """Return the due ids. This reads all of the consumer's stored messages."""
+        return await committed(self._processor.database, self._list(limit))
+
+    def replace(self, ids: list[str]) -> None:
         now, listed = monotonic(), set(ids)
         paused = {one for one, stall in self._stalled.items() if stall.until > now}
         for event_id in self._stalled.keys() - paused - listed:
             del self._stalled[event_id]
-        self._ids = deque(one for one in ids if one not in paused)
-        self._applied_last = None
+        self._queue = deque(one for one in ids if one not in paused)
 
-    async def retry_next(self) -> ParkedMessage | None:
-        """Try one message, unless another instance has; return it if it is applied."""
-        previous, self._applied_last = self._applied_last, None
-        lookup = self._find_next(previous) if previous else self._claim()
-        stored = await committed(self._processor.database, lookup)
+    def clear(self) -> None:
+        self._queue.clear()
+        self._stalled.clear()
+
+    def retry_next(self) -> Coroutine[Any, Any, Retried]:
+        """Try one message, unless another instance has; pass the result to note()."""
+        one = self._queue.popleft()
+        return self._retry(
+            self._claim(one) if isinstance(one, str) else self._find_next(one)
+        )
+
+    def note(self, retried: Retried) -> ParkedMessage | None:
+        """Take in a try; return its message if that was applied."""
+        event_id, applied, stall = retried
+        if event_id is not None:
+            self._stalled.pop(event_id, None)
+            if stall:
+                self._stalled[event_id] = stall
+        if applied and applied.message.ordered_by is not None:
+            self._queue.appendleft(applied)
+        return applied.message if applied else None
+
+    async def _retry(self, lookup: Steps[_Stored | None]) -> Retried:
+        processor = self._processor
+        stored = await committed(processor.database, lookup)
         if not stored or not (
             self._topics is None or stored.message.topic in self._topics
         ):
-            return None
-        if await self._retry(stored) != "applied":
-            return None
-        if stored.message.ordered_by is not None:
-            self._applied_last = stored
-        return stored.message
-
-    async def _retry(self, stored: _Stored) -> Result:
-        processor = self._processor
-        arrival = Arrival(stored.message.event_id, stored.message)
-        self._stalled.pop(arrival.event_id, None)
+            return Retried()
+        arrival = Arrival(event_id := stored.message.event_id, stored.message)
         try:
-            return await processor.attempt(arrival)
+            result = await processor.attempt(arrival)
         except Exception as error:  # noqa: BLE001 - raised again, unless it is transient
-            await processor.tolerate(error, arrival.event_id)
+            await processor.tolerate(error, event_id)
             if stored.is_retrying:
                 until = monotonic() + _AFTER_TRANSIENT_S
-                self._stalled[arrival.event_id] = _Stall(repr(error), until)
-                return "retrying"
+                return Retried(event_id, stall=_Stall(repr(error), until))
             # The message is parked already, so counting this only lengthens its pause.
             count = processor.failure_count(arrival, failures.describe(error))
+        else:
+            return Retried(event_id, stored if result == "applied" else None)
         await committed(processor.database, count)
-        return "parked"
+        return Retried(event_id)
 
     def _list(self, limit: int) -> Steps[list[str]]:
         topics = None if self._topics is None else list(self._topics)
         rows = yield self._query(_LIST_DUE, self._processor.store.by_key, topics, limit)
         return [event_id for (event_id,) in rows]
 
-    def _claim(self) -> Steps[_Stored | None]:
-        return _one(self._query(_CLAIM, self._ids.popleft()))
+    def _claim(self, event_id: str) -> Steps[_Stored | None]:
+        return _one(self._query(_CLAIM, event_id))
 
     def _find_next(self, previous: _Stored) -> Steps[_Stored | None]:
         processor = self._processor
@@ -204,9 +223,9 @@ async def retry_due(processor: Processor) -> int:
     processor.require_no_transaction()
     due, applied = DueMessages(processor), 0
     try:
-        await due.load(1000)
+        due.replace(await due.find(1000))
         while due:
-            applied += bool(await due.retry_next())
+            applied += bool(due.note(await due.retry_next()))
     except Exception as error:  # noqa: BLE001 - raised again, unless it is transient
         await processor.tolerate(error)
     return applied

@@ -5,10 +5,34 @@ from __future__ import annotations
 import threading
 from collections import Counter
 from dataclasses import dataclass
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, Literal, NamedTuple
+
+from walferry.inbox.timings import Timings
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+State = Literal["consuming", "standing_by", "paused", "waiting", "stopped"]
 
 _COUNTING: Final = threading.Lock()
 _MAX_TYPES: Final = 1000
+_WORST_FIRST: Final = ("stopped", "waiting", "paused", "standing_by", "consuming")
+
+
+@dataclass(frozen=True, slots=True)
+class SourceStatus:
+    """What one call of ``run()`` is doing with one of its sources.
+
+    Attributes:
+        name: the queue, stream or Kafka topic; empty while no topic is known.
+        state: as in :class:`Status`.
+        reason: why it is not consuming.
+
+    """
+
+    name: str
+    state: State
+    reason: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,6 +73,12 @@ class Status:
             message; None until ``run()`` has looked.
         oldest_stored: the first message that is parked or retrying. Its age is how far
             behind the slowest key is, apart from the broker's lag.
+        state: ``"consuming"``, also while nothing arrives; ``"standing_by"`` for
+            another instance; ``"paused"`` by failing events; ``"waiting"`` for the
+            broker, the database or a handler; or ``"stopped"``. With several calls of
+            ``run()``, it is the last of these that applies to any.
+        reason: why it is not consuming.
+        sources: the state of each source of each call.
 
     """
 
@@ -62,6 +92,9 @@ class Status:
     oldest_parked: ParkedEvent | None
     retrying: int | None = None
     oldest_stored: ParkedEvent | None = None
+    state: State = "stopped"
+    reason: str | None = None
+    sources: tuple[SourceStatus, ...] = ()
 
 
 class Stored(NamedTuple):
@@ -79,6 +112,7 @@ class Totals:
     def __init__(self) -> None:
         self.counts = Counter[str]()
         self.stored = Stored()
+        self.timings = Timings()
         self.has_commit_hooks = False
         self._skipped_types: set[str | None] = set()
 
@@ -90,12 +124,23 @@ class Totals:
         known.add(name)
         return True
 
-    def count(self, *outcomes: str) -> None:
+    def count(self, outcome: str) -> None:
         with _COUNTING:
-            self.counts.update(outcomes)
+            self.counts[outcome] += 1
 
-    def status(self, *, is_alive: bool, error: str | None) -> Status:
+    def status(
+        self,
+        loops: Sequence[Sequence[SourceStatus]],
+        *,
+        is_alive: bool,
+        error: str | None,
+    ) -> Status:
+        """Return a snapshot; ``loops`` has the sources of each call of ``run()``."""
+        worst = _worst([_of_loop(sources) for sources in loops])
         return Status(
+            state=worst.state,
+            reason=worst.reason,
+            sources=tuple(source for sources in loops for source in sources),
             is_alive=is_alive,
             error=error,
             applied=self.counts["applied"],
@@ -104,3 +149,13 @@ class Totals:
             failures=self.counts["failed"],
             **self.stored._asdict(),
         )
+
+
+def _of_loop(sources: Sequence[SourceStatus]) -> SourceStatus:
+    # A Kafka consumer stands by only if it has no partition of any topic.
+    return _worst([one for one in sources if one.state != "standing_by"] or sources)
+
+
+def _worst(sources: Sequence[SourceStatus]) -> SourceStatus:
+    never = SourceStatus("", "stopped", "run() has not been called")
+    return min(sources, key=lambda one: _WORST_FIRST.index(one.state), default=never)

@@ -1,13 +1,15 @@
-"""The work between polls: retrying stored messages, counting them, and pruning.
+"""The work beside new messages: scanning the stored ones, retrying them, and pruning.
 
-It is done in short slices, and gets a third of the time while new messages are waiting.
+While new messages are waiting, retries get a third of the workers' time, and pruning a
+third of one worker's.
 """
 
 from __future__ import annotations
 
+from functools import partial
 from math import inf
 from time import monotonic
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from walferry.inbox import operating
 from walferry.inbox.backpressure import PATIENCE_S
@@ -15,12 +17,16 @@ from walferry.inbox.retrying import DueMessages
 from walferry.transactions import committed
 
 if TYPE_CHECKING:
+    from collections.abc import Coroutine
+
     from walferry.inbox.backpressure import Backpressure
     from walferry.inbox.processing import Processor
     from walferry.inbox.pruning import Pruning
+    from walferry.inbox.retrying import Retried
+    from walferry.inbox.workers import Report, Work
 
 _SLICE_S: Final = 0.1
-_REST_FACTOR: Final = 2
+_SHARE: Final = 1 / 3
 _SCAN_EVERY_S: Final = 2.0
 _SCAN_WHILE_RETRYING_S: Final = 0.25
 # A scan reads all stored messages. Spacing the scans by their own duration keeps their
@@ -31,7 +37,16 @@ _DAY_S: Final = 86_400.0
 
 
 class Upkeep:
-    """The periodic work of one loop. It tells ``pressure`` what the table holds."""
+    """Hands out the periodic work of a loop, and tells ``pressure`` what is stored.
+
+    A *chore* is a scan or a slice of pruning; one runs at a time.
+
+    Attributes:
+        has_chore: whether one is running.
+        retries: how many retries are running.
+        outage: the transient error that holds up all of this work, if any.
+
+    """
 
     def __init__(
         self,
@@ -39,76 +54,132 @@ class Upkeep:
         pruning: Pruning | None,
         retry_delay_s: float | None,
         pressure: Backpressure,
+        concurrency: int,
     ) -> None:
         self._processor = processor
         self._due = DueMessages(processor, retry_delay_s)
         self._pressure = pressure
-        self._started_at = monotonic()
-        self._scan_at = self._no_scan_until = self._rest_until = -inf
+        self._concurrency = concurrency
         self._pruning = pruning
+        self._started_at = monotonic()
+        self._scan_at = self._no_scan_until = -inf
         self._prune_at = -inf if pruning else inf
-        self._error: str | None = None
-        self._retry_at = -inf
+        self._prunes_rest_until = self._retries_rest_until = self._resume_at = -inf
+        self._stored_at = -inf
+        self.has_chore = False
+        self.retries = 0
+        self.outage: str | None = None
 
     @property
     def error(self) -> str | None:
-        """The transient error that holds up this work, if any."""
-        return self._error or self._due.error
+        """The transient error that holds up any of this work."""
+        return self.outage or self._due.error
 
-    def has_work(self) -> bool:
-        now = monotonic()
-        has_work = bool(self._due) or now >= min(self._next_scan(), self._prune_at)
-        return has_work and now >= self._retry_at
-
-    def is_due(self, *, is_idle: bool) -> bool:
-        return self.has_work() and (is_idle or monotonic() >= self._rest_until)
+    def is_active(self) -> bool:
+        return bool(self.has_chore or self._due or self.retries)
 
     def expect_retries(self) -> None:
         """Scan soon, because the loop has stored a message."""
-        soon = max(monotonic() + _SCAN_WHILE_RETRYING_S, self._no_scan_until)
+        self._stored_at = monotonic()
+        soon = max(self._stored_at + _SCAN_WHILE_RETRYING_S, self._no_scan_until)
         self._scan_at = min(self._scan_at, soon)
+
+    def next_chore(self, *, is_idle: bool) -> float:
+        """Return when :meth:`chore` is due."""
+        if self.has_chore:
+            return inf
+        prune_at = max(self._prune_at, -inf if is_idle else self._prunes_rest_until)
+        return max(min(self._next_scan(), prune_at), self._resume_at)
+
+    def next_retry(self, *, is_idle: bool) -> float:
+        """Return when :meth:`retry` is due."""
+        # Slow retries use up their share only when they end, so limit their number too.
+        if not self._due or (not is_idle and 2 * self.retries >= self._concurrency):
+            return inf
+        return max(-inf if is_idle else self._retries_rest_until, self._resume_at)
+
+    def chore(self, topics: set[str] | None) -> Work:
+        """Return the next chore; other topics' messages may need other handlers."""
+        self.has_chore, now = True, monotonic()
+        if now < self._next_scan():
+            return self._tolerating(self._prune(), is_chore=True)
+        # Whatever failed before the start is due: this may be the fixed code.
+        self._due.select(topics, now - self._started_at)
+        scan = self._scan(with_count=self._pressure.needs_count())
+        return self._tolerating(scan, is_chore=True)
+
+    def retry(self) -> Work:
+        self.retries += 1
+        return self._tolerating(self._retry(self._due.retry_next()), is_chore=False)
 
     def _next_scan(self) -> float:
         return self._no_scan_until if self._pressure.needs_count() else self._scan_at
 
-    async def run(self, topics: set[str] | None) -> None:
-        """Do a slice of the work; other topics' messages may need other handlers."""
-        began = monotonic()
+    async def _tolerating(self, work: Work, *, is_chore: bool) -> Report:
         try:
-            if began >= self._next_scan():
-                await self._scan(topics)
-            if monotonic() >= self._prune_at:
-                await self._prune()
-            deadline = monotonic() + _SLICE_S
-            while self._due and monotonic() < deadline:
-                if message := await self._due.retry_next():
-                    self._pressure.note_retried(message.topic, monotonic())
-            self._error = None
+            return partial(self._end, await work, None, is_chore=is_chore)
         except Exception as error:  # noqa: BLE001 - raised again, unless it is transient
             await self._processor.tolerate(error)
-            self._error, self._retry_at = repr(error), monotonic() + _SCAN_EVERY_S
-        self._rest_until = monotonic() + (monotonic() - began) * _REST_FACTOR
+            return partial(self._end, None, repr(error), is_chore=is_chore)
 
-    async def _scan(self, topics: set[str] | None) -> None:
-        processor, began = self._processor, monotonic()
-        summary = await committed(processor.database, operating.survey(processor.store))
-        processor.totals.stored = summary
-        if self._pressure.needs_count():
-            steps = operating.count_waiting(processor.store, PATIENCE_S)
-            waiting = await committed(processor.database, steps)
-            self._pressure.note_waiting(waiting, monotonic())
-        if summary.parked or summary.retrying:
-            # Whatever failed before the start is due: this may be the fixed code.
-            await self._due.load(_QUEUE_LENGTH, topics, began - self._started_at)
+    def _end(self, report: Report | None, error: str | None, *, is_chore: bool) -> None:
+        if is_chore:
+            self.has_chore = False
         else:
-            self._due.clear()
-        now = monotonic()
-        self._no_scan_until = now + (now - began) * _SCAN_SPACING
-        every_s = _SCAN_WHILE_RETRYING_S if summary.retrying else _SCAN_EVERY_S
-        self._scan_at = max(now + every_s, self._no_scan_until)
+            self.retries -= 1
+        self.outage = error
+        if report:
+            report()
+        else:
+            self._resume_at = monotonic() + _SCAN_EVERY_S
 
-    async def _prune(self) -> None:
-        deadline = monotonic() + _SLICE_S
-        while self._pruning and self._prune_at <= monotonic() < deadline:
-            if not await committed(self._processor.database, self._pruning.step()):
-                self._prune_at = monotonic() + min(self._pruning.keep_s / 10, _DAY_S)
+    async def _scan(self, *, with_count: bool) -> Report:
+        database, store = self._processor.database, self._processor.store
+        began, waiting, due = monotonic(), None, None
+        stored = await committed(database, operating.survey(store))
+        if with_count:
+            counting = operating.count_waiting(store, PATIENCE_S)
+            waiting = await committed(database, counting)
+        if stored.parked or stored.retrying:
+            due = await self._due.find(_QUEUE_LENGTH)
+        ended = monotonic()
+
+        def report() -> None:
+            self._processor.totals.stored = stored
+            if waiting is not None:
+                self._pressure.note_waiting(waiting, ended)
+            if due is None:
+                self._due.clear()
+            else:
+                self._due.replace(due)
+            self._no_scan_until = ended + (ended - began) * _SCAN_SPACING
+            is_retrying = stored.retrying or self._stored_at > began
+            every_s = _SCAN_WHILE_RETRYING_S if is_retrying else _SCAN_EVERY_S
+            self._scan_at = max(ended + every_s, self._no_scan_until)
+
+        return report
+
+    async def _prune(self) -> Report:
+        began, pruning, prune_at = monotonic(), self._pruning, -inf
+        while pruning and prune_at < monotonic() < began + _SLICE_S:
+            if not await committed(self._processor.database, pruning.step()):
+                prune_at = monotonic() + min(pruning.keep_s / 10, _DAY_S)
+        rest_until = began + (monotonic() - began) / _SHARE
+
+        def report() -> None:
+            self._prune_at, self._prunes_rest_until = prune_at, rest_until
+
+        return report
+
+    async def _retry(self, attempt: Coroutine[Any, Any, Retried]) -> Report:
+        began, retried, ended = monotonic(), await attempt, monotonic()
+
+        def report() -> None:
+            if message := self._due.note(retried):
+                self._pressure.note_retried(message.topic, ended)
+            # Unused time carries over for a slice, and time used while idle does not.
+            unused_since = max(self._retries_rest_until, began - _SLICE_S / _SHARE)
+            cost_s = (ended - began) / _SHARE / self._concurrency
+            self._retries_rest_until = min(unused_since, ended) + cost_s
+
+        return report

@@ -4,7 +4,6 @@ import asyncio
 import time
 from contextlib import AsyncExitStack
 from datetime import timedelta
-from types import SimpleNamespace
 
 import pytest
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer, TopicPartition
@@ -335,8 +334,11 @@ async def test_outage_of_hours_does_not_end_the_consumer(shop, topics, monkeypat
     await topics.create(shop.topic)
     await shop.send("a1")
     hours = []
-    clock = SimpleNamespace(monotonic=lambda: time.monotonic() + 3600 * len(hours))
-    monkeypatch.setattr("walferry.inbox.processing.time", clock)
+    for module in "loop", "applying", "upkeep":
+        monkeypatch.setattr(
+            f"walferry.inbox.{module}.monotonic",
+            lambda: time.monotonic() + 3600 * len(hours),
+        )
 
     def handler(connection, event):
         hours.append(event)

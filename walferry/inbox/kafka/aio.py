@@ -146,7 +146,8 @@ class Aiokafka(Client):
             timeout_ms=timeout_s * 1000, max_records=limit
         )
         for records in found.values():
-            self.pending.extend(map(_read, records))
+            for record in records:
+                self._add(_read(record))
 
     def assignment(self) -> set[Partition]:
         return set(self._consumer.assignment())

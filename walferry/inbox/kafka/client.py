@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from walferry.inbox.message import Message, Undecodable
 from walferry.inbox.receiver import Receiver
+from walferry.inbox.status import SourceStatus
 
 Partition = tuple[str, int]
 
@@ -37,7 +38,7 @@ def undecodable(message: Message, error: BaseException) -> Undecodable:
 
 
 class Client(Receiver):
-    """Wraps a consumer. Every record below its position is pending, held or finished.
+    """Wraps a consumer. Every record below its position has arrived, or was finished.
 
     Attributes:
         missing_topics: the subscribed topics that are not known to exist.
@@ -51,12 +52,25 @@ class Client(Receiver):
         self._reported_missing: set[str] = set()
         self._paused_partitions: set[Partition] = set()
         self._uncommitted: set[Partition] = set()
+        self._is_assigned: dict[str, bool] = {}  # for each topic that it has seen
         self._commit_at = self._find_topics_at = monotonic()
 
     @property
     def error(self) -> str | None:
         topics = ", ".join(sorted(self._reported_missing))
         return f"cannot find the topic {topics}" if topics else None
+
+    def status(self) -> list[SourceStatus]:
+        sources = {
+            topic: SourceStatus(topic, "consuming")
+            if is_assigned
+            else SourceStatus(topic, "standing_by", "it has no partition")
+            # confluent-kafka does not reveal its subscription.
+            for topic, is_assigned in (self._is_assigned or {"": False}).items()
+        }
+        for topic in self._reported_missing:
+            sources[topic] = SourceStatus(topic, "waiting", self.error)
+        return list(sources.values())
 
     def source_of(self, topic: str) -> str:
         return topic
@@ -66,8 +80,9 @@ class Client(Receiver):
 
     async def receive(self, limit: int, timeout_s: float) -> None:
         self.stop_fetching(self.paused)
+        has_older = bool(self._unfinished)
         await self._poll(limit, timeout_s)
-        if self.held:
+        if has_older:
             self._drop_revoked()
 
     async def keep_alive(self, wait_s: float) -> None:
@@ -77,10 +92,8 @@ class Client(Receiver):
         await self._poll(1, wait_s)
         self._drop_revoked()
 
-    def finish(self) -> Message:
-        record = self.pending.popleft()
-        self._uncommitted.add(partition_of(record))
-        return record
+    def _note_finished(self, message: Message) -> None:
+        self._uncommitted.add(partition_of(message))
 
     async def acknowledge(self) -> None:
         self._uncommitted &= self.assignment()
@@ -91,6 +104,8 @@ class Client(Receiver):
     async def _poll(self, limit: int, timeout_s: float) -> None:
         if monotonic() >= self._commit_at:
             await self.acknowledge()
+            known = dict.fromkeys(self._is_assigned, False)
+            self._is_assigned = known | dict.fromkeys(self.topics(), True)
         if monotonic() >= self._find_topics_at:
             await self.find_topics()
             for topic in self.missing_topics - self._reported_missing:
@@ -98,15 +113,12 @@ class Client(Receiver):
             self._reported_missing = set(self.missing_topics)
             self._find_topics_at = monotonic() + _FIND_TOPICS_EVERY_S
         await self.poll(limit, timeout_s)
-        self.pause(self.paused)  # a newly assigned partition is not yet paused
 
     def _drop_revoked(self) -> None:
         """Leave the records of revoked partitions to their new owner."""
         assigned = self.assignment()
-        self.held = [one for one in self.held if partition_of(one) in assigned]
-        kept = [one for one in self.pending if partition_of(one) in assigned]
-        self.pending.clear()
-        self.pending.extend(kept)
+        records = self._unfinished.values()
+        self._revoke([one for one in records if partition_of(one) not in assigned])
 
     def stop_fetching(self, topics: set[str] | None) -> None:
         """Stop fetching from these topics, or all of them; resume the others."""
@@ -123,7 +135,7 @@ class Client(Receiver):
     def first_pending(self) -> dict[Partition, int]:
         """Return the lowest unfinished offset of each assigned partition with one."""
         assigned = self.assignment()
-        records = [*self.held, *self.pending]
+        records = self._unfinished.values()
         places = ((partition_of(one), one.offset or 0) for one in records)
         lowest = dict(sorted(places, reverse=True))
         return {partition: lowest[partition] for partition in assigned & set(lowest)}
@@ -134,7 +146,7 @@ class Client(Receiver):
 
     @abstractmethod
     async def poll(self, limit: int, timeout_s: float) -> None:
-        """Add up to ``limit`` records to ``pending``, waiting only for the first."""
+        """Let up to ``limit`` records arrive, waiting only for the first."""
 
     @abstractmethod
     def assignment(self) -> set[Partition]:

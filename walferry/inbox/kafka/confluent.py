@@ -52,14 +52,14 @@ class Confluent(Client):
             try:
                 record = self._consumer.poll(0 if number else timeout_s)
             except (KeyDeserializationError, ValueDeserializationError) as failure:
-                self.pending.append(_without_deserializer(failure))
+                self._add(_without_deserializer(failure))
                 continue
             except ConsumeError as failure:  # an error of a DeserializingConsumer
                 record = failure.kafka_message
             if record is None:
                 return
             if (error := record.error()) is None:
-                self.pending.append(read(record))
+                self._add(read(record))
             else:
                 self._note(error, record.topic())
 

@@ -46,7 +46,7 @@ class Channel(Protocol):
     def require_open(self) -> None:
         """Raise the client's error if the channel has been closed."""
 
-    async def acknowledge(self, up_to: int) -> None: ...
+    async def acknowledge(self, tag: int, *, multiple: bool) -> None: ...
 
     async def close(self) -> None:
         """Close without cancelling the subscription; raise nothing."""
@@ -71,6 +71,9 @@ class RabbitReceiver(QueueReceiver):
 
     async def _receive(self, limit: int, timeout_s: float) -> Deliveries:  # noqa: ARG002
         if self._channel is None:
+            if self._receipts:  # on a new channel, their tags would name other messages
+                await self._sleep(timeout_s)
+                return []
             self._channel = self._client.Channel(self._name)
             await self._channel.open(next(self._urls))
         channel = self._channel
@@ -109,11 +112,19 @@ class RabbitReceiver(QueueReceiver):
         elif self._has_reported_other and not has_other and self._is_subscribed:
             _log.warning("this is now the only consumer of queue %r", self._name)
         self._has_reported_other = has_other
+        is_standby = has_other and not self._is_subscribed
+        self._standing_by = "the queue has another consumer" if is_standby else None
         self._check_at = monotonic() + _CHECK_EVERY_S
 
     async def _acknowledge(self, receipts: Sequence[Any]) -> None:
-        if self._channel:  # otherwise the broker has requeued them
-            await self._channel.acknowledge(receipts[-1])
+        if not self._channel:  # the broker has requeued them
+            return
+        unfinished = next(iter(self._receipts.values()), inf)
+        if earlier := [tag for tag in receipts if tag < unfinished]:
+            await self._channel.acknowledge(max(earlier), multiple=True)
+        for tag in receipts:
+            if tag > unfinished:
+                await self._channel.acknowledge(tag, multiple=False)
 
     async def _keep_alive(self, receipts: Sequence[Any]) -> None:  # noqa: ARG002
         if self._channel:

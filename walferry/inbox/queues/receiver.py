@@ -1,8 +1,8 @@
 """What the receivers for one queue share: receipts, and waiting out errors.
 
-After an error, the pending messages are still processed, and nothing is received until
-they are finished. A database outage of any length therefore costs a message at most one
-delivery per instance, which matters where the broker limits its deliveries.
+After an error, nothing is received until the messages that have arrived are finished.
+A database outage of any length therefore costs a message at most one delivery per
+instance, which matters where the broker limits its deliveries.
 """
 
 from __future__ import annotations
@@ -12,16 +12,17 @@ import logging
 import random
 import time
 from abc import abstractmethod
-from collections import deque
 from math import inf
 from typing import TYPE_CHECKING, Any, Final
 
 from walferry.inbox.receiver import Receiver
+from walferry.inbox.status import SourceStatus
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
 
     from walferry.inbox.message import Message
+    from walferry.inbox.status import State
 
 Deliveries = list[tuple["Message", Any]]
 """Messages in order, each with what acknowledges it."""
@@ -41,23 +42,35 @@ class QueueReceiver(Receiver):
         errors: what the client raises for a request that failed.
         is_async: whether the loop runs in an event loop.
 
+    A subclass sets ``_standing_by`` to the reason while it leaves the queue to another
+    consumer.
+
     """
 
     def __init__(
         self, name: str, errors: tuple[type[Exception], ...], *, is_async: bool
     ) -> None:
-        super().__init__()
+        super().__init__(name)
         self._name = name
         self._errors: tuple[type[Exception], ...] = (*errors, OSError)
         self._is_async = is_async
-        self._receipts: deque[Any] = deque()  # of the held or pending messages
+        self._receipts: dict[int, Any] = {}  # of the unfinished messages, in order
         self._finished: list[Any] = []
         self._acknowledge_at = self._retry_at = -inf
         self._error: str | None = None
+        self._standing_by: str | None = None
+        self._has_answered = False
 
     @property
     def error(self) -> str | None:
         return self._error
+
+    def status(self) -> list[SourceStatus]:
+        error, standing_by = self._error, self._standing_by
+        if error or not self._has_answered:
+            return [SourceStatus(self._name, "waiting", error or "connecting")]
+        state: State = "standing_by" if standing_by else "consuming"
+        return [SourceStatus(self._name, state, standing_by)]
 
     def source_of(self, topic: str) -> str:  # noqa: ARG002 - they share the queue
         return self._name
@@ -68,11 +81,14 @@ class QueueReceiver(Receiver):
     async def receive(self, limit: int, timeout_s: float) -> None:
         async def request() -> None:
             await self._acknowledge_finished()
+            if self._receipts:
+                await self._keep_alive([*self._receipts.values()])
             for message, receipt in await self._receive(limit, timeout_s):
-                self.pending.append(message)
-                self._receipts.append(receipt)
+                self._add(message)
+                self._receipts[id(message)] = receipt
+            self._has_answered = True
 
-        if self.paused:
+        if self.paused or (self._error and self._receipts):
             await self.keep_alive(timeout_s)
         elif time.monotonic() < self._retry_at:
             await self._sleep(timeout_s)
@@ -84,21 +100,20 @@ class QueueReceiver(Receiver):
         async def request() -> None:
             if wait_s or time.monotonic() >= self._acknowledge_at:
                 await self._acknowledge_finished()
-            await self._keep_alive(self._receipts)
+            await self._keep_alive([*self._receipts.values()])
 
         if time.monotonic() >= self._retry_at:
             await self._try(request)
         await self._sleep(wait_s)
 
-    def finish(self) -> Message:
-        self._finished.append(self._receipts.popleft())
-        return self.pending.popleft()
+    def _note_finished(self, message: Message) -> None:
+        self._finished.append(self._receipts.pop(id(message)))
 
     async def acknowledge(self) -> None:
         await self._try(self._acknowledge_finished)
 
     async def close(self) -> None:
-        await self._try(lambda: self._close(self._receipts))
+        await self._try(lambda: self._close([*self._receipts.values()]))
 
     async def _acknowledge_finished(self) -> None:
         if self._finished:
@@ -109,8 +124,7 @@ class QueueReceiver(Receiver):
     async def _try(self, request: Callable[[], Awaitable[None]]) -> bool:
         try:
             if self._is_async:
-                async with asyncio.timeout(REQUEST_TIMEOUT_S):
-                    await request()
+                await _with_time_limit(request)
             else:  # only the client's own time limits can end a blocking call
                 await request()
         except self._errors as error:
@@ -137,11 +151,11 @@ class QueueReceiver(Receiver):
 
     @abstractmethod
     async def _receive(self, limit: int, timeout_s: float) -> Deliveries:
-        """Return the next messages; all earlier ones are finished and acknowledged."""
+        """Return the next messages; the finished ones have been acknowledged."""
 
     @abstractmethod
     async def _acknowledge(self, receipts: Sequence[Any]) -> None:
-        """Acknowledge the oldest messages. After an error, they are passed again."""
+        """Acknowledge messages. After an error, they are passed again."""
 
     async def _keep_alive(self, receipts: Sequence[Any]) -> None:
         """Keep the unfinished messages. This is called several times per second."""
@@ -151,3 +165,20 @@ class QueueReceiver(Receiver):
 
     async def _close(self, receipts: Sequence[Any]) -> None:
         """Give the unfinished messages back, in order."""
+
+
+async def _with_time_limit(request: Callable[[], Awaitable[None]]) -> None:
+    """Await a request, and pass on a cancellation that the client has swallowed.
+
+    redis-py can, on Python 3.11, whose ``wait_for()`` prefers a result that is ready.
+    """
+    task = asyncio.current_task()
+    before = task.cancelling() if task else 0
+    try:
+        async with asyncio.timeout(REQUEST_TIMEOUT_S):
+            await request()
+    except Exception:
+        if not (task and task.cancelling() > before):
+            raise
+    if task and task.cancelling() > before:
+        raise asyncio.CancelledError

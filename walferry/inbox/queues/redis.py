@@ -47,9 +47,10 @@ class RedisReceiver(QueueReceiver):
         if not self._has_group:
             await self._join_group()
         count = max(limit, _MIN_COUNT)
-        entries = await self._read("0", count)
+        after = next(reversed(self._receipts.values()), "0")
+        entries = await self._read(after, count)
         if not entries and await self._read(">", count, timeout_s):
-            entries = await self._read("0", count)
+            entries = await self._read(after, count)
         if lost := [entry_id for entry_id, fields in entries if not fields]:
             message = "%d entries of %r were deleted before they were acknowledged"
             _log.warning(message, len(lost), self._name)

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 _PER_REQUEST: Final = 10
+_AFTER_EMPTY_S: Final = 0.25
 _log: Final = logging.getLogger("walferry.inbox")
 
 
@@ -45,7 +46,7 @@ class SqsReceiver(QueueReceiver):
         self._sqs = sqs
         self._url = url
         self._visibility_s: int | None = None
-        self._renew_at = inf
+        self._renew_at, self._empty_at = inf, -inf
         if not name.endswith(".fifo"):
             _log.warning(
                 "%r is not a FIFO queue, so events can arrive in any order", name
@@ -56,6 +57,11 @@ class SqsReceiver(QueueReceiver):
             names = ["VisibilityTimeout"]
             reply = await self._call("get_queue_attributes", AttributeNames=names)
             self._visibility_s = int(reply["Attributes"]["VisibilityTimeout"])
+        if self._receipts:
+            # A long poll would delay the deletions, which release their message groups.
+            timeout_s = 0
+            if monotonic() < self._empty_at + _AFTER_EMPTY_S:  # each request is billed
+                return []
         # One request, whatever the limit: larger batches would save few commits.
         reply = await self._call(
             "receive_message",
@@ -63,10 +69,13 @@ class SqsReceiver(QueueReceiver):
             MaxNumberOfMessages=_PER_REQUEST,
             WaitTimeSeconds=ceil(timeout_s),
         )
-        self._renew_at = monotonic() + self._visibility_s / 3
+        self._empty_at = -inf if reply.get("Messages") else monotonic()
+        if not self._receipts:  # or the older messages would never be renewed
+            self._renew_at = monotonic() + self._visibility_s / 3
         return [(read(one), one["ReceiptHandle"]) for one in reply.get("Messages", [])]
 
     async def _acknowledge(self, receipts: Sequence[Any]) -> None:
+        self._empty_at = -inf
         for failure in await self._call_for_each("delete_message_batch", receipts):
             _log.warning("a message of %r will arrive again: %s", self._name, failure)
 

@@ -68,9 +68,9 @@ class Channel:
         if self._tag and self._tag not in self._underlay.consumers:
             raise ChannelInvalidStateError("the broker has cancelled the subscription")
 
-    async def acknowledge(self, up_to: int) -> None:
+    async def acknowledge(self, tag: int, *, multiple: bool) -> None:
         self.require_open()
-        await _request(self._underlay.basic_ack(up_to, multiple=True))
+        await _request(self._underlay.basic_ack(tag, multiple=multiple))
 
     async def close(self) -> None:
         with suppress(*ERRORS):

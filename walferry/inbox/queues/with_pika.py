@@ -125,9 +125,9 @@ class Channel:
             reason = self._closed_by.result()
             raise reason if isinstance(reason, AMQPError) else AMQPError(repr(reason))
 
-    async def acknowledge(self, up_to: int) -> None:
+    async def acknowledge(self, tag: int, *, multiple: bool) -> None:
         self._request(
-            lambda reply: reply(self._channel.basic_ack(up_to, multiple=True))
+            lambda reply: reply(self._channel.basic_ack(tag, multiple=multiple))
         )
 
     async def close(self) -> None:

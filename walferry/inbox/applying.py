@@ -1,0 +1,186 @@
+"""The new messages of a loop: schedules them, tries them, and finishes them."""
+
+from __future__ import annotations
+
+from functools import partial
+from math import inf
+from time import monotonic
+from typing import TYPE_CHECKING, Final
+
+from walferry.errors import UsageError
+from walferry.inbox.backoff import after_transient_errors
+from walferry.inbox.batch_sizes import BatchSizes
+from walferry.inbox.batches import attempt_batch, batch_of, next_size
+from walferry.inbox.scheduler import MAX_WAITING, Scheduler, Stall
+from walferry.inbox.transient import is_read_only
+from walferry.transactions import reconnects
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from walferry.inbox.backpressure import Backpressure
+    from walferry.inbox.processing import Processor, Result
+    from walferry.inbox.receiver import Receiver
+    from walferry.inbox.scheduler import Job
+    from walferry.inbox.upkeep import Upkeep
+    from walferry.inbox.workers import Report, Work
+
+# How long a connection that cannot be replaced gets to become writable.
+_READ_ONLY_S: Final = 30.0
+# After this long, a message's transient errors count as an outage although others pass.
+_OUTAGE_S: Final = 60.0
+
+
+class Applier:
+    """Hands out the transactions for new messages, and takes in their results.
+
+    Attributes:
+        receive_limit: how many messages to ask the broker for at once.
+
+    """
+
+    def __init__(  # noqa: PLR0913 - the loop's parts and options
+        self,
+        processor: Processor,
+        receiver: Receiver,
+        pressure: Backpressure,
+        upkeep: Upkeep,
+        *,
+        batch_size: int,
+        concurrency: int,
+        retry_delay_s: float | None,
+    ) -> None:
+        self._processor = processor
+        self._receiver = receiver
+        self._pressure = pressure
+        self._upkeep = upkeep
+        self._retry_delay_s = retry_delay_s
+        self._scheduler = Scheduler(concurrency)
+        self._sizes = BatchSizes(batch_size)
+        self._stalled: dict[Job, Stall] = {}
+        self._finished_at = -inf
+        self._read_only_since = inf
+        self.receive_limit = max(batch_size, self._scheduler.wanted_keys)
+
+    @property
+    def error(self) -> str | None:
+        """The transient error that holds up a message, if any."""
+        return next((stall.error for stall in self._stalled.copy().values()), None)
+
+    @property
+    def outage(self) -> str | None:
+        """The same, if it has lasted, or no other message has finished since."""
+        since = self._finished_at
+        lasting = (
+            stall.error
+            for stall in self._stalled.copy().values()
+            if stall.since >= since or monotonic() - stall.since > _OUTAGE_S
+        )
+        return next(lasting, None)
+
+    def wants_more(self) -> bool:
+        return self._scheduler.wants_more()
+
+    def has_waiting(self) -> bool:
+        return self._scheduler.waiting > 0
+
+    def is_full(self) -> bool:
+        """Return whether the broker must not deliver even a single message."""
+        limit = MAX_WAITING + self.receive_limit
+        return self._scheduler.is_stalled() or self._scheduler.waiting > limit
+
+    def next_start(self) -> float:
+        return self._scheduler.next_start()
+
+    def pause(self, sources: set[str]) -> None:
+        if sources != self._receiver.paused:
+            self._receiver.paused = sources
+            self._scheduler.pause(sources)
+            self._forget_dropped_stalls()
+
+    def schedule_arrivals(self) -> bool:
+        """Identify and schedule what has arrived; return whether anything has."""
+        receiver = self._receiver
+        if receiver.has_revoked:
+            receiver.has_revoked = False
+            self._drop_revoked()
+        messages = receiver.take_arrivals()
+        for message in messages:
+            if (arrival := self._processor.admit(message)) is None:
+                receiver.finish(message)
+                continue
+            # Not ordered_by alone: it can differ between the event types of one key.
+            has_own_key = self._processor.identifier.key_of is not None
+            key = arrival.message.ordered_by if has_own_key else message.key
+            self._scheduler.add(
+                message, arrival, key, receiver.source_of(message.topic)
+            )
+        return bool(messages)
+
+    def next_work(self) -> Work | None:
+        limit = next_size(self._processor, self._sizes)
+        jobs = self._scheduler.start(monotonic(), limit)
+        return self._try(jobs) if jobs else None
+
+    async def _try(self, jobs: Sequence[Job]) -> Report:
+        processor, first = self._processor, jobs[0].arrival
+        if len(batch := batch_of(job.arrival for job in jobs)) > 1:
+            # Batches exclude concurrency, so this runs in the loop's thread.
+            results = await attempt_batch(processor, batch, self._sizes)
+            return partial(self._finish, jobs, results)
+        try:
+            result = await processor.attempt(first)
+        except Exception as error:
+            if first.error:
+                raise
+            await processor.tolerate(error, first.event_id)
+            return partial(self._stall, jobs, error)
+        return partial(self._finish_one, jobs, result)
+
+    def _finish_one(self, jobs: Sequence[Job], result: Result) -> None:
+        self._sizes.finished(1, has_failed=result in {"retrying", "parked"})
+        self._finish(jobs, [result])
+
+    def _finish(self, jobs: Sequence[Job], results: Sequence[Result]) -> None:
+        now = self._finished_at = monotonic()
+        self._read_only_since = inf
+        self._stalled.pop(jobs[0], None)
+        self._scheduler.end(jobs, len(results))
+        for job, result in zip(jobs, results, strict=False):
+            self._receiver.finish(job.message)
+            self._pressure.note(job.message.topic, result, now)
+        if "retrying" in results:
+            self._upkeep.expect_retries()
+
+    def _stall(self, jobs: Sequence[Job], error: Exception) -> None:
+        job, now = jobs[0], monotonic()
+        self._require_way_to_primary(error)
+        waits_s = after_transient_errors(self._retry_delay_s)
+        stall = job.stall or Stall(error="", since=now, until=now, waits_s=waits_s)
+        stall.error, stall.until = repr(error), now + next(stall.waits_s)
+        job.stall = self._stalled[job] = stall
+        self._scheduler.end(jobs, 0)
+        self._drop_revoked()  # it may have gone while it ran
+
+    def _drop_revoked(self) -> None:
+        is_unfinished = self._receiver.is_unfinished
+        self._scheduler.keep_only(lambda job: is_unfinished(job.message))
+        self._forget_dropped_stalls()
+
+    def _forget_dropped_stalls(self) -> None:
+        self._stalled = {
+            job: stall
+            for job, stall in self._stalled.items()
+            if job.stall and self._receiver.is_unfinished(job.message)
+        }
+
+    def _require_way_to_primary(self, error: Exception) -> None:
+        if not is_read_only(error) or reconnects(self._processor.database):
+            self._read_only_since = inf
+            return
+        self._read_only_since = min(self._read_only_since, monotonic())
+        if monotonic() - self._read_only_since > _READ_ONLY_S:
+            raise UsageError(
+                "the database stays read-only, and run() cannot replace a bare"
+                " connection: restart the consumer, and give run() a pool or an engine"
+            ) from error
