@@ -27,6 +27,8 @@ from cdc.sinks.registry import sink_kinds
 from slots.metrics import SlotMetrics
 from slots.state import History, Limits
 from tests.unit.slots.readings import idle, reading
+from walferry import Inbox
+from walferry.prometheus import register
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
@@ -174,6 +176,18 @@ def slot_metrics() -> str:
     return _table("metric and labels|type|meaning", rows)
 
 
+def consumer_metrics() -> str:
+    """List the metrics of an inbox, without the label that they all have."""
+    registry = CollectorRegistry()
+    register(Inbox("billing"), registry)
+    families: Iterable[Any] = registry.collect()
+    rows = [
+        _metric(family, [one for one in family._labelnames if one != "consumer"])
+        for family in families
+    ]
+    return _table("metric and labels|type|meaning", rows)
+
+
 def _metric(family: Any, labels: Iterable[str]) -> tuple[str, ...]:
     name = family.name + ("_total" if family.type == "counter" else "")
     names = ", ".join(f"`{label}`" for label in labels)
@@ -197,6 +211,7 @@ LISTS: dict[str, Callable[[], str]] = {
         exit_codes,
         relay_metrics,
         slot_metrics,
+        consumer_metrics,
     )
 }
 

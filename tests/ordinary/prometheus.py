@@ -7,13 +7,16 @@ import re
 import time
 import urllib.parse
 import urllib.request
+from contextlib import closing
+from http import HTTPStatus
+from http.client import HTTPConnection
 from pathlib import Path
 
 import yaml
 
 from cdc.local import PortLease, cleanup
 from cdc.local.os_user import CURRENT_ACCOUNT
-from cdc.local.ports import LOOPBACK, is_listening
+from cdc.local.ports import LOOPBACK
 from cdc.local.processes import Program
 from cdc.local.server import LocalServer
 
@@ -42,7 +45,7 @@ def _scale(rule, speedup):
 
 
 class Prometheus(LocalServer):
-    """Scrapes a leader and its standby as one job, as docs/deploy.md says."""
+    """Scrapes a service's instances as one job, as docs/alerting.md says."""
 
     def __init__(self, ports, speedup):
         self._leases = {"web": PortLease()}
@@ -65,7 +68,17 @@ class Prometheus(LocalServer):
         argv = ["prometheus", "--config.file=prometheus.yml", "--storage.tsdb.path=db"]
         argv.append(f"--web.listen-address={LOOPBACK}:{self._port}")
         self._program = Program(argv, log=self.folder / "log", cwd=self.folder)
-        self._program.wait_ready(lambda: is_listening(self._port), 60)
+        self._program.wait_ready(self._is_ready, 60)
+
+    def _is_ready(self):
+        """It listens before it can answer queries."""
+        with closing(HTTPConnection(LOOPBACK, self._port, timeout=30)) as connection:
+            try:
+                connection.request("GET", "/-/ready")
+                with connection.getresponse() as response:
+                    return response.status == HTTPStatus.OK
+            except OSError:
+                return False
 
     async def query(self, expression):
         """Return the labels of each series in the result."""

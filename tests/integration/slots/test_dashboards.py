@@ -21,7 +21,7 @@ SLOT = 'slot_name="walferry",wal_status="lost"'
 
 def queries(dashboard):
     for panel in json.loads((DEPLOY / dashboard).read_text())["panels"]:
-        for target in panel["targets"]:
+        for target in panel.get("targets", ()):  # a row has none
             yield panel["title"], re.sub(r"\$\w+", ".*", target["expr"])
 
 
@@ -50,6 +50,7 @@ def test_every_relay_panel_has_data_from_relay_and_audit(tmp_path):
     expected = [
         expect(f"count(({query}) >= 0)", 1)
         for _, query in queries("grafana-relay.json")
+        if "walferry_inbox" not in query  # see walferry/test_prometheus.py
     ]
 
     run_promtool(

@@ -1,9 +1,9 @@
-# Alerts on what `slots watch --listen` and `cdc run` expose.
+# Alerts on what `slots watch --listen`, `cdc run` and consumers expose.
 #
 # Route `severity: critical` to a pager. It means that events are waiting, there is no
-# leader, a loss is known, or the WAL limit is near. Route `severity: warning` to a ticket
-# queue. Each `for` outlasts the routine events that look the same, such as a failover or a
-# batch job. Every alert has a section in docs/runbook.md.
+# leader, a consumer stands still, a loss is known, or the WAL limit is near. Route
+# `severity: warning` to a ticket queue. Each `for` outlasts the routine events that look the
+# same, such as a failover or a batch job. Every alert has a section in docs/runbook.md.
 #
 # The thresholds of walferry_slot_alarm are set in walferry (SLOTS_*, CDC_ALARMS__*). Rules
 # that never page drop its `level` label, so that an escalation does not restart their wait.
@@ -331,3 +331,65 @@ groups:
           summary: 'No audit has finished for 25 hours'
           description: 'The scheduled audit of relay {{ $labels.relay }} fails or does not run.'
           runbook: docs/runbook.md#walferryauditstale
+  # From the services that call walferry.prometheus.register().
+  - name: walferry-consumers
+    rules:
+      - alert: WalferryNotConsuming
+        # The sources that should be consumed are those that an instance reports, and those
+        # of the last day if all instances are gone, or the one that reported them is down.
+        # A source that a deployment has removed is thus forgotten.
+        #
+        # A paused source counts as consumed while events are applied. A Kafka consumer that
+        # knows no topic yet has no label `source`, and any consumed source excuses it.
+        expr: >-
+          group by (namespace, job, consumer, source) (
+            walferry_inbox_state{state="consuming"}
+            or (
+              last_over_time(walferry_inbox_state{state="consuming",scales_to_zero!="true"}[1d])
+              unless on (namespace, job, consumer) walferry_inbox_state
+            )
+            or (
+              last_over_time(walferry_inbox_state{state="consuming",scales_to_zero!="true"}[1d])
+              and on (job, instance) up == 0
+            )
+          )
+          unless on (namespace, job, consumer, source) (
+            walferry_inbox_state{state="consuming"} > 0
+            or (
+              walferry_inbox_state{state="paused"} > 0
+              and on (namespace, job, consumer)
+              rate(walferry_inbox_events_total{outcome="applied"}[5m]) > 0
+            )
+            or group by (namespace, job, consumer) (
+              walferry_inbox_state{state=~"consuming|paused",source!=""} > 0
+            )
+          )
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: 'Consumer {{ $labels.consumer }} is not consuming'
+          description: 'No instance of {{ $labels.job }} is consuming {{ or $labels.source "its topics" }}. walferry_inbox_state shows whether they are waiting, standing by, paused, stopped or gone.'
+          runbook: docs/runbook.md#walferrynotconsuming
+      - alert: WalferryEventStaysStored
+        expr: max by (namespace, job, consumer) (walferry_inbox_oldest_stored_seconds) > 600
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: 'Consumer {{ $labels.consumer }} cannot apply an event'
+          description: 'An event of {{ $labels.consumer }} has been stored for {{ $value | humanizeDuration }}, and holds up its key. walferry inbox parked shows the error.'
+          runbook: docs/runbook.md#walferryeventstaysstored
+      - alert: WalferryEffectsLate
+        # It never pages, because a rebuild reads old events.
+        expr: >-
+          histogram_quantile(0.9, sum by (namespace, job, consumer, le) (
+            rate(walferry_inbox_commit_to_effect_seconds_bucket[5m])
+          )) > 300
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: 'Consumer {{ $labels.consumer }} applies events late'
+          description: 'Over a tenth of the events of {{ $labels.consumer }} take effect more than five minutes after their commit.'
+          runbook: docs/runbook.md#walferryeffectslate

@@ -1,0 +1,163 @@
+"""The consumers' alert rules, run by promtool, with one sample a minute."""
+
+import pytest
+
+from tests.integration.slots.test_alert_rules import firing_at, run_promtool
+
+STATES = {
+    "c": "consuming",
+    "b": "standing_by",
+    "p": "paused",
+    "w": "waiting",
+    "s": "stopped",
+}
+NOT_CONSUMING = 'alertname="WalferryNotConsuming",severity="critical"'
+ANY = 'consumer="billing"'
+MINUTES = 30
+
+
+def target(instance, **labels):
+    labels = {"job": "shop", "instance": instance} | labels
+    return ",".join(f'{name}="{value}"' for name, value in labels.items())
+
+
+def loop(instance, history, source="orders", **labels):
+    """Return the series of one loop.
+
+    ``history`` has a state's letter for each minute, ``!`` for a failed scrape, or
+    ``-`` for a target that is not discovered. Its last letter lasts.
+    """
+    history = history.ljust(MINUTES, history[-1])
+    own = target(instance, **labels)
+    named = f'{own},consumer="billing"' + (f',source="{source}"' if source else "")
+    series = {
+        f'walferry_inbox_state{{{named},state="{state}"}}': [
+            int(now == letter) if now in STATES else "stale" for now in history
+        ]
+        for letter, state in STATES.items()
+    }
+    series[f"up{{{own}}}"] = [{"!": 0, "-": "stale"}.get(now, 1) for now in history]
+    return {name: " ".join(map(str, values)) for name, values in series.items()}
+
+
+def applied(per_minute):
+    labels = f'{target("a")},consumer="billing",outcome="applied"'
+    return {f"walferry_inbox_events_total{{{labels}}}": f"9+{per_minute}x{MINUTES}"}
+
+
+def stored(instance, values):
+    labels = f'{target(instance)},consumer="billing"'
+    return {f"walferry_inbox_oldest_stored_seconds{{{labels}}}": values}
+
+
+def effects(in_time, total):
+    name = "walferry_inbox_commit_to_effect_seconds_bucket"
+    buckets = {"60.0": in_time, "300.0": in_time, "900.0": total, "+Inf": total}
+    return {
+        f'{name}{{{target("a")},consumer="billing",le="{bound}"}}': values
+        for bound, values in buckets.items()
+    }
+
+
+def check(folder, series, *expectations):
+    inputs = [{"series": name, "values": values} for name, values in series.items()]
+    test = {"input_series": inputs, "promql_expr_test": list(expectations)}
+    run_promtool("promtool", folder, [test])
+
+
+def never(selector):
+    expression = f'max_over_time(ALERTS{{alertstate="firing",{selector}}}[1h])'
+    return {"expr": expression, "eval_time": f"{MINUTES - 1}m", "exp_samples": []}
+
+
+ROUTINE = {
+    "quiet night": loop("a", "c")
+    | applied(0)
+    | stored("a", "0x30")
+    | effects("5x30", "9x30"),
+    "standby": loop("a", "c") | loop("b", "b"),
+    "rolling update": loop("a", "ccs-") | loop("b", "bbbs-") | loop("c", "---bc"),
+    "restart of all": loop("a", "cc!!!wc"),
+    "one instance is down": loop("a", "cc!") | loop("b", "bbbc"),
+    "replaced queue": loop("a", "cc-", "old") | loop("b", "--c"),
+    "standby without a topic": loop("a", "c") | loop("b", "b", ""),
+    "backpressure": loop("a", "cp") | applied(1),
+    "scaled to zero": loop("a", "cs-", scales_to_zero="true")
+    | loop("b", "cs!", scales_to_zero="true"),
+    "retry that succeeds": stored("a", "0+60x12 0x18"),
+    "one late event": effects("0x30", "0 1x29"),
+    "a few late events": effects("0+95x30", "0+100x30"),
+}
+STANDSTILLS = {
+    "all wait": (loop("a", "ccw") | loop("b", "bbw"), "orders"),
+    "all stand by": (loop("a", "ccb") | loop("b", "b"), "orders"),
+    "all have stopped": (loop("a", "ccs") | loop("b", "bbs"), "orders"),
+    "all have crashed": (loop("a", "cc!") | loop("b", "bb!"), "orders"),
+    "all are gone": (loop("a", "cc-") | loop("b", "bb-"), "orders"),
+    "crash loop": (loop("a", "cc" + "!w" * 14), "orders"),
+    "paused without progress": (loop("a", "ccp") | applied(0), "orders"),
+    "one of two sources": (loop("a", "c") | loop("a", "ccw", "refunds"), "refunds"),
+    "a source's only instance is down": (
+        loop("a", "c") | loop("b", "cc!", "refunds"),
+        "refunds",
+    ),
+    "only staging consumes": (
+        loop("a", "ccw", namespace="live") | loop("b", "c", namespace="staging"),
+        "orders",
+    ),
+    "waits although it may scale to zero": (
+        loop("a", "ccw", scales_to_zero="true"),
+        "orders",
+    ),
+}
+
+
+@pytest.mark.parametrize("name", ROUTINE)
+def test_routine_raises_no_alert(tmp_path, name):
+    check(tmp_path, ROUTINE[name], never(ANY))
+
+
+@pytest.mark.parametrize("name", STANDSTILLS)
+def test_source_that_nobody_consumes_pages_after_five_minutes(tmp_path, name):
+    series, source = STANDSTILLS[name]
+
+    check(
+        tmp_path,
+        series,
+        firing_at(6, ANY, "source"),
+        firing_at(7, NOT_CONSUMING, "source", source),
+        firing_at(MINUTES - 1, NOT_CONSUMING, "source", source),
+    )
+
+
+@pytest.mark.parametrize("history", ["w", "b", "ww!"])
+def test_kafka_consumers_that_know_no_topic_page(tmp_path, history):
+    series = loop("a", history, "") | loop("b", history, "")
+
+    check(tmp_path, series, firing_at(5, NOT_CONSUMING, "consumer", "billing"))
+
+
+def test_stored_event_warns_once_and_through_a_rolling_update(tmp_path):
+    series = stored("a", "0+60x13 stale") | stored("b", "_x12 720+60x8 0x9")
+    alert = 'alertname="WalferryEventStaysStored",severity="warning",instance=""'
+
+    check(
+        tmp_path,
+        series,
+        firing_at(15, ANY, "consumer"),
+        firing_at(16, alert, "consumer", "billing"),
+        firing_at(21, ANY, "consumer"),
+    )
+
+
+def test_late_effects_warn_until_the_consumer_has_caught_up(tmp_path):
+    series = effects("0x15 100+100x14", "0+100x30")
+    alert = 'alertname="WalferryEffectsLate",severity="warning"'
+
+    check(
+        tmp_path,
+        series,
+        firing_at(10, ANY, "consumer"),
+        firing_at(11, alert, "consumer", "billing"),
+        firing_at(21, ANY, "consumer"),
+    )
