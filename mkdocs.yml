@@ -56,6 +56,7 @@ nav:
       - First event: getting-started.md
       - Emitting events: emitting.md
       - Idempotent consumers: inbox.md
+      - Rules for applications: rules.md
       - How it works: how-it-works.md
       - Production checklist: production.md
   - Guides:
