@@ -29,6 +29,47 @@ SELECT count(*) FROM pg_stat_activity
 WHERE datname = current_database() AND wait_event_type = 'Lock'
 """
 
+# What the pages leave to docs/inbox.md.
+_SET_UP = """
+import os
+
+from confluent_kafka import Consumer
+from psycopg_pool import ConnectionPool
+
+settings = {
+    "bootstrap.servers": os.environ["KAFKA"],
+    "group.id": os.environ["GROUP"],
+    "enable.auto.commit": False,
+    "auto.offset.reset": "earliest",
+}
+consumer = Consumer(settings)
+pool = ConnectionPool(os.environ["DATABASE_URL"], reconnect_timeout=10, open=True)
+"""
+# Keeps the first instance from consuming the whole backlog before the second joins.
+_SHARE = """
+def pause(consumer, partitions):
+    consumer.assign(partitions)
+    if is_waiting:
+        consumer.pause(partitions)
+
+
+if is_waiting := "IS_SHARED" in os.environ:
+    consumer.subscribe({topics}, on_assign=pause)
+    while not 0 < len(consumer.assignment()) < 3:
+        assert consumer.poll(0.1) is None
+    is_waiting = False
+    consumer.resume(consumer.assignment())
+else:
+    consumer.subscribe({topics})
+"""
+_UNKNOWN_EVENTS = """
+INSERT INTO outbox (aggregatetype, aggregateid, type, payload)
+SELECT DISTINCT aggregatetype, aggregateid, 'Unknown', jsonb '[]' FROM outbox
+"""
+_NOTE_INSTANCES = """
+ALTER TABLE walferry_inbox ADD instance text DEFAULT current_setting('application_name')
+"""
+
 
 @dataclass(kw_only=True)
 class KafkaRelay(Relay):
@@ -60,7 +101,8 @@ class Programs:
         self.environment = {"KAFKA": relay.servers, "DATABASE_URL": relay.source.dsn}
         for name, block in zip(names, blocks(page, "python"), strict=True):
             text = block.replace("outbox.event", relay.prefix)
-            text = re.sub(r'(?<="group.id": )"\w+"', 'os.environ["GROUP"]', text)
+            subscribe = _SET_UP + _SHARE.format(topics=r"\1")
+            text = re.sub(r"consumer\.subscribe\((.*)\)", subscribe, text)
             (folder / name).write_text(text, "utf-8")
 
     def edit(self, name, old, new, *, save_as=None):
@@ -69,12 +111,12 @@ class Programs:
         (self._folder / (save_as or name)).write_text(text.replace(old, new), "utf-8")
 
     @asynccontextmanager
-    async def running(self, name, *, group=None):
+    async def running(self, name, **variables):
         """Run a program during the block, and then kill it.
 
-        Without ``group``, a consumer gets a new one, and so receives all events again.
+        A consumer gets a new group, and so receives all events again.
         """
-        process = await self._start(name, GROUP=group or uuid.uuid4().hex)
+        process = await self._start(name, **{"GROUP": uuid.uuid4().hex} | variables)
         try:
             yield
             assert process.returncode is None, f"{name} has ended"
@@ -83,11 +125,24 @@ class Programs:
                 process.kill()
             await process.wait()
 
-    async def run(self, name, *arguments):
-        """Run a script that must succeed; return the words that it prints."""
+    @asynccontextmanager
+    async def sharing(self, name, database):
+        """Run two instances of a consumer, each of which must apply some events."""
+        await database.execute(_NOTE_INSTANCES)
+        shared = {"GROUP": uuid.uuid4().hex, "IS_SHARED": "1"}
+        async with (
+            self.running(name, PGAPPNAME="first", **shared),
+            self.running(name, PGAPPNAME="second", **shared),
+        ):
+            yield
+        instances = "SELECT count(DISTINCT instance) FROM walferry_inbox"
+        assert await database.value(instances) == 2
+
+    async def run(self, name, *arguments, code=0):
+        """Run a script that must exit with ``code``; return the printed words."""
         process = await self._start(name, *arguments, stdout=asyncio.subprocess.PIPE)
         printed, _ = await process.communicate()
-        assert process.returncode == 0
+        assert process.returncode == code
         return printed.decode().split()
 
     async def _start(self, *arguments, stdout=None, **variables):
@@ -97,6 +152,30 @@ class Programs:
             env=os.environ | self.environment | variables,
             stdout=stdout,
         )
+
+
+async def publish_backlog(relay, write, topics, aggregate):
+    """Publish the events of two calls of ``write()``, the second's by a recovery.
+
+    Between them, each key gets an event of a type that nobody handles.
+    """
+    database, topic = relay.source, f"{relay.prefix}.{aggregate}"
+    async with relay.process() as process:
+        await process.streaming()
+        await write()
+        await database.execute(_UNKNOWN_EVENTS)
+        await topics.read(topic, await database.value("SELECT count(*) FROM outbox"))
+        assert await process.stop() == 0
+    if relay.settings().get("CDC_SOURCE") == "polling":
+        await database.execute("TRUNCATE walferry_poll")
+    else:
+        await database.drop_slot()
+    await write()
+    await relay.succeeds("recover", "--yes")
+
+    records = await topics.read_to_end(topic)
+    assert {record.partition for record in records} == {0, 1, 2}
+    assert any("cdc.replay" in dict(record.headers) for record in records)
 
 
 @asynccontextmanager
@@ -128,7 +207,7 @@ async def returns(database, query, expected):
         assert found == expected, found
         return True
 
-    await eventually(is_expected, what=f"{query} returns {expected}")
+    await eventually(is_expected, deadline_s=90, what=f"{query} returns {expected}")
 
 
 @asynccontextmanager

@@ -1,11 +1,12 @@
 """The example of docs/chaining.md emits one event for each that it consumes."""
 
 import json
+from itertools import count, islice
 
 import pytest
 
 from tests.guides import blocks
-from tests.services.patterns import Programs, blocked, held, returns
+from tests.services.patterns import Programs, blocked, held, publish_backlog, returns
 from walferry import emit_many
 
 pytestmark = [pytest.mark.postgres, pytest.mark.kafka]
@@ -60,3 +61,32 @@ async def test_crashes_and_redeliveries_repeat_nothing(
     assert [(one.key.decode(), json.loads(one.value)["number"]) for one in records] == [
         (row["order_id"], row["number"]) for row in invoices
     ]
+
+
+@pytest.mark.slow
+async def test_two_instances_bill_a_backlog_in_order(service, topics, topic, tmp_path):
+    shop, billing = await service("order"), await service("invoice")
+    database, totals = billing.source, count()
+    await database.execute(*blocks(PAGE, "sql"))
+    programs = Programs(PAGE, ["billing.py"], tmp_path, billing)
+
+    async def write():
+        await place(shop, [(f"o{total % 12}", total) for total in islice(totals, 60)])
+
+    await publish_backlog(shop, write, topics, "order")
+    async with (
+        shop.process(),
+        billing.process(),
+        programs.sharing("billing.py", database),
+    ):
+        await write()
+        await returns(database, INVOICES, 180)
+        records = await topics.read(f"{topic}.invoice", 180)
+
+    invoices = await database.fetch("SELECT * FROM invoice")
+    total_of = {row["number"]: row["total"] for row in invoices}
+    for key in range(12):
+        values = [one.value for one in records if one.key.decode() == f"o{key}"]
+        billed = [total_of[json.loads(value)["number"]] for value in values]
+        assert billed == list(range(key, 180, 12))
+    assert await database.value("SELECT count(*) FROM walferry_inbox_failed") == 0

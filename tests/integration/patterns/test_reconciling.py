@@ -1,13 +1,21 @@
 """The example of docs/reconciling.md corrects a projection under live traffic."""
 
 import asyncio
+import json
 from itertools import cycle
 
 import pytest
 
 from tests.guides import blocks
 from tests.servers.postgres import connect
-from tests.services.patterns import Programs, blocked, held, returns, traffic
+from tests.services.patterns import (
+    Programs,
+    blocked,
+    held,
+    publish_backlog,
+    returns,
+    traffic,
+)
 from walferry import Inbox, emit
 
 pytestmark = [pytest.mark.postgres, pytest.mark.kafka]
@@ -27,20 +35,31 @@ async def add_item(connection, key, *, is_lost=False):
 
 
 @pytest.fixture
-async def running(service, source_of, tmp_path):
-    relay, reports = await service("order"), await source_of()
-    shop = relay.source
-    await shop.execute("CREATE TABLE orders (id text PRIMARY KEY, total int NOT NULL)")
-    await reports.execute(Inbox.create_table())
-    await reports.execute(*blocks(PAGE, "sql"))
-    programs = Programs(PAGE, ["reports.py", "reconcile.py"], tmp_path, relay)
-    programs.environment |= {"SHOP_URL": shop.dsn, "DATABASE_URL": reports.dsn}
+def install(service, source_of, tmp_path):
+    async def make(**settings):
+        relay, reports = await service("order", **settings), await source_of()
+        shop = relay.source
+        await shop.execute("CREATE TABLE orders (id text PRIMARY KEY, total int)")
+        await reports.execute(Inbox.create_table())
+        await reports.execute(*blocks(PAGE, "sql"))
+        programs = Programs(PAGE, ["reports.py", "reconcile.py"], tmp_path, relay)
+        programs.environment |= {"SHOP_URL": shop.dsn, "DATABASE_URL": reports.dsn}
+        # The tests hold locks on purpose, and a busy machine is slow to release them.
+        programs.edit("reconcile.py", "'2s'", "'60s'")
+        return relay, reports, programs
+
+    return make
+
+
+@pytest.fixture
+async def running(install):
+    relay, reports, programs = await install()
     async with relay.process(), programs.running("reports.py"):
-        yield shop, reports, programs
+        yield relay.source, reports, programs
 
 
 async def caught_up(shop, reports):
-    events = await shop.value("SELECT count(*) FROM outbox")
+    events = await shop.value("SELECT count(*) FROM outbox WHERE type <> 'Unknown'")
     await returns(reports, "SELECT count(*) FROM walferry_inbox", events)
 
 
@@ -96,3 +115,49 @@ async def test_snapshot_waits_for_a_concurrent_writer(running, exists):
 
     assert await script == ["42"]
     await assert_equal(shop, reports)
+
+
+async def test_polled_snapshot_includes_a_writer_that_emits_first(
+    install, topics, topic
+):
+    """That is what an ORM does if its caller forgets to flush."""
+    relay, _, programs = await install(CDC_SOURCE="polling")
+    shop = relay.source
+    await add_item(await shop.open(), "42", is_lost=True)
+
+    async with await connect(shop.dsn) as writer, writer.transaction():
+        await emit(writer, "order", "42", "ItemAdded", {"price": 5})
+        script = asyncio.create_task(programs.run("reconcile.py"))
+        await blocked(shop)
+        await add_item(writer, "42", is_lost=True)
+    await script
+
+    async with relay.process():  # both transactions fall into one poll
+        _, last = await topics.read(f"{topic}.order", 2)
+    assert json.loads(last.value) == {"order": {"id": "42", "total": 10}}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["slot", "polling"])
+async def test_two_instances_apply_snapshots_within_a_backlog(install, topics, kind):
+    relay, reports, programs = await install(CDC_SOURCE=kind)
+    shop, keys = relay.source, [f"o{number}" for number in range(12)]
+
+    async def write():
+        connection = await shop.open()
+        for key in keys:
+            async with connection.transaction():
+                await add_item(connection, key)
+                await add_item(connection, key, is_lost=True)
+        await programs.run("reconcile.py")
+        for key in keys:
+            async with connection.transaction():
+                await add_item(connection, key)
+
+    await publish_backlog(relay, write, topics, "order")
+    async with relay.process(), programs.sharing("reports.py", reports):
+        await assert_equal(shop, reports)
+        await write()
+        await assert_equal(shop, reports)
+
+    assert await reports.value(TOTALS.format("order_total")) == dict.fromkeys(keys, 45)

@@ -10,6 +10,7 @@ from dataclasses import replace
 from itertools import cycle, islice
 
 import pytest
+from aiohttp import web
 
 from tests.guides import blocks
 from tests.relays.harness import Relay
@@ -28,11 +29,19 @@ KEYS = [f"order-{number}" for number in range(12)]
 ROWS = "SELECT count(*) FROM outbox"
 
 
+class Monitor(Receiver):
+    """A heartbeat monitor, which records the paths of the checks that are requested."""
+
+    async def _handle(self, request):
+        self.requests.append(request.path)
+        return web.Response()
+
+
 class Shop:
     """Writes events that count up for each key, and follows the page's steps."""
 
-    def __init__(self, first, topics, processes):
-        self.first, self.database = first, first.source
+    def __init__(self, first, topics, processes, monitor):
+        self.first, self.database, self.monitor = first, first.source, monitor
         self._topics, self._processes = topics, processes
         self._keys = cycle(KEYS)
 
@@ -76,8 +85,10 @@ class Shop:
         relays = []
         for number in range(count):
             text = INIT.replace("gen2_0", f"gen{generation}_{number}")
-            export, command = map(shlex.split, text.splitlines())
-            own = dict(word.split("=") for word in export[1:])
+            text = text.replace("https://monitor.example", self.monitor.url)
+            own = dict(re.findall(r"(\w+)=(\S+)", text))
+            assert own["CDC_ALARMS__HEARTBEAT"].startswith(self.monitor.url)
+            command = shlex.split(text.splitlines()[-1])
             relays.append(replace(self.first, overrides=self.first.overrides | own))
             await relays[-1].succeeds(*command[1:])
         return relays
@@ -130,8 +141,8 @@ async def shop(source_of, private_postgres, kafka, topics, topic):
     await topics.create(f"{topic}.order", partitions=3)
     first = KafkaRelay(source=database, servers=kafka.bootstrap_servers, prefix=topic)
     await first.succeeds("init", "--yes")
-    async with AsyncExitStack() as processes:
-        yield Shop(first, topics, processes)
+    async with Monitor().listening() as monitor, AsyncExitStack() as processes:
+        yield Shop(first, topics, processes, monitor)
 
 
 async def split(shop):
@@ -181,6 +192,8 @@ async def test_three_relays_recover_audit_and_prune(shop):
         assert re.search(r"Recovered: [1-9]", recovered)
         await shop.start(relays[:1])
     await shop.assert_published_once_and_in_order()
+    checks = {"/gen2_0", "/gen2_1", "/gen2_2"}
+    await eventually(lambda: set(shop.monitor.requests) == checks, 90)
 
     shares = [await verified(relay) for relay in (shop.first, *relays)]
     left = await database.value(ROWS)

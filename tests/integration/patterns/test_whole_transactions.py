@@ -1,171 +1,104 @@
-"""The example of docs/whole-transactions.md applies a transfer whole or not at all."""
+"""The example of docs/whole-transactions.md applies transfers whole and in order."""
 
-from collections import Counter
+import asyncio
 
+import psycopg
 import pytest
 
 from tests.guides import blocks
-from tests.services.patterns import Programs, blocked, held, returns
-from walferry import emit_many
+from tests.services.patterns import Programs, publish_backlog, returns
 
 pytestmark = [pytest.mark.postgres, pytest.mark.kafka]
 
 PAGE = "docs/whole-transactions.md"
-TABLES, OVERDUE = blocks(PAGE, "sql")
-BALANCES = "SELECT coalesce(jsonb_object_agg(account, amount), '{}') FROM balance"
-PENDING = "SELECT count(*) FROM pending_event"
-SOURCES = ["slot", pytest.param("polling", marks=pytest.mark.slow)]
-# The relay cannot map the first row, and the last one is too large for Kafka.
-WITH_REJECTED_EVENTS = """
-INSERT INTO outbox (aggregatetype, aggregateid, type, payload) VALUES
-    ('illegal topic', 'bob', 'Credited', '{"amount": 30}'),
-    ('checking', 'ada', 'Debited', '{"amount": -60}'),
-    ('savings', 'eve', 'Credited',
-     jsonb_build_object('amount', 30, 'note', repeat('x', 2000000)))
+LEDGERS = [f"ledger{number}" for number in range(12)]
+# Money enters a ledger from its cash account, which alone may be negative.
+BANK = """
+CREATE TABLE ledger (id text PRIMARY KEY);
+CREATE TABLE account (
+    account text PRIMARY KEY,
+    cents bigint CHECK (cents >= 0 OR account LIKE '%cash')
+);
 """
-CORRECTION = """
-UPDATE outbox SET aggregatetype = 'savings', payload = payload - 'note'
-WHERE aggregateid IN ('bob', 'eve')
-"""
-# Records the sum of all balances at each commit that changes one.
+# Records the lowest balance and the sum of all, at each commit that changes one.
 WITNESS = """
-CREATE TABLE total (amount bigint);
-CREATE FUNCTION note_total() RETURNS trigger LANGUAGE plpgsql
-AS 'BEGIN INSERT INTO total SELECT sum(amount) FROM balance; RETURN NULL; END';
-CREATE CONSTRAINT TRIGGER note_total AFTER INSERT OR UPDATE ON balance
-INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION note_total()
+CREATE TABLE seen (lowest bigint, total bigint);
+CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+    INSERT INTO seen
+    SELECT min(cents) FILTER (WHERE account NOT LIKE '%cash'), sum(cents) FROM balance;
+    RETURN NULL;
+END $$;
+CREATE CONSTRAINT TRIGGER note AFTER INSERT OR UPDATE ON balance
+INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION note()
 """
+BALANCES = "SELECT jsonb_object_agg(account, cents) FROM {}"
+
+
+def book(connection, account, cents):
+    connection.execute(
+        "INSERT INTO account VALUES (%s, 0) ON CONFLICT DO NOTHING", [account]
+    )
+    connection.execute(
+        "UPDATE account SET cents = cents + %s WHERE account = %s", [cents, account]
+    )
+
+
+def pass_money_on(dsn, ledgers):
+    """In each ledger, let every account spend at once all that it has received."""
+    producer = {"book": book}
+    exec(blocks(PAGE, "python")[0], producer)  # noqa: S102 - our own manual
+    with psycopg.connect(dsn, autocommit=True) as connection:
+        for payer, payee in (("cash", "ada"), ("ada", "bob"), ("bob", "cy")):
+            for ledger in ledgers:
+                accounts = f"{ledger} {payer}", f"{ledger} {payee}"
+                producer["transfer"](connection, ledger, *accounts, 3000)
 
 
 @pytest.fixture
-async def bank(service, tmp_path):
-    relays = []
+def bank(service, tmp_path):
+    async def make(**settings):
+        relay = await service("ledger", **settings)
+        await relay.source.execute(BANK + "".join(blocks(PAGE, "sql")) + WITNESS)
+        await relay.source.execute(
+            "INSERT INTO ledger SELECT unnest(%s::text[])", LEDGERS
+        )
+        return relay, Programs(PAGE, ["bank.py", "balances.py"], tmp_path, relay)
 
-    async def make(aggregates=("checking", "savings"), **settings):
-        relay = await service(*aggregates, **settings)
-        await relay.source.execute(TABLES + WITNESS)
-        relays.append(relay)
-        return relay, Programs(PAGE, ["balances.py", "finish.py"], tmp_path, relay)
+    return make
 
-    yield make
-    totals = await relays[0].source.value(
-        "SELECT array_agg(DISTINCT amount) FROM total"
+
+async def assert_never_overdrawn(database):
+    transfers = await database.value(
+        "SELECT count(*) FROM outbox WHERE type = 'Transferred'"
     )
-    assert totals == [0], "a reader could see half a transfer"
+    await returns(database, "SELECT count(*) FROM walferry_inbox", transfers)
+    expected = await database.value(BALANCES.format("account"))
+    assert await database.value(BALANCES.format("balance")) == expected
+    assert await database.fetch("SELECT * FROM seen WHERE lowest < 0") == []
+    assert await database.fetch("SELECT DISTINCT total FROM seen") == [{"total": 0}]
 
 
-async def transfer(relay, payer, *payees):
-    """Move 30 to each payee in one transaction."""
-    events = [("checking", payer, "Debited", {"amount": -30 * len(payees)})]
-    events += [("savings", payee, "Credited", {"amount": 30}) for payee in payees]
-    connection = await relay.source.open()
-    async with connection.transaction():
-        await emit_many(connection, events)
-
-
-async def overdue(database):
-    await database.execute(
-        "UPDATE pending_transaction SET since = since - '11 min'::interval"
-    )
-    return [row["id"] for row in await database.fetch(OVERDUE)]
-
-
-@pytest.mark.parametrize("kind", SOURCES)
-async def test_transactions_span_topics_and_partitions(bank, topics, topic, kind):
-    relay, programs = await bank(CDC_SOURCE=kind)
-    expected = Counter()
-    async with (
-        relay.process(),
-        programs.running("balances.py", group=topic),
-        programs.running("balances.py", group=topic),
-    ):
-        for size in range(1, 21):  # beyond one hexadecimal digit
-            payees = [f"payee{number}" for number in range(size)]
-            await transfer(relay, f"payer{size % 4}", *payees)
-            expected.update(
-                dict.fromkeys(payees, 30) | {f"payer{size % 4}": -30 * size}
-            )
-
-        await returns(relay.source, BALANCES, dict(expected))
-
-    assert await relay.source.value(PENDING) == 0
-    records = await topics.read_to_end(f"{topic}.savings")
-    assert {record.partition for record in records} == {0, 1, 2}
-
-
-async def test_two_consumers_race_for_the_last_events(bank, topic):
+async def test_payee_receives_money_before_spending_it(bank):
     relay, programs = await bank()
-    both = f'"{topic}.checking", "{topic}.savings"'
-    for name in ("checking", "savings"):
-        programs.edit("balances.py", both, f'"{topic}.{name}"', save_as=f"{name}.py")
-    async with (
-        relay.process(),
-        programs.running("checking.py"),
-        programs.running("savings.py"),
-    ):
-        async with held(relay.source, "pending_event", at_commit=True):
-            await transfer(relay, "ada", "bob")
-            await blocked(relay.source, 2)
-
-        await returns(relay.source, BALANCES, {"ada": -30, "bob": 30})
-
-
-@pytest.mark.parametrize("kind", SOURCES)
-async def test_transaction_waits_for_its_parked_events(bank, kind):
-    relay, programs = await bank(CDC_SOURCE=kind, CDC_ON_REFUSED="park")
-    database = relay.source
-    await database.execute(
-        "ALTER TABLE balance ADD CONSTRAINT bug CHECK (account <> 'dan')"
-    )
-    async with relay.process(), programs.running("balances.py"):
-        await database.execute(WITH_REJECTED_EVENTS)
-        await transfer(relay, "ada", "cy")
-        # The later transfer overtakes the earlier one, as the page warns.
-        await returns(database, BALANCES, {"ada": -30, "cy": 30})
-        assert len(await overdue(database)) == 1
-
-        await database.execute(CORRECTION)
-        await relay.succeeds("parked", "retry", "--all")
-        settled = {"ada": -90, "bob": 30, "eve": 30, "cy": 30}
-        await returns(database, BALANCES, settled)
-
-        await transfer(relay, "fay", "dan")
-        await returns(database, "SELECT count(*) FROM walferry_inbox_failed", 1)
-        assert await database.value(PENDING) == 1
-        await database.execute("ALTER TABLE balance DROP CONSTRAINT bug")
-        await returns(database, BALANCES, settled | {"fay": -30, "dan": 30})
-
-    assert await overdue(database) == []
-
-
-@pytest.mark.parametrize("kind", SOURCES)
-async def test_recovered_events_wait_for_the_script(bank, topics, topic, kind):
-    relay, programs = await bank(["checking"], CDC_SOURCE=kind)
-    database = relay.source
-    async with relay.process() as process:
-        await process.streaming()
-        await transfer(relay, "ada", "bob")  # the credit waits for its topic
-        await topics.read(f"{topic}.checking", 1)
-    if kind == "slot":
-        await database.drop_slot()
-    else:
-        await database.execute("TRUNCATE walferry_poll")
-    await transfer(relay, "cy", "dan")
-    await database.execute(WITH_REJECTED_EVENTS)
-    await topics.create(f"{topic}.savings")
-    await relay.succeeds("recover", "--yes", "--park")
+    await asyncio.to_thread(pass_money_on, relay.source.dsn, LEDGERS)
 
     async with relay.process(), programs.running("balances.py"):
-        await database.execute(CORRECTION)
-        await relay.succeeds("parked", "retry", "--all")
-        await transfer(relay, "fay", "gus")
-        await returns(database, "SELECT count(*) FROM walferry_inbox", 9)
-        assert await database.value(BALANCES) == {"fay": -30, "gus": 30}
-        ids = await overdue(database)
-        assert len(ids) == 2
-        await programs.run("finish.py", *ids)
+        await assert_never_overdrawn(relay.source)
 
-    paid = {"ada": -90, "cy": -30, "fay": -30}
-    received = {"bob": 60, "dan": 30, "eve": 30, "gus": 30}
-    assert await database.value(BALANCES) == paid | received
-    assert await database.value(PENDING) == 0
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["slot", "polling"])
+async def test_two_instances_overdraw_no_account_in_a_backlog(bank, topics, kind):
+    relay, programs = await bank(CDC_SOURCE=kind)
+    database = relay.source
+
+    async def write():
+        writers = (
+            asyncio.to_thread(pass_money_on, database.dsn, LEDGERS) for _ in range(3)
+        )
+        await asyncio.gather(*writers)
+
+    await publish_backlog(relay, write, topics, "ledger")
+    async with relay.process(), programs.sharing("balances.py", database):
+        await write()
+        await assert_never_overdrawn(database)

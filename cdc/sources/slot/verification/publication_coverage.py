@@ -170,7 +170,7 @@ def _published(
                 "publication.row_filter",
                 f"publication {publication} sends only the rows of {name} that match"
                 f" {table.row_filter}",
-                "keep it if that is intended, or: "
+                "a shard must keep this filter; if it is unintended, send all rows: "
                 + publish_all_columns(publication, name, None),
             )
 

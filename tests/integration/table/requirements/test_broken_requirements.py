@@ -124,7 +124,7 @@ async def test_row_filter_warns_but_allows_startup(
 
     assert found.status is Status.WARNING
     await stage.facts()
-    await stage.run(found.remedy.partition("or: ")[2])
+    await stage.run(found.remedy.partition(": ")[2])
     names = [each.name for each in await stage.findings()]
     assert "publication.row_filter" not in names
 
