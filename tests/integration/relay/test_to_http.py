@@ -438,11 +438,12 @@ async def test_documented_receiver_applies_each_event_once(shop, receiver, monke
     receiver.respond = lose_first_response
     try:
         async with client, shop.process(CDC_HTTP_SINK__SIGNING_SECRETS=NEW):
-            await source.insert_event(payload={"total": 7})
-            await shop.has(1)
+            await source.insert_event(type="OrderPlaced", payload={"total": 7})
+            await source.insert_event(type="OrderSnapshot", payload={"order": None})
+            await shop.has(2)
             assert await post(receiver.requests[0]._replace(body=b"{}")) == 401
     finally:
         await example["engine"].dispose()
 
-    assert len(receiver.requests) == 2
+    assert len(receiver.requests) == 3
     assert await source.fetch("SELECT total FROM invoice") == [{"total": 7}]

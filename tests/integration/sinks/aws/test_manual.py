@@ -95,10 +95,24 @@ async def test_lambda_applies_an_event_once(
         topic, RawMessageDelivery=json.dumps(trigger == "raw")
     )
     async with SnsSink(SnsSettings(topic=arn, endpoint_url=moto.url), "r") as sink:
-        await deliver(sink, event(value=b'{"total": 7}'))
+        placed = event(value=b'{"total": 7}', kind=b"OrderPlaced")
+        await deliver(sink, placed, event(b"other", kind=b"OrderSnapshot"))
     await queue.messages()
-    (message,) = queue.raw
-    record = {
+    records = [lambda_record(message, trigger) for message in queue.raw]
+    assert len(records) == 2
+    function = {}
+    exec(LAMBDA, function)  # noqa: S102 - our own manual
+
+    function["handler"]({"Records": records * 2}, None)
+
+    assert await shop.value(INVOICED) == 7
+    assert await shop.value("SELECT count(*) FROM walferry_inbox_failed") == 0
+
+
+def lambda_record(message, trigger):
+    if trigger == "sns":
+        return {"EventSource": "aws:sns", "Sns": json.loads(message["Body"])}
+    return {
         "eventSource": "aws:sqs",
         "body": message["Body"],
         "messageAttributes": {
@@ -106,11 +120,3 @@ async def test_lambda_applies_an_event_once(
             for name, value in message.get("MessageAttributes", {}).items()
         },
     }
-    if trigger == "sns":
-        record = {"EventSource": "aws:sns", "Sns": json.loads(message["Body"])}
-    function = {}
-    exec(LAMBDA, function)  # noqa: S102 - our own manual
-
-    function["handler"]({"Records": [record, record]}, None)
-
-    assert await shop.value(INVOICED) == 7
