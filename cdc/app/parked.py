@@ -30,7 +30,7 @@ from slots.errors import PermissionDenied
 from slots.postgres import connect
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Collection
+    from collections.abc import AsyncIterator, Callable, Collection
     from typing import Any
 
     from cdc.parking.entry import Entry
@@ -39,6 +39,8 @@ if TYPE_CHECKING:
 
 _POSITIONS_PER_REQUEST: Final = 1000
 """Positions per request, so that it and its answer fit a broker's default limit."""
+
+_PROGRESS_S: Final = 5.0
 
 _LARGE: Final = ("value", "row", "headers", "partition_key")
 
@@ -138,23 +140,34 @@ class ParkedEvents:
         found: dict[str, Any] = answers[0]["waiting"]
         return found
 
-    async def park_waiting(self, until: str, wait_s: float) -> tuple[int, bool]:
+    async def park_waiting(
+        self,
+        until: str,
+        wait_s: float,
+        on_progress: Callable[[int], None] = lambda _: None,
+    ) -> tuple[int, bool]:
         """Ask the relay to park the failing events up to the position ``until``.
 
-        Waits for as long as the relay parks further events. Returns how many it has
-        parked meanwhile, and whether it has finished. Raises SettingsError if it has
-        neither parked nor finished anything.
+        Waits for as long as the relay parks further events, and passes their number to
+        ``on_progress`` every few seconds. Returns that number, and whether the relay
+        has finished. Raises SettingsError if it has neither parked nor finished
+        anything.
         """
         wait_s += LASTING_S  # an event must have failed for that long
+        clock = asyncio.get_running_loop().time
         async with self._store as store:
             before = {*store.log.events}
             async with self._asking(PARK_WAITING, until=until) as name:
-                count, earlier, is_done = 0, -1, False
-                while count > earlier and not is_done:
-                    is_done = await self._answers({name}, wait_s) is not None
+                count, is_done, deadline = 0, False, clock() + wait_s
+                while not is_done and (left_s := deadline - clock()) > 0:
+                    answers = await self._answers({name}, min(left_s, _PROGRESS_S))
                     await store.refresh()
-                    is_done |= name in store.log.answers
+                    is_done = answers is not None or name in store.log.answers
                     earlier, count = count, len(store.log.events.keys() - before)
+                    if count > earlier:
+                        deadline = clock() + wait_s
+                    if not is_done:
+                        on_progress(count)
         if not (count or is_done):
             raise SettingsError(
                 f"the relay has parked nothing during these {wait_s:g} s",

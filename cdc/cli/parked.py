@@ -228,11 +228,19 @@ def _advise(rejected: list[str]) -> None:
 
 
 def _park_all(place: ParkedEvents, wait_s: float, *, yes: bool) -> None:
+    from cdc.sinks.sender.rejection_rules import LASTING_S
+
     waiting = run_to_end(place.waiting(wait_s))
     _print_waiting(waiting)
     # A retry undoes this, and the relay prints the command without --yes.
     ask("Park these events?", yes=yes)
-    count, is_done = run_to_end(place.park_waiting(waiting["until"], wait_s))
+
+    def show_progress(count: int) -> None:
+        note = "" if count else f"; each must have failed for {LASTING_S:g} s"
+        echo(f"{counted(count, 'event')} parked so far{note}", err=True)
+
+    parking = place.park_waiting(waiting["until"], wait_s, show_progress)
+    count, is_done = run_to_end(parking)
     if waiting["is_recovery"] and is_done:
         echo("the recovery continues without the events that keep failing")
     else:

@@ -53,6 +53,10 @@ class ConcurrencyLimit:
         if request > self.newest_success:
             self.halve()
 
+    def restore(self) -> None:
+        """Return to the configured limit."""
+        self._exact = self.value = self.maximum
+
     def halve(self) -> None:
         """Halve the limit, down to one."""
         self._exact = self.value = max(1, self.value // 2)

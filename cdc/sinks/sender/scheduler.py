@@ -34,6 +34,9 @@ _RESERVED_SHARE: Final = 8
 _PACED_FOR: Final = 64
 """A topic follows the pace for this many deliveries after its latest refusal."""
 
+_HURRY_S: Final = 3.0
+"""How long :meth:`Scheduler.hurry` lasts. A request to park renews it every second."""
+
 
 class Scheduler(Generic[BatchT]):
     """Schedules the first event of each key, oldest first.
@@ -58,7 +61,7 @@ class Scheduler(Generic[BatchT]):
         self._in_line: set[Topic[BatchT]] = set()
         self._sleeping: set[Topic[BatchT]] = set()
         self._backoffs: list[tuple[float, int, Attempts[BatchT]]] = []
-        self._opens_at = 0.0
+        self._opens_at = self._hurries_until = 0.0
         self._requests = self.in_flight = 0
         self.wakes_at = math.inf
 
@@ -135,6 +138,9 @@ class Scheduler(Generic[BatchT]):
             case Busy():
                 topic.paced_for, attempts.refusal = _PACED_FOR, type(error)
                 self._pace.refused()
+        if now < self._hurries_until and topic.has_untried:
+            self._limit.restore()
+            topic.hurry()
         self._release(topic)
 
     def retry(
@@ -172,10 +178,18 @@ class Scheduler(Generic[BatchT]):
             retries += topic.remove(numbers)
         return sorted(retries, key=lambda attempts: attempts.queued.number)
 
-    def resume(self, now: float) -> None:
-        """End the pause of every topic, so that its untried events get their turn."""
-        for topic in self._sleeping:
-            topic.resume()
+    def hurry(self, now: float) -> None:
+        """Send untried events at full speed for a moment, although they may all fail.
+
+        An event must fail before it can be parked, and backing off would make that take
+        far longer than delivering it. Retries and rate limits are not affected.
+        """
+        self._hurries_until = now + _HURRY_S
+        self._limit.restore()
+        for topic in self._topics.values():
+            if topic.has_untried:
+                topic.hurry()
+                self._offer(topic)
         self._wake(now)
 
     def _release(self, topic: Topic[BatchT]) -> None:

@@ -255,14 +255,16 @@ class Session:
 
     def reject_waiting(self) -> None:
         """Reject the events whose failures have lasted, unless they are in flight."""
-        self._reject_all(self.delays.failing_since(self._loop.time() - LASTING_S))
+        now = self._loop.time()
+        self._scheduler.hurry(now)
+        self._reject_all(self.delays.failing_since(now - LASTING_S))
 
     def reject_waiting_until(self, position: str) -> bool:
         """Do the same up to the event at ``position``; return whether none is left."""
         now, left = self._loop.time(), self._first_of_each_key(position)
         errors = self.delays.failing_since(now - LASTING_S)
         if left - self.delays.failing_since(now).keys():
-            self._scheduler.resume(now)
+            self._scheduler.hurry(now)
         self._reject_all({number: errors[number] for number in left & errors.keys()})
         # A sender that is stopping has given up its queues without rejecting them.
         return self._is_accepting and not self._first_of_each_key(position)

@@ -218,3 +218,8 @@ class Topic(Generic[BatchT]):
         """End any pause and backoff."""
         self._paused_until = 0.0
         self._fresh_streak.end()
+
+    def hurry(self) -> None:
+        """Send the untried events at full speed, even if the topic is down."""
+        self._paused_until = self._fresh_streak.opens_at = 0.0
+        self.limit.restore()

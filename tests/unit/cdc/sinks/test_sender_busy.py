@@ -3,14 +3,16 @@
 import asyncio
 import random
 import string
+from types import SimpleNamespace
 
 import pytest
 from structlog.testing import capture_logs
 
 from cdc.errors import RecordRefused, SinkUnavailable, SinkUncertain
 from cdc.sinks import Busy
-from cdc.sinks.failures import Declined
+from cdc.sinks.failures import Declined, RateLimited
 from cdc.sinks.http.response import error_of
+from cdc.sinks.sender.rejection_rules import LASTING_S
 from tests.unit.cdc.parking.shop import at
 from tests.unit.cdc.sinks.test_sender import (
     Gateway,
@@ -212,6 +214,52 @@ async def test_waiting_events_are_rejected_on_request_once_they_have_lasted(
         assert set(shop.parked()) == set(waiting)
         await confirmed(stream, end)
         await confirmed(stream, play(stream, "A", first=keys + 1))
+
+
+@pytest.mark.parametrize("error", [Busy("503"), RateLimited("429"), TimeoutError()])
+@pytest.mark.parametrize("is_recovery", [False, True])
+async def test_backlog_is_rejected_on_request_about_as_fast_as_it_would_be_delivered(
+    error, is_recovery
+):
+    keys, rejected, requests = 600, [], []
+
+    async def route(event):
+        requests.append(event)
+        await asyncio.sleep(0.5)
+        raise error
+
+    async with Gateway(order=route) as sink:
+        sink.rejection_handler = SimpleNamespace(
+            accepts=lambda _: True,
+            reject=lambda event, _: rejected.append(event),
+            withhold=lambda _: False,
+            flush=lambda: asyncio.sleep(0),
+        )
+        delivery = await sink.emit("order", keys)
+        await asyncio.sleep(60)
+        assert len(requests) < keys / 2  # it has backed off
+        for _ in range(round(1.5 * keys * 0.5 / sink.concurrency + LASTING_S)):
+            sink.reject_waiting() if is_recovery else sink.reject_waiting_until("~")
+            await asyncio.sleep(1)
+
+        assert len(rejected) == keys
+        await delivery
+
+
+async def test_sender_backs_off_again_once_a_request_to_park_is_withdrawn():
+    requests = []
+
+    async def route(event):
+        requests.append(event)
+        await asyncio.sleep(0.5)
+        raise Busy("503")
+
+    async with Gateway(order=route) as sink:
+        await sink.emit("order", 1000)
+        sink.reject_waiting_until("~")
+        await asyncio.sleep(60)
+
+    assert len(requests) < 500
 
 
 async def test_limited_route_does_not_slow_another():
