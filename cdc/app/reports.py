@@ -20,6 +20,7 @@ from cdc.position.losses import lost_topics
 from cdc.relay.health import Activity, Evidence, Problem, assess, readiness
 from cdc.relay_states import State
 from slots.errors import ServerRefused, ServerUnavailable
+from slots.state import Kind
 from slots.text import printable
 
 if TYPE_CHECKING:
@@ -34,6 +35,7 @@ if TYPE_CHECKING:
     from cdc.retention import Pruning
     from cdc.sources.kind import SourceKind
     from slots.page import Page
+    from slots.state import Finding
 
 _NS_PER_MS: Final = 1_000_000
 
@@ -188,14 +190,20 @@ class Reports:
     def heartbeat(self) -> RelayStatus:
         """Return the status that this process reports to ``cdc status``.
 
-        That command cannot detect that the deletion of old outbox rows has stalled. If
-        the relay is otherwise streaming normally, the ``reason`` and ``remedy`` fields
-        therefore describe the stall.
+        That command cannot detect that the deletion of old outbox rows has stalled, or
+        that this process cannot monitor its source. If the relay is otherwise streaming
+        normally, the ``reason`` and ``remedy`` fields therefore describe that.
         """
-        status, stall = self.status(), self._pruning and self._pruning.alarm()
-        if stall and status["reason"] == State.STREAMING:
-            status |= {"reason": stall.text, "remedy": stall.remedy}
+        status = self.status()
+        if status["reason"] == State.STREAMING and (alarm := self._background_alarm()):
+            status |= {"reason": alarm.text, "remedy": alarm.remedy}
         return status
+
+    def _background_alarm(self) -> Finding | None:
+        for alarm in self.source_monitor.watch.findings():
+            if alarm.kind is Kind.READING_FAILED:
+                return alarm
+        return self._pruning.alarm() if self._pruning else None
 
     def page(self) -> Page:
         """Build the status page, with the slot or backlog as it was last seen."""

@@ -206,7 +206,7 @@ class Supervisor:
             self._session = None
             self._runtime.detach_window()
         if is_recovery and not self._stopping.is_set():
-            self._waiting_since = None
+            self._waiting_since, self.reason = None, ""
             return None
         return self._requested_stop_code()
 
@@ -251,7 +251,9 @@ class Supervisor:
             self._refuse_long_wait(reason)
             if state is not self.state:
                 _log.info(state.value, reason=reason)
-        if not self._stopping.is_set():
+        # Until an attempt gets further, what ended the last one is still the cause.
+        is_still_starting = state is self.state is State.STARTING
+        if not (is_still_starting or self._stopping.is_set()):
             self._enter(state, reason)
 
     async def _after(self, exc: Exception, place: str) -> ExitCode | None:

@@ -9,12 +9,14 @@ from typing import TYPE_CHECKING
 import pytest
 
 from cdc.app.service import Service
+from cdc.local import PortLease
 from cdc.metrics import RelayMetrics
 from cdc.position.window import SentBatch, Window
 from cdc.relay_states import State
 from cdc.runtime_state import BEHIND_S, RuntimeState
 from cdc.settings.models import Settings
 from cdc.testing import MemorySink
+from slots.state.limits import Threshold
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -165,3 +167,25 @@ def test_in_flight_metrics_are_zero_while_disconnected(runtime: RuntimeState) ->
         "window_full_seconds",
     ):
         assert value(f"walferry_{name}") == 0
+
+
+async def test_lasting_failure_to_monitor_the_slot_reaches_cdc_status(
+    runtime: RuntimeState, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with PortLease() as unused:
+        dsn = f"postgresql://relay@127.0.0.1:{unused.port}/shop"
+        settings = Settings.model_validate({"sink": "jsonl", "postgres": {"dsn": dsn}})
+        subject = Service(settings, MemorySink(), runtime)
+        subject.supervisor.state, reports = State.STREAMING, subject.reports
+
+        await reports.source_monitor.watch.poll()
+        assert reports.heartbeat()["reason"] == "streaming"
+
+        at_once = Threshold(1e-9, HOUR_S)
+        monkeypatch.setattr("slots.alarm_tracker.READING_FAILED", at_once)
+        await reports.source_monitor.watch.poll()
+
+    beat = reports.heartbeat()
+    assert beat["ready"]
+    assert str(unused.port) in beat["reason"]
+    assert beat["problems"] == [{"reason": beat["reason"], "remedy": beat["remedy"]}]

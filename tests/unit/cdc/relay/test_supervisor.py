@@ -84,6 +84,7 @@ class Attempt:
         self.place = "what follows 0/10"
 
     async def run(self) -> None:
+        self._on_state(State.STARTING, "")
         if self._streams:
             self._on_state(State.STREAMING, "")
         if self._end is not None:
@@ -195,6 +196,21 @@ async def test_remedy_is_shown_while_its_error_is_current() -> None:
     assert (subject.remedy, subject.runbook) == ("", "")
     subject.stop()
 
+    assert await run is ExitCode.CLEAN
+
+
+async def test_last_cause_is_shown_during_the_next_attempt() -> None:
+    end = SinkUnavailable("k:9092: connection refused", hint="start the broker")
+    script = Script((True, end), (False, None))
+    subject = supervised(script)
+    run = asyncio.create_task(subject.run())
+
+    await eventually(lambda: script.count == 2)
+    await asyncio.sleep(1)
+
+    assert subject.state is State.STARTING
+    assert (subject.reason, subject.remedy) == (str(end), end.hint)
+    subject.stop()
     assert await run is ExitCode.CLEAN
 
 
