@@ -41,6 +41,7 @@ SENTENCES: Final[Mapping[str, str]] = {
     "no_answer": "Nothing was acknowledged for {waits_s}: {events} events wait",
     "stopping": "Stopping: waiting for the last acknowledgements ({events} events),"
     " {grace_s} at most. Press Ctrl-C again to force",
+    "transaction_cut": "{reason}",
     "stopping_at_once": "Stopping immediately",
     "ended": "Stopped after {lasted_s}: {events} events published, {rate}/s,"
     " lag {lag_s}",

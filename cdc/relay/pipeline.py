@@ -23,6 +23,7 @@ from cdc.errors import (
     TableAltered,
     Undelivered,
 )
+from cdc.outbox.event_position import commit_lsn_in
 from cdc.position.window import Window
 from cdc.relay.assembler import Assembler, Relations
 from cdc.relay.batching import BatchSource, RelationFinder
@@ -244,6 +245,8 @@ class Pipeline:
         is_noted = has_drained and await self._store_note(self._write_limit_s(write_by))
         if reason is None and not is_noted and self._is_stuck():
             reason = self._undelivered()
+        if self._is_stopping and self._reason is None:
+            self._warn_of_cut_transaction()
         await self._source.finish(limit_s=max(1.0, grace_s / 2))
         is_saved = not self.unacknowledged and self.checkpointer.is_up_to_date
         if isinstance(reason, TableAltered | Paused) and not (is_saved or is_noted):
@@ -275,6 +278,24 @@ class Pipeline:
         if is_noted and (waiting := delivered.waiting):
             _log.info("events_carried_over", events=len(waiting), position=min(waiting))
         return is_noted
+
+    def _warn_of_cut_transaction(self) -> None:
+        """Warn if the stop has left a transaction partly published.
+
+        The position cannot lie inside a transaction. Only the same destination can
+        tell the next start which of its events to skip.
+        """
+        begun, sent = self.assembler.transaction, self._pump.acknowledgements.sent_until
+        if begun is not None and sent and commit_lsn_in(sent) == begun.commit_lsn:
+            _log.warning(
+                "transaction_cut",
+                reason="the relay has stopped in the middle of a transaction; the next"
+                " start publishes the rest",
+                remedy="none needed, unless you are moving to another broker or"
+                " cluster, which would get the whole transaction: first start the relay"
+                " with the old settings, and stop it once it has caught up",
+                position=sent,
+            )
 
     def _is_stuck(self) -> bool:
         """Return whether a failing event from the source holds the position."""

@@ -56,6 +56,19 @@ async def test_stops_inside_the_transactions_of_a_backlog_repeat_nothing(batch_b
     shop.assert_delivered_once()
 
 
+async def test_only_a_stop_inside_a_transaction_warns_of_it():
+    shop = Deploys("a" * 100)
+    shop.sink.delay_s = 1.1
+
+    for seconds, warnings in [(1, 1), (200, 0)]:
+        with capture_logs() as logs:
+            await shop.run(seconds, batch_bytes=1000, window_bytes=2000)
+
+        cuts = [line for line in logs if line["event"] == "transaction_cut"]
+        assert [line["log_level"] for line in cuts] == ["warning"] * warnings
+    shop.assert_delivered_once()
+
+
 async def test_outage_without_a_later_delivery_is_reported_and_notes_nothing():
     shop = Deploys("w", "w")
 
