@@ -40,6 +40,7 @@ def plan_facts(plan: RecoveryPlan) -> dict[str, object]:
         "skipped": counts.published if plan.skips else 0,
         "present": counts.present,
         "delayed_events": plan.delayed_events,
+        "parked_events": plan.parked_events,
         "may_repeat": list(_may_repeat(plan)),
         "unknown": list(_unknown(plan)),
         "notes": list(_notes(plan)),
@@ -163,9 +164,16 @@ def _unknown(plan: RecoveryPlan) -> Iterator[str]:
         yield "whether another program still needs this slot"
 
 
+def _parked(plan: RecoveryPlan) -> Iterator[str]:
+    if plan.parked_events:
+        events = counted(plan.parked_events, "event is", "events are")
+        yield f"{events} parked, which a recovery does not change; see `cdc parked`"
+
+
 def _notes(plan: RecoveryPlan) -> Iterator[str]:
     found = plan.assessment
     stored = found.stored
+    yield from _parked(plan)
     if plan.unproven.rows and stored and inheritance.has_inherited_rows(stored):
         yield f"{inheritance.REASON}; {inheritance.ACCEPT} instead of recovering them"
     elif plan.unproven.rows and Step.REPLAY not in plan.steps:

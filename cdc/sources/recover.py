@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from cdc.delayed.setup import count_waiting
 from cdc.errors import OperatorNeeded
+from cdc.parking.store import ParkingStore
 from cdc.position.diagnosis import MismatchCause, Step, steps_for
 from cdc.recovery.assessment import count_missing, count_unproven
 from cdc.recovery.progress import Progress
@@ -71,6 +72,7 @@ class RecoveryPlan:
         reads_back: whether the relay can read the sink to find out which events are
             already there.
         delayed_events: how many delayed events wait; None if that is unknown.
+        parked_events: how many events are parked, which no recovery publishes.
 
     """
 
@@ -81,6 +83,7 @@ class RecoveryPlan:
     reads_back: bool
     skips: bool
     delayed_events: int | None = 0
+    parked_events: int = 0
 
     @property
     def counts(self) -> Progress:
@@ -169,7 +172,13 @@ class Recover:
             reads_back=(sink.record_reader or sink.published_ids) is not None,
             skips=request.skips,
             delayed_events=await count_waiting(config),
+            parked_events=await self._count_parked(),
         )
+
+    async def _count_parked(self) -> int:
+        sink = sink_of(self._settings)
+        async with ParkingStore(sink, self._config.name, detailed=0) as store:
+            return store.log.parked
 
     async def _diagnose(
         self, bounds: Mapping[str, str], *, tries_slot: bool

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from cdc.app.recovery_plan import plan_facts, plan_lines
 from cdc.position import Outage
 from cdc.position.diagnosis import MismatchCause, RecoveryDiagnosis, Step
@@ -43,3 +45,10 @@ def test_the_count_is_open_ended_until_there_is_a_new_slot() -> None:
     assert is_open_ended(plan(MismatchCause.DROPPED, Step.RESNAPSHOT))
     assert is_open_ended(plan(MismatchCause.DROPPED, Step.ACCEPT_GAP))
     assert not is_open_ended(plan(None, Step.REPLAY))
+
+
+def test_plan_without_steps_mentions_parked_events() -> None:
+    idle = replace(plan(None, Step.REPLAY), steps=())
+
+    assert "parked" not in str(plan_lines(idle))
+    assert "3 events are parked" in str(plan_lines(replace(idle, parked_events=3)))
