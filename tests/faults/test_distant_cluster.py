@@ -16,6 +16,8 @@ pytestmark = [
 ]
 
 SMALL_BATCHES = {"CDC_KAFKA__BATCH_BYTES": "2000"}
+TOO_LARGE, OUT_OF_SEQUENCE = 10, 45
+ATTEMPTS = 10
 
 
 @pytest.fixture(scope="module")
@@ -71,18 +73,27 @@ async def test_responses_are_lost(scene, delivery):
 
 
 async def test_batch_is_rejected_with_others_behind_it(scene, topic):
-    """A lowered size limit rejects full batches, but would admit smaller ones."""
-    relay = await scene.start(**SMALL_BATCHES)
-    await pipelining(scene)
-    await scene.stage.topics.configure(topic, max_message_bytes=1500)
-    await eventually(
-        lambda: {10, 45} <= scene.network.produce_codes,
-        PATIENCE_S,
-        what="one batch is too large, and the next out of sequence",
-    )
-    await pipelining(scene)
-    await relay.kill()
-    await scene.stage.topics.configure(topic, max_message_bytes=1_000_000)
+    """A lowered size limit rejects full batches, but would admit smaller ones.
+
+    The first rejected batch may have none behind it. The relay then halves its batches,
+    so each further attempt needs a new process.
+    """
+    codes = scene.network.produce_codes
+    for _ in range(ATTEMPTS):
+        relay = await scene.start(**SMALL_BATCHES)
+        await relay.streaming(PATIENCE_S)
+        await pipelining(scene)
+        codes.clear()
+        await scene.stage.topics.configure(topic, max_message_bytes=1500)
+        await eventually(lambda: TOO_LARGE in codes, PATIENCE_S, what="a rejection")
+        await relay.logged(PATIENCE_S, event="retrying")
+        await relay.streaming(PATIENCE_S)
+        await pipelining(scene)
+        await relay.kill()
+        await scene.stage.topics.configure(topic, max_message_bytes=1_000_000)
+        if OUT_OF_SEQUENCE in codes:
+            break
+    assert OUT_OF_SEQUENCE in codes, "no rejected batch had another behind it"
     await scene.ends_well()
 
 
