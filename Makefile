@@ -5,6 +5,7 @@ NEWEST_PYTHON := 3.15
 SINK := kafka
 VENV := .venv
 BIN := $(VENV)/bin
+NEWEST_VENV := $(VENV)/python-$(NEWEST_PYTHON)
 INPUTS := pyproject.toml constraints.txt hatch_build.py $(wildcard cdc/outbox/_*.[ch] cdc/sources/*/streaming/_*.c cdc/sinks/*/_*.c)
 # Tests mostly wait for servers, so they run in parallel, each worker with its own
 # servers. ARGS="-n 0" runs them serially, for --pdb and -s.
@@ -13,21 +14,30 @@ WORKERS := -p xdist -n 3 --dist worksteal
 # after `make check`, which runs them.
 SHARD :=
 WITHOUT_UNIT :=
-PYTEST = $(BIN)/python -m pytest $(WORKERS) $(if $(SHARD),--shard=$(SHARD)) $(if $(WITHOUT_UNIT),--ignore-glob='tests/unit/*')
+# Each run lists its slowest tests, and records the durations of all.
+RUN = $@
+DURATIONS = --durations=20 --junit-xml=build/durations/$(RUN).xml
+PYTEST = $(BIN)/python -m pytest $(WORKERS) $(DURATIONS) $(if $(SHARD),--shard=$(SHARD)) $(if $(WITHOUT_UNIT),--ignore-glob='tests/unit/*')
 QUICK = $(shell sed '/^\#/d; s/.*/"&"/' tests/quick.txt)
+LIBRARY := tests/unit/walferry tests/unit/test_public_surface.py tests/unit/test_api_reference.py \
+	tests/integration/walferry tests/integration/patterns tests/integration/test_tutorial.py tests/histories
 # Without the bytecode cache, every pytest worker recompiles all tests.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup check types test test-newest test-rest test-all test-matrix faults soak fuzz bench bench-peers demo shop docs manifests site clean
+.PHONY: help setup setup-newest check types test test-newest test-rest test-all test-library test-matrix faults soak fuzz bench bench-peers demo shop docs manifests site clean
 
 help: ## List the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):[^#]*## /\1\t/' | expand -t 14
 
 setup: $(BIN)/.for-dev ## Create .venv with the development dependencies
 
+setup-newest: $(BIN)/.for-dev ## Create the environment of test-newest, with a Python from conda-forge
+	programs=$$($(BIN)/python -m tests.servers.conda_forge python $(NEWEST_PYTHON)) && \
+	$(MAKE) setup PYTHON="$$programs/python3" VENV=$(NEWEST_VENV)
+
 check: $(BIN)/.for-dev site types ## Check formatting, lint, types, import layers and branch coverage
 	$(BIN)/ruff format --check . && $(BIN)/ruff check . && $(BIN)/lint-imports
-	$(BIN)/python -m pytest -q -p xdist -n auto --cov --cov-report= -m "not slow" tests/unit
+	$(BIN)/python -m pytest -q -p xdist -n auto $(DURATIONS) --cov --cov-report= -m "not slow" tests/unit
 	$(BIN)/coverage report --fail-under=100 --skip-covered --show-missing --include="$$($(BIN)/python -m tests.contracts)"
 
 types: $(BIN)/.for-dev ## Check types for Linux and macOS, and the library's for Windows too
@@ -38,9 +48,8 @@ types: $(BIN)/.for-dev ## Check types for Linux and macOS, and the library's for
 test: $(BIN)/.for-dev ## Run the quick tests on real servers, as listed in tests/quick.txt
 	$(PYTEST) -m "not slow" $(QUICK) $(ARGS)
 
-test-newest: $(BIN)/.for-dev ## Run the unit tests on the newest Python, from conda-forge
-	programs=$$($(BIN)/python -m tests.servers.conda_forge python $(NEWEST_PYTHON)) && \
-	$(MAKE) test PYTHON="$$programs/python3" VENV=.cache/venv-$(NEWEST_PYTHON) QUICK=tests/unit WITHOUT_UNIT=
+test-newest: setup-newest ## Run the unit tests on the newest Python
+	$(MAKE) test VENV=$(NEWEST_VENV) RUN=$@ QUICK=tests/unit WITHOUT_UNIT=
 
 test-rest: $(BIN)/.for-dev ## Run what test-all adds to the quick tests
 	sh tests/servers/install.sh && $(PYTEST) -m "not slow" --without-quick --ignore=tests/unit $(ARGS)
@@ -48,9 +57,12 @@ test-rest: $(BIN)/.for-dev ## Run what test-all adds to the quick tests
 test-all: $(BIN)/.for-dev ## Run all tests but the slow ones; ARGS go to pytest
 	sh tests/servers/install.sh && $(PYTEST) -m "not slow" $(ARGS)
 
+test-library: $(BIN)/.for-dev ## Run all tests of the service library, the slow ones too; ARGS go to pytest
+	sh tests/servers/install.sh && $(PYTEST) $(LIBRARY) $(ARGS)
+
 test-matrix: $(BIN)/.for-dev ## Run the tests on Postgres 14, 16, 17, 19 and Kafka 3.9 too, and with other library versions
 	sh tests/servers/install.sh && WALFERRY_TEST_MATRIX=1 $(PYTEST) -m "not slow" $(ARGS)
-	WALFERRY_TEST_KAFKA_VERSION=3.9.1 $(PYTEST) -m "not slow" tests/integration/sinks tests/faults
+	WALFERRY_TEST_KAFKA_VERSION=3.9.1 $(PYTEST) --junit-xml=build/durations/$@-kafka.xml -m "not slow" tests/integration/sinks tests/faults
 
 faults: $(BIN)/.for-dev ## Run the slow tests: long and repeated fault runs; ARGS go to pytest
 	sh tests/servers/install.sh && $(PYTEST) -m slow $(ARGS)
@@ -83,7 +95,7 @@ site: $(BIN)/.for-dev ## Build the manual into build/site; a broken link or anch
 	$(BIN)/python -m zensical build --clean --strict
 
 clean: ## Remove .venv and caches
-	rm -rf .venv .cache build/site .mypy_cache .ruff_cache .pytest_cache .hypothesis .coverage .import_linter_cache
+	rm -rf .venv .cache build/site build/durations .mypy_cache .ruff_cache .pytest_cache .hypothesis .coverage .import_linter_cache
 
 $(BIN)/.for-%: $(INPUTS)
 	@sh tests/venv.sh "$(PYTHON)" $* $(VENV) && touch $@

@@ -163,7 +163,9 @@ def test_ci_runs_the_readme_test_command_and_then_the_rest() -> None:
     tests = (ROOT / "README.md").read_text().partition("\n## Tests\n")[2]
 
     assert commands == [
-        "make check",
+        "make setup",
+        "make site types",
+        "make check --old-file=site --old-file=types",
         "make test WITHOUT_UNIT=1",
         "make test-rest",
         "make test-newest",
