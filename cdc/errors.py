@@ -306,6 +306,14 @@ class StreamingRestored(Paused):  # so that the session drains as fully
     hint = "none needed"
 
 
+class PrimaryFound(Paused):  # so that the session drains as fully
+    """The relay streams from a demoted server, and its address has moved on."""
+
+    kind = StreamLost.kind
+    section = StreamLost.section
+    hint = "none needed"
+
+
 class HandedOver(Paused):  # so that the session drains as fully
     """The leader cannot reach its sink, and leaves the lock to a standby."""
 

@@ -97,6 +97,15 @@ class ServerState:
         )
 
     @property
+    def is_demoted(self) -> bool:
+        """Whether this is a standby that has kept the slot from its time as primary.
+
+        A slot that was created on a standby cannot be a failover slot.
+        """
+        slot = self.slot
+        return self.is_standby and bool(slot and slot.failover and not slot.synced)
+
+    @property
     def slot_at(self) -> Lsn | None:
         """The LSN from which the slot would stream; None without a valid slot."""
         slot = self.slot

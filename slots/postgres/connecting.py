@@ -20,7 +20,7 @@ from psycopg.types.json import set_json_loads
 from psycopg.types.string import TextLoader
 
 from slots.errors import ServerUnavailable
-from slots.postgres import read_only
+from slots.postgres import read_only, standbys
 from slots.postgres.connect_errors import refusal, refusal_codes, ruled_out
 from slots.postgres.connection import LOCK_LIMIT_S, STATEMENT_LIMIT_S, Connection
 from slots.postgres.pooled import PooledConnection
@@ -248,6 +248,7 @@ async def _connect(
         connection = await open_with(parts | newer._asdict())
     if not replication:  # any command would discard a walsender's exported snapshot
         connection.keep_alive()
+    standbys.track(connection, target)
     return connection
 
 

@@ -328,6 +328,16 @@ def _states(found: Diagnosis, limits: Limits) -> Iterator[Finding]:
         text, remedy = inactivity(found.reading, slot, trend)
         yield Finding(Kind.INACTIVE, Level.WARNING, text, remedy)
     server = found.reading.server
+    # A slot that was created on a standby cannot be a failover slot.
+    if slot.active and slot.is_walferry and slot.failover and server.is_in_recovery:
+        yield Finding(
+            Kind.RETAINED,
+            Level.WARNING,
+            "its relay streams from a demoted primary, so a copy of the slot on the new"
+            " primary has no consumer and retains all WAL",
+            "point the address in CDC_POSTGRES__DSN at the primary; the relay then"
+            " moves by itself if the slot exists there, and otherwise at a restart",
+        )
     # The walsenders of a standby are always asynchronous.
     if slot.active and slot.is_walferry and not server.is_in_recovery:
         names, relay = server.synchronous_standby_names, slot.active_application or ""

@@ -37,6 +37,7 @@ from cdc.table.published.preexisting_rows import (
     warn_of_inherited_rows,
     warn_of_leftover_takeover,
 )
+from slots.postgres.standbys import leave_standbys
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -235,6 +236,7 @@ async def locked(
         open_connection(config) as one,
         open_connection(config) as other,
     ):
+        leave_standbys(connection, config.target)
         lock = TransactionLock(one, other, config.name, config.polling.lease_s)
 
         async def require() -> None:

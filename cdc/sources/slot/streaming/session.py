@@ -26,6 +26,7 @@ from cdc.relay.acknowledgements import delivered_before
 from cdc.relay.checkpoint import Checkpointer
 from cdc.relay.health import Problem
 from cdc.relay.leadership import PREPARED, QUERY_TIMEOUT_S, parse_stored
+from cdc.relay.lock import alongside
 from cdc.relay.ownership import reporting_copy
 from cdc.relay.pipeline import SourceParts
 from cdc.relay.session import Session
@@ -38,6 +39,7 @@ from cdc.sources.slot.queries.former_tables import (
 from cdc.sources.slot.queries.recent_ddl import has_passed, recently_altered
 from cdc.sources.slot.streaming.backfill import Backfill
 from cdc.sources.slot.streaming.checked_stream import CheckedStream
+from cdc.sources.slot.streaming.demotion import look_for_primary, watch_for_primary
 from cdc.sources.slot.streaming.publication_monitor import PublicationMonitor
 from cdc.sources.slot.streaming.relations import RelationCache
 from cdc.sources.slot.streaming.stream import ReplicationStream
@@ -53,7 +55,7 @@ from slots.errors import ServerUnavailable, SlotError
 from slots.lsn import Lsn
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable
+    from collections.abc import AsyncIterator, Awaitable, Callable
     from contextlib import AbstractContextManager
 
     from cdc.position import Position
@@ -158,6 +160,9 @@ class SlotSession(Session):
             ) as lease,
         ):
             connection, source = lease.connection, self._config.source
+            if lease.server.is_demoted:
+                # The last leader may have released the lock to move to the primary.
+                await look_for_primary(self._config.target, source.slot)
             self._context.taken_slot.check(lease)
             position = lease.next_position()
             async with connection.within(QUERY_TIMEOUT_S):
@@ -260,8 +265,18 @@ class SlotSession(Session):
                 self._recording_stop(checkpointer),
                 self._recording_failure(lease, pipeline),
             ):
-                watching = monitor.poll(stream, walsender)
+                watching = self._watch(lease, partial(monitor.poll, stream, walsender))
                 await self._run_with_monitors(pipeline, watching, monitor.wanted)
+
+    async def _watch(self, lease: Lease, poll: Callable[[], Awaitable[None]]) -> None:
+        """Run ``poll``; on a demoted server, also watch for the primary."""
+        target, slot = self._config.target, self._config.source.slot
+        async with (
+            alongside(watch_for_primary(target, slot))
+            if lease.server.is_demoted
+            else nullcontext()
+        ):
+            await poll()
 
     async def _new_stream(
         self, replication: Connection, lease: Lease, info: SourceInfo

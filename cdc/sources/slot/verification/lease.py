@@ -61,6 +61,7 @@ from cdc.table.published.preexisting_rows import (
 from slots.catalog import get_slot
 from slots.errors import SlotBusy
 from slots.lsn import ZERO, Lsn
+from slots.postgres.standbys import leave_standbys
 
 if TYPE_CHECKING:
     import asyncio
@@ -310,6 +311,7 @@ async def hold_leadership(
 
     """
     async with open_connections(config.target) as (connection, replication):
+        leave_standbys(replication, config.target)
 
         async def could_lead() -> None:
             # Ownership comes first, or a second service would be told to alter the

@@ -414,3 +414,19 @@ def test_only_a_higher_wal_limit_is_advised(limit_mb: int, *, is_too_low: bool) 
 
     assert ("to at least 61MB" in found) is is_too_low
     assert ("long transaction" in found) is not is_too_low
+
+
+@pytest.mark.parametrize(
+    ("changes", "is_demoted"),
+    [
+        ({"slot": slot(1000, failover=True)}, True),
+        ({"slot": slot(1000, failover=True), "is_standby": False}, False),
+        ({"slot": slot(1000, failover=True, synced=True)}, False),
+        ({"slot": slot(1000, failover=False)}, False),
+        ({"slot": None}, False),
+    ],
+)
+def test_standby_with_its_own_failover_slot_was_the_primary(
+    changes: dict[str, Any], *, is_demoted: bool
+) -> None:
+    assert seen(**{"is_standby": True} | changes).is_demoted is is_demoted

@@ -53,6 +53,20 @@ def test_remedy_targets_the_transaction_that_retains_the_wal() -> None:
     assert "whether a transaction retains the WAL" in remedy
 
 
+@pytest.mark.parametrize(
+    ("is_standby", "failover"), [(True, True), (True, False), (False, True)]
+)
+def test_relay_on_a_demoted_primary_is_reported(
+    *, is_standby: bool, failover: bool
+) -> None:
+    """A slot that was created on a standby has no failover flag."""
+    one = slot(active=True, is_walferry=True, failover=failover)
+
+    findings = found(one, look=reading(one, is_in_recovery=is_standby))
+
+    assert (Kind.RETAINED in findings) is (is_standby and failover)
+
+
 def test_healthy_slot_has_no_findings() -> None:
     assert found(slot()) == {}
     assert diagnose(reading(slot()), slot(), Trend(), Limits()).level is Level.OK
