@@ -78,6 +78,8 @@ class RuntimeState:
             streaming.
         halt: why and when the relay stopped reading after a failure. It is reset to
             None when the relay resumes streaming or becomes a standby.
+        recovery_wait: a reason and a remedy, while open transactions block an
+            automatic recovery.
         losses: incidents that may have lost events, such as the deletion of a topic.
         fallbacks: the source's fallbacks that are in effect.
         backlog_events: the number of events that a polling relay has yet to publish.
@@ -96,6 +98,7 @@ class RuntimeState:
         self.totals = Totals()
         self.window: Window | None = None
         self.halt: Halt | None = None
+        self.recovery_wait: tuple[str, str] | None = None
         self.confirmed_lsn: Lsn = ZERO
         self.losses = KnownLosses()
         self.fallbacks: set[Fallback] = set()

@@ -69,6 +69,7 @@ class RecoveryDiagnosis:
         is_promoted: a Postgres standby was promoted since the relay last streamed.
         is_repeated: the problem has come back after an automatic recovery, so another
             recovery would not solve it.
+        is_reapplied: the publication was altered, but is defined as it was before.
         has_unproven: the relay may have missed some outbox rows that lie before its
             current position.
 
@@ -82,6 +83,7 @@ class RecoveryDiagnosis:
     deletes_rows: bool = False
     is_promoted: bool = False
     is_repeated: bool = False
+    is_reapplied: bool = False
     has_unproven: bool = False
 
 
@@ -116,7 +118,7 @@ def needs_operator(found: RecoveryDiagnosis) -> bool:
     Even with ``CDC_ON_SLOT_LOSS=resnapshot``, the relay recovers automatically only if
     all of these conditions hold:
 
-    - The slot was lost.
+    - The slot was lost, or an unchanged publication was applied again.
     - Creating a new slot and publishing the missed rows from the table is a full fix.
     - The server has the same WAL history as before.
     - The problem is not a recurring one.
@@ -130,5 +132,6 @@ def needs_operator(found: RecoveryDiagnosis) -> bool:
         MismatchCause.INVALIDATED,
         MismatchCause.UNFINISHED,
     ) or (found.cause is MismatchCause.MOVED and found.is_promoted)
-    is_safe = is_lost and found.is_same_history and not found.is_repeated
+    is_routine = is_lost or found.is_reapplied
+    is_safe = is_routine and found.is_same_history and not found.is_repeated
     return not is_safe or steps_for(found) != (Step.RESNAPSHOT,)

@@ -118,6 +118,28 @@ def changed_parts(
     return [*renamed_tables(before, now), *changed]
 
 
+def is_as_before(before: Mapping[str, str], now: Publication) -> bool:
+    """Return whether the options, tables and row filters are those in ``before``.
+
+    Its entries may have new versions, as when a tool applies a declared publication
+    again. Rows can still be missing: a change and its reversal look the same.
+    """
+
+    def definition(parts: Mapping[str, str]) -> dict[str, str]:
+        digests = {
+            part: version.rpartition(" ")[2]
+            for part, version in parts.items()
+            if part.startswith((OWNER, ROW_FILTER))
+        }
+        return {p: digests.get(p, "") for p in parts if not p.startswith(STORAGE)}
+
+    return (
+        any(part.startswith(OWNER) for part in before)
+        and not now.outside
+        and definition(before) == definition(now.parts)
+    )
+
+
 def with_current_owner(
     before: Mapping[str, str], now: Mapping[str, str]
 ) -> dict[str, str]:

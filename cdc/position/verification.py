@@ -27,6 +27,7 @@ from cdc.position.publication_changes import (
     Publication,
     changed_parts,
     complete_until,
+    is_as_before,
 )
 from slots.text import shell_command
 
@@ -264,6 +265,7 @@ class SourceMismatch(OperatorNeeded):
             slot_has_all=has_all,
             is_promoted=is_promoted,
             is_repeated=bool(self.loss) and any(earlier),
+            is_reapplied=isinstance(self, PublicationReapplied),
         )
 
     def _hint(self) -> str:
@@ -297,6 +299,10 @@ class SlotGone(SourceMismatch):
     """The slot was dropped or invalidated while a position is known."""
 
     kind = "slot_lost"
+
+
+class PublicationReapplied(SourceMismatch):
+    """The publication was altered, but has the same options, tables and row filters."""
 
 
 class OlderTimeline(SourceMismatch):
@@ -390,7 +396,11 @@ def verify_publication(
         how = f"rewritten since {since}, as SET UNLOGGED and SET LOGGED do"
     elif any(part.startswith(NAME) for part in changed):
         how = f"changed since {since}, and wal2json selects rows by table name"
-    raise SourceMismatch(
+    is_rewritten = any(part.startswith(STORAGE) for part in changed)
+    is_same = not is_rewritten and is_as_before(
+        position.identity.fingerprint, publication
+    )
+    raise (PublicationReapplied if is_same else SourceMismatch)(
         f"{' and '.join(changed)}: {how}; rows committed in between may never arrive",
         cause=MismatchCause.PUBLICATION,
         position=position,

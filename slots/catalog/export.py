@@ -32,6 +32,11 @@ _NAMED: Final = 5
 
 _ANSWER_LIMIT_S: Final = 10.0
 
+END_BLOCKERS: Final = (
+    "end them (SELECT pg_terminate_backend(pid), or COMMIT PREPARED or ROLLBACK"
+    " PREPARED in their database)"
+)
+
 
 class Exported(NamedTuple):
     """A new slot's starting point, and the snapshot exported at that point.
@@ -83,7 +88,8 @@ async def create_slot_with_snapshot(
     try:
         await asyncio.wait({creation}, timeout=timeout_s)
         if not creation.done():
-            blockers = await _blockers(connection, began_at)
+            blockers = await blockers_since(connection, began_at)
+            blockers = blockers or "the last of them has just ended"
             await _stop(replication, creation)
     except BaseException:
         # Clean-up is best effort, because the server may be down.
@@ -102,8 +108,7 @@ async def create_slot_with_snapshot(
         raise SlotNotReady(
             f"slot {name} was not ready within {timeout_s:g} s: it waits for every"
             " write transaction that was open when its creation began",
-            hint=f"{blockers}; end them (SELECT pg_terminate_backend(pid), or COMMIT"
-            " PREPARED or ROLLBACK PREPARED in their database), then try again",
+            hint=f"{blockers}; {END_BLOCKERS}, then try again",
         ) from exc
 
 
@@ -115,8 +120,8 @@ async def _create(replication: Connection, query: sql.Composed) -> Exported:
     return Exported(Lsn.parse(row[1]), row[2])
 
 
-async def _blockers(connection: Connection, began_at: float) -> str:
-    """Describe the open transactions that may be blocking a slot's creation.
+async def blockers_since(connection: Connection, began_at: float) -> str:
+    """Describe the open transactions that may be blocking a slot's creation, if any.
 
     These began before ``began_at``, or at an unknown time: without pg_monitor, the
     start of another role's transaction is hidden.
@@ -131,8 +136,6 @@ async def _blockers(connection: Connection, began_at: float) -> str:
         for blocker in reading.blockers
         if blocker.open_s is None or blocker.open_s >= waited_s
     ]
-    if not old:
-        return "the last of them has just ended"
     rest = f"; {len(old) - _NAMED} more" if len(old) > _NAMED else ""
     return "; ".join(describe_blocker(blocker) for blocker in old[:_NAMED]) + rest
 

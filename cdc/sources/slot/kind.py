@@ -17,7 +17,7 @@ from cdc.sources.slot.recovery.adopt import adopt
 from cdc.sources.slot.recovery.automatic_resnapshot import automatic_request
 from cdc.sources.slot.recovery.diagnose import diagnose
 from cdc.sources.slot.recovery.replay import replay_unproven
-from cdc.sources.slot.recovery.resnapshot import Resnapshot
+from cdc.sources.slot.recovery.resnapshot import Resnapshot, SlotKept
 from cdc.sources.slot.recovery.slot_trial import SlotTrial
 from cdc.sources.slot.setup.steps import ReplicationSetup
 from cdc.sources.slot.streaming.context import SlotContext
@@ -32,7 +32,6 @@ if TYPE_CHECKING:
     from cdc.recovery.assessment import RecoveryAssessment
     from cdc.recovery.progress import Progress
     from cdc.recovery.publisher import RowPublisher
-    from cdc.relay.context import Terms
     from cdc.relay.monitoring import Monitoring, SourceWatch
     from cdc.relay.session import Session
     from cdc.relay.source_probe import SourceProbe
@@ -41,6 +40,7 @@ if TYPE_CHECKING:
     from cdc.relay.teardown import StoppedRelay, Teardown
     from cdc.runtime_state import RuntimeState
     from cdc.sinks import PositionStore, Sink
+    from cdc.sources.slot.recovery.resnapshot import ResnapshotRequest
     from slots.lsn import Lsn
 
 
@@ -59,7 +59,8 @@ class SlotSource(SourceKind[SlotContext]):
         self, context: SlotContext, on_state: Callable[[State, str], None]
     ) -> Session:
         def report(state: State, reason: str) -> None:
-            context.has_run |= state in (State.STREAMING, State.STANDBY)
+            if state in (State.STREAMING, State.STANDBY):
+                context.has_run, context.keeps_slot = True, False
             on_state(state, reason)
 
         return SlotSession(context, on_state=report, cutoff=None)
@@ -118,26 +119,32 @@ class SlotSource(SourceKind[SlotContext]):
         self, context: SlotContext, failure: Exception
     ) -> Recovery | None:
         request = automatic_request(self.settings, failure)
-        if request is None:
+        if request is None or (request.is_reapplied and context.keeps_slot):
             return None
-        request = replace(request, has_run=context.has_run)
-        resnapshot = Resnapshot(self.config, context.sink, request, ProgressLog())
-        return _AutomaticResnapshot(resnapshot, context.terms)
+        return _AutomaticResnapshot(context, replace(request, has_run=context.has_run))
 
 
 class _AutomaticResnapshot:
     """A resnapshot between two sessions, whose term counts as one of the relay's."""
 
-    def __init__(self, resnapshot: Resnapshot, terms: Terms) -> None:
-        self._resnapshot = resnapshot
-        self._terms = terms
+    def __init__(self, context: SlotContext, request: ResnapshotRequest) -> None:
+        self._context = context
+        self._resnapshot = Resnapshot(
+            context.config, context.sink, request, ProgressLog(), self._note_blockers
+        )
 
     async def run(self) -> None:
         try:
             await self._resnapshot.run()
+        except SlotKept:
+            self._context.keeps_slot = True
+            raise
         finally:
             if term := self._resnapshot.term:
-                self._terms.begin(term)
+                self._context.terms.begin(term)
+
+    def _note_blockers(self, wait: tuple[str, str] | None) -> None:
+        self._context.runtime.recovery_wait = wait
 
 
 KIND: Final = SlotSource

@@ -49,6 +49,7 @@ def automatic_request(settings: Settings, exc: Exception) -> ResnapshotRequest |
     return ResnapshotRequest(
         bounds={},
         may_drop=exc.cause is MismatchCause.MOVED,
+        is_reapplied=exc.diagnosis.is_reapplied,
         is_automatic=True,
         answers=exc.loss,
     )

@@ -71,6 +71,19 @@ async def deletes_rows(
     return await has_last_row(connection, config, known) is False
 
 
+async def why_to_keep_slot(state: SlotState, known: Position) -> str:
+    """Return why a readable slot may have events that the table lacks, if it may."""
+    connection, config = state.connection, state.config
+    # The statistics count our own pruning too.
+    may_have_pruned = config.keep_s is not None and known.last_transaction is not None
+    tables = [table.oid for table in state.server.catalog.tables]
+    if await deletes_rows(connection, config, known) or (
+        not may_have_pruned and await had_deletes(connection, tables)
+    ):
+        return "the application seems to delete its outbox rows"
+    return await missing_proof(state, known)
+
+
 async def is_foreign_deletion(state: SlotState, planned: Position) -> bool:
     """Return whether something other than walferry deleted the last published row.
 

@@ -11,8 +11,9 @@ from __future__ import annotations
 
 import asyncio
 import time
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from cdc.position import (
@@ -25,14 +26,17 @@ from cdc.position import (
     verify,
     with_attachments,
 )
+from cdc.position.verification import PublicationReapplied
 from cdc.recovery.compaction.transactions import followed_by
 from cdc.recovery.publisher import RowPublisher, suggesting_park
 from cdc.recovery.triage import StreamState
 from cdc.relay.leadership import LOCK_WAIT_S
+from cdc.sources.slot.recovery.blockers import reporting_blockers
 from cdc.sources.slot.recovery.deleted_rows import (
     deletes_rows,
     first_concurrent_xid,
     is_foreign_deletion,
+    why_to_keep_slot,
 )
 from cdc.sources.slot.recovery.new_slot import (
     create_new_slot,
@@ -60,6 +64,7 @@ if TYPE_CHECKING:
     from cdc.recovery.progress import Progress
     from cdc.relay.config import RelayConfig
     from cdc.sinks import Sink
+    from cdc.sources.slot.recovery.blockers import OnBlocked
     from cdc.sources.slot.verification.lease import Lease
     from cdc.table.snapshot.reader import Snapshot
     from cdc.table.snapshot.survey import FullSurvey, Survey
@@ -75,6 +80,10 @@ _MAX_PAST_RESNAPSHOTS: Final = 16
 """Limits the resnapshots that the position lists, because it is written often."""
 
 
+class SlotKept(SourceMismatch):
+    """An automatic recovery has left a readable slot to the operator."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ResnapshotRequest:
     """The options for replacing a slot and publishing the rows that it has missed.
@@ -88,6 +97,8 @@ class ResnapshotRequest:
         slot_timeout_s: how long slot creation may wait for open transactions.
         is_automatic: whether the relay started this recovery without an operator. Such
             a recovery never drops a slot that may hold the only copy of an event.
+        is_reapplied: whether an automatic recovery replaces a readable slot because
+            an unchanged publication was applied again.
         answers: the cause of the slot loss that triggered an automatic recovery. The
             cause is stored, so that the relay can notice a recurring problem.
         has_run: whether this process has already run as the leader or as a standby. If
@@ -101,6 +112,7 @@ class ResnapshotRequest:
     dry_run: bool = False
     slot_timeout_s: float = 60.0
     is_automatic: bool = False
+    is_reapplied: bool = False
     answers: str = ""
     has_run: bool = False
 
@@ -158,11 +170,13 @@ class Resnapshot:
         sink: Sink,
         request: ResnapshotRequest,
         on_progress: Callable[[Progress], None],
+        on_blocked: OnBlocked = lambda _wait: None,
     ) -> None:
         self._config = config
         self._sink = sink
         self._request = request
         self._on_progress = on_progress
+        self._blockers = partial(reporting_blockers, config.target, on_blocked)
         self.term: int | None = None
 
     async def run(self) -> Report:
@@ -216,11 +230,7 @@ class Resnapshot:
 
     async def _plan(self, lease: Lease) -> Plan:
         if self._request.is_automatic and (known := lease.position()):
-            with suppress(SourceMismatch):
-                verify(known, lease.server)
-                raise SlotBusy(
-                    "another relay has recovered the slot", hint="none needed"
-                )
+            await self._confirm_cause(lease, known)
         try:
             return await plan_resnapshot(
                 lease, self._request.bounds, is_automatic=self._request.is_automatic
@@ -233,6 +243,25 @@ class Resnapshot:
                     replace(known, term=known.term + 1).with_recovery(doubt=str(exc))
                 )
             raise
+
+    async def _confirm_cause(self, lease: Lease, known: Position) -> None:
+        """Raise unless an automatic recovery is still needed, now under the lock."""
+        try:
+            verify(known, lease.server)
+        except SourceMismatch as exc:
+            if not self._request.is_reapplied:
+                return
+            if not isinstance(exc, PublicationReapplied):
+                raise
+            if reason := await why_to_keep_slot(lease, known):
+                raise SlotKept(
+                    f"{exc}; the slot is not replaced automatically: {reason}",
+                    cause=exc.cause,
+                    position=known,
+                    resumes_at=exc.resumes_at,
+                ) from exc
+        else:
+            raise SlotBusy("another relay has recovered the slot", hint="none needed")
 
     async def _check_first(
         self, plan: Plan, lease: Lease, *, is_deleting: bool
@@ -252,13 +281,15 @@ class Resnapshot:
         """
         request = self._request
         may_drop = request.may_drop and not (request.is_automatic and is_deleting)
+        may_drop |= request.is_reapplied  # see _confirm_cause
         slot = await self._wait_until_unused(plan, lease, may_drop=may_drop)
         config = self._config
         async with open_snapshot(lease.connection, None) as trial:
             await trial.check_bounds(config.source, config.mapping, plan.bounds)
         is_whole = slot is not None and not slot.is_lost
         if is_whole and plan.position.recovery.unfinished is None:
-            await wait_for_transactions(lease, timeout_s=self._request.slot_timeout_s)
+            async with self._blockers():
+                await wait_for_transactions(lease, timeout_s=request.slot_timeout_s)
         return slot
 
     async def _replace_slot(
@@ -279,9 +310,10 @@ class Resnapshot:
             await lease.confirm()
             if slot is not None:
                 await drop_slot(lease.connection, position.identity.slot)
-            begins_at, name = await create_new_slot(
-                exporter, lease, timeout_s=self._slot_timeout_s(position)
-            )
+            async with self._blockers():
+                begins_at, name = await create_new_slot(
+                    exporter, lease, timeout_s=self._slot_timeout_s(position)
+                )
             # Lets a resumed attempt recognize the slot as its own.
             begun = replace(begun, slot_at=begins_at)
             await lease.write(position.with_recovery(unfinished=begun))

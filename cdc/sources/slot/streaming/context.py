@@ -23,6 +23,8 @@ class SlotContext(SessionContext):
         streaming: whether to ask Postgres for large transactions before they commit.
         taken_slot: whether another relay was seen using the slot.
         has_run: whether this process has streamed, or has been a standby.
+        keeps_slot: whether an automatic recovery has refused to replace the slot since
+            then, so that it is not tried at each recheck.
 
     """
 
@@ -39,6 +41,7 @@ class SlotContext(SessionContext):
         self.streaming: Final = Streaming(is_on=streaming)
         self.taken_slot: Final = TakenSlotMemory()
         self.has_run = False
+        self.keeps_slot = False
 
 
 class TakenSlotMemory:

@@ -102,6 +102,8 @@ class PublicationMonitor:
         try:
             verify_publication(position, now, resumes_at=position.end_lsn)
         except SourceMismatch:
+            if only:
+                await self.check(connection)  # what has changed depends on all tables
             # A replaced table has another remedy, which keeps the slot.
             await require_same_tables(connection, source, self._info)
             raise
