@@ -24,6 +24,7 @@ from cdc.position.record import Savepoints
 from cdc.table.catalog.identity import read_catalog
 from cdc.table.catalog.lookup import NAMED_TABLES, index_lookups, names_of
 from cdc.table.catalog.row_transactions import latest_time
+from cdc.table.catalog.tables import read_tables
 from slots.catalog import get_slot
 from slots.errors import ServerRefused
 from slots.lsn import Lsn
@@ -353,20 +354,43 @@ async def is_written_to(connection: Connection, table: int) -> bool:
     return bool(is_written)
 
 
-async def is_empty(connection: Connection, table: TableName) -> bool:
-    """Return whether a table is known to be empty; False if it cannot be read."""
-    query = sql.SQL("SELECT NOT EXISTS (SELECT FROM {})").format(
-        sql.Identifier(table.schema, table.name)
-    )
-    return bool(await _value_or_none(connection, query))
+async def is_empty(
+    connection: Connection, table: TableName, publication: str | None = None
+) -> bool:
+    """Return whether a table is known to be empty; False if it cannot be read.
+
+    With ``publication``, only the rows that pass its row filter count.
+    """
+    return await _any_row(connection, table, publication) is False
 
 
-async def has_rows(connection: Connection, table: TableName) -> bool:
-    """Return whether a table is known to have rows; False if it cannot be read."""
-    query = sql.SQL("SELECT EXISTS (SELECT FROM {})").format(
-        sql.Identifier(table.schema, table.name)
-    )
-    return bool(await _value_or_none(connection, query))
+async def has_rows(
+    connection: Connection, table: TableName, publication: str | None = None
+) -> bool:
+    """Return whether a table is known to have rows; False if it cannot be read.
+
+    With ``publication``, only the rows that pass its row filter count.
+    """
+    return await _any_row(connection, table, publication) is True
+
+
+async def _any_row(
+    connection: Connection, table: TableName, publication: str | None
+) -> bool | None:
+    """Return whether a table has a row that passes the row filter; None if unknown."""
+
+    async def exists(condition: str) -> Any:
+        query = sql.SQL("SELECT EXISTS (SELECT FROM {} WHERE {})").format(
+            sql.Identifier(table.schema, table.name), sql.SQL(condition)
+        )
+        return await _value_or_none(connection, query)
+
+    found: bool | None = await exists("true")
+    if found and publication is not None:
+        (entry,) = await read_tables(connection, [table], publication, row_filters=True)
+        if entry.row_filter is not None:
+            found = await exists(entry.row_filter)
+    return found
 
 
 async def latest_of(

@@ -38,6 +38,7 @@ async def cover(
     time_column: str,
     *,
     is_quiet: bool = False,
+    publication: str | None = None,
 ) -> Position:
     """Return ``position`` with a starting point for each newly added outbox table.
 
@@ -53,6 +54,8 @@ async def cover(
         is_quiet: True if the relay is certain to receive the rows of transactions that
             are still open, as it is with a new slot. The search for such transactions
             is then skipped.
+        publication: the publication that the relay reads, if any. Rows that its row
+            filter excludes, such as those of other shards, are not this relay's.
 
     """
     # This comes first: a table that is empty now may receive a loaded partition.
@@ -63,7 +66,7 @@ async def cover(
         if oid not in beginning:
             continue
         is_idle = is_quiet or not await is_written_to(connection, oid)
-        if is_idle and await is_empty(connection, table):
+        if is_idle and await is_empty(connection, table, publication):
             whole.add(oid)
             continue
         newest = await latest_of(connection, table, time_column)

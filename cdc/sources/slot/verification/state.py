@@ -149,9 +149,14 @@ class SlotState:
         ``tables`` maps the outbox tables to their oids. ``is_slot_new`` skips the check
         for open transactions, because a new slot is certain to capture their rows.
         """
-        column = self.config.source.time_column
+        source = self.config.source
         return await cover(
-            self.connection, position, tables, column, is_quiet=is_slot_new
+            self.connection,
+            position,
+            tables,
+            source.time_column,
+            is_quiet=is_slot_new,
+            publication=source.publication if source.uses_publication else None,
         )
 
     async def left_out(self, tables: Mapping[TableName, int]) -> str:
