@@ -23,11 +23,12 @@ from slots.errors import ServerUnavailable
 from slots.postgres import read_only, standbys
 from slots.postgres.connect_errors import refusal, refusal_codes, ruled_out
 from slots.postgres.connection import LOCK_LIMIT_S, STATEMENT_LIMIT_S, Connection
-from slots.postgres.pooled import PooledConnection
+from slots.postgres.pooled import PooledConnection, may_share_session, session_needed
 from slots.postgres.primaries import ANSWER_LIMIT_S, ATTRIBUTES, host_list
 from slots.postgres.system_roots import system_roots
 from slots.postgres.target import (
     address,
+    blame_empty_password_file,
     current_password,
     defaults,
     parse,
@@ -186,8 +187,10 @@ async def connect(
     """Open an autocommit connection with our session settings and timeouts.
 
     The settings are sent in the start-up packet, or per transaction if the target may
-    be pooled. The DSN's application name, connect timeout and keepalives take
-    precedence over ours. Its ``options`` are kept, but ours follow and override them.
+    be pooled or turns out to be. The DSN's application name, connect timeout and
+    keepalives take precedence over ours. Its ``options`` are kept, but ours override
+    them.
+
     Among several hosts, the primary with the newest timeline is chosen, unless the
     DSN's ``target_session_attrs`` asks for another.
 
@@ -325,6 +328,7 @@ async def _open_preferred(
             if have_all_answered or other.read_only_for is not ReadOnly.DATABASE:
                 return other
             await other.close()
+    await blame_empty_password_file(target, opened)
     conninfo = make_conninfo("", **parts)
     raise await asyncio.to_thread(
         refusal,
@@ -358,11 +362,20 @@ async def _open(
         connection.adapters.register_loader(name, _for_iso(loader))
     set_json_loads(lambda data: json.loads(_decoded(data)), connection)
     try:
-        await _set_after_startup(connection, replication=replication, limit_s=timeout_s)
+        if is_pooled or not await may_share_session(connection, timeout_s):
+            await _set_after_startup(
+                connection, replication=replication, limit_s=timeout_s
+            )
+            return connection
     except BaseException:
         await connection.close()
         raise
-    return connection
+    # A pooler has ignored our start-up parameters, and would pass a SET on to others.
+    await connection.close()
+    if replication:
+        raise session_needed(connection, "replication")
+    pooled = replace(target, may_be_pooled=True)
+    return await _open(pooled, parts, replication=False, timeout_s=timeout_s)
 
 
 def _options(given: str, *, replication: bool) -> str:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import secrets
 from typing import TYPE_CHECKING, Any, Final
 
 from cdc.position import (
@@ -11,8 +10,8 @@ from cdc.position import (
 from slots.catalog import (
     create_slot,
     create_slot_with_snapshot,
-    drop_slot,
     read,
+    try_slot,
 )
 from slots.errors import ServerRefused, SlotNotReady
 from slots.lsn import Lsn
@@ -39,16 +38,8 @@ async def wait_for_transactions(lease: Lease, *, timeout_s: float) -> None:
     slot in place. A timeout raises SlotNotReady, whose hint lists the transactions.
     """
     source, connection = lease.config.source, lease.connection
-    trial = f"cdc_trial_{secrets.token_hex(4)}"
     try:
-        await create_slot(
-            connection,
-            trial,
-            plugin=source.plugin,
-            temporary=True,
-            timeout_s=timeout_s,
-        )
-        await drop_slot(connection, trial)
+        await try_slot(connection, source.plugin, timeout_s=timeout_s)
     except SlotNotReady as exc:
         open_ones = (await read(connection)).blockers
         blockers = "; ".join(map(describe_blocker, open_ones)) or "they have just ended"

@@ -7,7 +7,6 @@ accepts must pass.
 
 from __future__ import annotations
 
-import secrets
 from typing import TYPE_CHECKING, Final
 
 from psycopg import errors as pg_errors
@@ -29,7 +28,12 @@ from cdc.table.catalog.statements import grant_replication, identifier
 from cdc.table.catalog.tables import read_tables
 from cdc.table.requirements.check import CONNECT_TIMEOUT_S
 from cdc.table.requirements.upgrade import is_upgraded
-from slots.catalog import create_slot, drop_slot, get_slot, read, read_wal_directory
+from slots.catalog import (
+    get_slot,
+    read,
+    read_wal_directory,
+    try_slot,
+)
 from slots.errors import (
     PermissionDenied,
     QueryInterrupted,
@@ -210,16 +214,8 @@ async def _plugin_loads(
 ) -> CheckResult:
     """Test that the plugin loads by creating and dropping a temporary slot."""
     detail = f"the server loads {config.plugin}"
-    trial = f"cdc_check_{secrets.token_hex(6)}"
     try:
-        await create_slot(
-            connection,
-            trial,
-            plugin=config.plugin,
-            temporary=True,
-            timeout_s=_TRIAL_TIMEOUT_S,
-        )
-        await drop_slot(connection, trial)
+        await try_slot(connection, config.plugin, timeout_s=_TRIAL_TIMEOUT_S)
     except SlotNotReady:
         detail += " (write transactions are open)"
     except SlotError as exc:

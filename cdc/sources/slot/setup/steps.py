@@ -34,6 +34,7 @@ from cdc.sources.slot.verification.state import inspect, prepare
 from cdc.table.catalog.statements import ensure_replication
 from cdc.table.catalog.tables import read_tables
 from cdc.table.requirements.plan import Step
+from cdc.table.requirements.turn import turn
 from slots.catalog import get_slot, read_standbys
 from slots.errors import SlotError
 from slots.postgres import connect
@@ -117,6 +118,10 @@ class ReplicationSetup:
         Raises SlotGone if the relay has run before but its slot is missing, because a
         new slot would skip events.
         """
+        async with turn(self._config.target):
+            return await self._init(positions, approved)
+
+    async def _init(self, positions: PositionStore, approved: Plan | None) -> list[str]:
         config = self._config
         source = config.source
         async with positions, await connect(config.target) as connection:
