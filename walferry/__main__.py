@@ -13,7 +13,7 @@ from functools import partial
 from importlib import import_module
 from importlib.metadata import PackageNotFoundError, version
 from importlib.util import find_spec
-from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Final, NoReturn, TypeVar
 from urllib.parse import unquote
 
 from walferry.connections import run
@@ -266,14 +266,20 @@ def _query(dsn: str, steps: Steps[T]) -> T:
 
 def _with_psycopg(dsn: str, steps: Steps[T]) -> T:
     psycopg = import_module("psycopg")
-    options: dict[str, Any] = {"autocommit": True, "connect_timeout": _CONNECT_S}
+    # A prepared statement would stay on a pooler's shared connection.
+    connect = partial(
+        psycopg.connect,
+        dsn,
+        autocommit=True,
+        connect_timeout=_CONNECT_S,
+        prepare_threshold=None,
+    )
     try:
-        opened = psycopg.connect(dsn, options=_OPTIONS, **options)
+        opened = connect(options=_OPTIONS)
     except psycopg.OperationalError as exc:
         if _UNSUPPORTED_OPTIONS not in str(exc):
             raise
-        # Prepared statements are unsafe on PgBouncer's shared connections.
-        opened = psycopg.connect(dsn, prepare_threshold=None, **options)
+        opened = connect()
     with opened as connection:
         result: T = run(connection, steps, autocommit=True)
     return result
@@ -296,13 +302,15 @@ def _with_psycopg2(dsn: str, steps: Steps[T]) -> T:
 
 async def _with_asyncpg(dsn: str, steps: Steps[T]) -> T:
     asyncpg = import_module("asyncpg")
-    connect = partial(asyncpg.connect, dsn or None, timeout=_CONNECT_S)
+    connect = partial(
+        asyncpg.connect, dsn or None, timeout=_CONNECT_S, statement_cache_size=0
+    )
     try:
         connection = await connect(server_settings=_LIMITS)
     except asyncpg.PostgresError as exc:
         if _UNSUPPORTED_OPTIONS not in str(exc):
             raise
-        connection = await connect(statement_cache_size=0)
+        connection = await connect()
     try:
         result: T = await run(connection, steps, autocommit=True)
     finally:
