@@ -294,7 +294,7 @@ async def test_redis_consumer_reports_the_server_s_error_until_it_is_granted_acc
         allow("on", ">secret", f"~{topic}", "+@connection")
 
         async with shop.running(restricted):
-            await shop.waits_for("xgroup")
+            await shop.waits_for("xinfo")
             allow("+@stream")
 
             assert await shop.effects(1) == ["a1"]

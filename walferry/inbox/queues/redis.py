@@ -11,14 +11,14 @@ import inspect
 import logging
 from typing import TYPE_CHECKING, Any, Final
 
-from redis import RedisError, ResponseError
+from redis import ReadOnlyError, RedisError, ResponseError
 
 from walferry.errors import UsageError
 from walferry.inbox.message import read
 from walferry.inbox.queues.receiver import Deliveries, QueueReceiver
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
 _CONSUMER: Final = "main"
 _MIN_COUNT: Final = 100
@@ -62,22 +62,13 @@ class RedisReceiver(QueueReceiver):
         ]
 
     async def _acknowledge(self, receipts: Sequence[Any]) -> None:
-        await self._result(self._redis.xack(self._name, self._group, *receipts))
+        await self._call(self._redis.xack, self._name, self._group, *receipts)
 
     async def _reset(self) -> None:
         self._has_group = False  # Redis may have lost it
 
     async def _join_group(self) -> None:
-        group = self._name, self._group
-        try:
-            await self._result(self._redis.xgroup_create(*group, "0"))
-        except ResponseError as error:
-            # Creating the stream would hide a misspelt name.
-            if "key to exist" in str(error):
-                raise ResponseError("the stream does not exist yet") from None
-            if "BUSYGROUP" not in str(error):
-                raise
-        for other in await self._result(self._redis.xinfo_consumers(*group)):
+        for other in await self._consumers():
             if other["pending"] and other["name"] not in {
                 _CONSUMER,
                 _CONSUMER.encode(),
@@ -90,25 +81,57 @@ class RedisReceiver(QueueReceiver):
                 )
         self._has_group = True
 
+    async def _consumers(self) -> Any:
+        """List the group's consumers, or create it.
+
+        Creating it comes second, because a full Redis refuses that even if it exists.
+        """
+        group = self._name, self._group
+        try:
+            return await self._call(self._redis.xinfo_consumers, *group)
+        except ResponseError as error:
+            # Creating the stream would hide a misspelt name.
+            if "no such key" in str(error):
+                raise ResponseError("the stream does not exist yet") from None
+            if "NOGROUP" not in str(error):
+                raise
+        try:
+            await self._call(self._redis.xgroup_create, *group, "0")
+        except ResponseError as error:
+            if "BUSYGROUP" not in str(error):  # another instance was quicker
+                raise
+        return []
+
     async def _read(self, start: str, count: int, wait_s: float = 0) -> list[Any]:
         # BLOCK 0 would wait forever. Payloads stay bytes, even with decode_responses.
         block = ("BLOCK", max(round(wait_s * 1000), 1)) if wait_s else ()
-        reply = await self._result(
-            self._redis.execute_command(
-                *(
-                    "XREADGROUP",
-                    "GROUP",
-                    self._group,
-                    _CONSUMER,
-                    "COUNT",
-                    count,
-                    *block,
-                ),
-                *("STREAMS", self._name, start),
-                NEVER_DECODE=True,
-            )
+        reply = await self._call(
+            self._redis.execute_command,
+            *("XREADGROUP", "GROUP", self._group, _CONSUMER, "COUNT", count, *block),
+            *("STREAMS", self._name, start),
+            NEVER_DECODE=True,
         )
         return _entries(reply)
+
+    async def _call(
+        self, command: Callable[..., Any], *values: Any, **options: Any
+    ) -> Any:
+        try:
+            return await self._result(command(*values, **options))
+        except ReadOnlyError:
+            await self._reconnect()
+            raise
+
+    async def _reconnect(self) -> None:
+        """Leave a demoted primary, which keeps its clients after its name has moved."""
+        if own := getattr(self._redis, "connection", None):  # single_connection_client
+            await self._result(own.disconnect())
+        elif pool := getattr(self._redis, "connection_pool", None):
+            # The application may be using the others. An older BlockingConnectionPool
+            # cannot spare them.
+            can_spare = inspect.signature(pool.disconnect).parameters
+            options = {"inuse_connections": False} if can_spare else {}
+            await self._result(pool.disconnect(**options))
 
     async def _result(self, reply: Any) -> Any:
         return await reply if self._is_async else reply
