@@ -22,7 +22,7 @@ def key_of(name):
 
 class Rabbit:
     def __init__(self, url, name, arguments=None):
-        self.url, self.name = url, name
+        self.url, self.name, self.options = url, name, {}
         arguments = {"x-queue-type": "quorum"} if arguments is None else arguments
         with self.channel() as channel:
             channel.queue_declare(name, durable=True, arguments=arguments)
@@ -49,7 +49,7 @@ class Rabbit:
 
     @asynccontextmanager
     async def source(self, *, is_async):  # noqa: ARG002 - the same for both
-        yield RabbitQueue(self.url, self.name)
+        yield RabbitQueue(self.url, self.name, **self.options)
 
 
 class Redis:

@@ -14,6 +14,8 @@ from walferry.errors import UsageError
 from walferry.transactions import is_async
 
 if TYPE_CHECKING:
+    from os import PathLike
+
     from walferry.inbox.receiver import Receiver
 
 
@@ -28,11 +30,13 @@ class RabbitQueue:
         url: such as ``amqp://user:password@host/vhost``. For a cluster, separate its
             hosts with commas.
         queue: the queue's name.
+        cafile: a PEM file with the private CA to trust, for an ``amqps://`` URL.
 
     """
 
     url: str = field(repr=False)
     queue: str
+    cafile: str | PathLike[str] | None = field(default=None, kw_only=True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,7 +77,7 @@ def receiver_for(source: Any, database: Any, consumer: str) -> Receiver:
     if isinstance(source, RabbitQueue):
         from walferry.inbox.queues.rabbitmq import RabbitReceiver
 
-        return RabbitReceiver(source.url, source.queue, is_async=awaits)
+        return RabbitReceiver(source.url, source.queue, source.cafile, is_async=awaits)
     if isinstance(source, RedisStream):
         from walferry.inbox.queues.redis import RedisReceiver
 

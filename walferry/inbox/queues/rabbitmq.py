@@ -4,11 +4,16 @@ Two consumers of a queue would split a key's events, so an instance subscribes o
 while the queue has no other. It leaves by closing its connection: the broker then
 requeues the unacknowledged messages, in order, before another consumer gets any. After
 a nack or a cancelled subscription, a later message could overtake them.
+
+A quorum queue that is slow to answer is reported with no messages and no consumers, as
+an empty and free one is. An instance therefore subscribes only once there is a message.
 """
 
 from __future__ import annotations
 
 import logging
+import os
+import ssl
 from contextlib import suppress
 from importlib import import_module
 from importlib.util import find_spec
@@ -16,7 +21,7 @@ from itertools import cycle
 from math import inf
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final, Protocol
-from urllib.parse import urlsplit
+from urllib.parse import urlencode, urlsplit
 
 from walferry.errors import UsageError
 from walferry.inbox.queues.receiver import Deliveries, QueueReceiver
@@ -28,6 +33,7 @@ if TYPE_CHECKING:
 # If it took some and returned them too, a quorum queue would put them behind the rest.
 _PREFETCH: Final = 500
 _CHECK_EVERY_S: Final = 5.0
+_CHECK_EMPTY_EVERY_S: Final = 0.2
 _log: Final = logging.getLogger("walferry.inbox")
 
 
@@ -36,7 +42,8 @@ class Channel(Protocol):
 
     async def open(self, url: str) -> None: ...
 
-    async def count_consumers(self) -> int: ...
+    async def count(self) -> tuple[int, int]:
+        """Return the numbers of the queue's ready messages and of its consumers."""
 
     async def subscribe(self, prefetch: int) -> None: ...
 
@@ -44,7 +51,7 @@ class Channel(Protocol):
         """Return what has arrived, waiting only for the first message."""
 
     def require_open(self) -> None:
-        """Raise the client's error if the channel has been closed."""
+        """Raise the client's error if the channel or its subscription has ended."""
 
     async def acknowledge(self, tag: int, *, multiple: bool) -> None: ...
 
@@ -55,7 +62,14 @@ class Channel(Protocol):
 class RabbitReceiver(QueueReceiver):
     """Stands by while the queue has another consumer."""
 
-    def __init__(self, url: str, queue: str, *, is_async: bool) -> None:
+    def __init__(
+        self,
+        url: str,
+        queue: str,
+        cafile: str | os.PathLike[str] | None,
+        *,
+        is_async: bool,
+    ) -> None:
         library = "aio_pika" if is_async else "pika"
         if not find_spec(library):
             raise UsageError(
@@ -64,10 +78,11 @@ class RabbitReceiver(QueueReceiver):
             )
         self._client = import_module(f"walferry.inbox.queues.with_{library}")
         super().__init__(queue, self._client.ERRORS, is_async=is_async)
-        self._urls = cycle(node_urls(url))
+        urls = node_urls(url)
+        self._urls = cycle([_with_ca(one, cafile) for one in urls] if cafile else urls)
         self._channel: Channel | None = None
         self._is_subscribed = self._has_reported_other = False
-        self._check_at = inf
+        self._check_at = -inf
 
     async def _receive(self, limit: int, timeout_s: float) -> Deliveries:  # noqa: ARG002
         if self._channel is None:
@@ -77,10 +92,10 @@ class RabbitReceiver(QueueReceiver):
             self._channel = self._client.Channel(self._name)
             await self._channel.open(next(self._urls))
         channel = self._channel
-        if not self._is_subscribed or monotonic() >= self._check_at:
+        if monotonic() >= self._check_at:
             await self._subscribe_alone(channel)
         if not self._is_subscribed:
-            self._retry_later()
+            await self._sleep(timeout_s)
             return []
         deliveries = await channel.get(timeout_s)
         if deliveries and deliveries[0][0].header("x-stream-offset") is not None:
@@ -92,21 +107,34 @@ class RabbitReceiver(QueueReceiver):
 
     async def _subscribe_alone(self, channel: Channel) -> None:
         """Subscribe if nobody else has, or check that the subscription still exists."""
-        count = await channel.count_consumers()
-        if not self._is_subscribed and not count:
+        messages, consumers = await channel.count()
+        if not (messages or consumers):
+            self._standing_by = None
+            wait_s = _CHECK_EVERY_S if self._is_subscribed else _CHECK_EMPTY_EVERY_S
+            self._check_at = monotonic() + wait_s
+            return
+        if not (consumers or self._is_subscribed):
             await channel.subscribe(_PREFETCH)
             self._is_subscribed = True
-            if await channel.count_consumers() > 1:  # another instance was as quick
+            _, consumers = await channel.count()
+            if consumers > 1:  # another instance was as quick
                 await self._reset()
-        elif not count:
-            await self._reset()  # the broker has cancelled it, as with a deleted queue
-        has_other = count > self._is_subscribed
+        elif not consumers:
+            await self._reset()
+        self._report(has_other=consumers > self._is_subscribed)
+        if self._is_subscribed:
+            self._check_at = monotonic() + _CHECK_EVERY_S
+        else:
+            self._retry_later()
+
+    def _report(self, *, has_other: bool) -> None:
         if has_other and not self._has_reported_other:
             _log.warning(
                 "queue %r has a second consumer, which reorders a key's events unless"
-                " the queue has a single active consumer"
+                " the queue was created with --single-active-consumer"
                 if self._is_subscribed
-                else "standing by: queue %r has another consumer",
+                else "standing by: queue %r has another consumer; the order is certain"
+                " only if the queue was created with --single-active-consumer",
                 self._name,
             )
         elif self._has_reported_other and not has_other and self._is_subscribed:
@@ -114,7 +142,6 @@ class RabbitReceiver(QueueReceiver):
         self._has_reported_other = has_other
         is_standby = has_other and not self._is_subscribed
         self._standing_by = "the queue has another consumer" if is_standby else None
-        self._check_at = monotonic() + _CHECK_EVERY_S
 
     async def _acknowledge(self, receipts: Sequence[Any]) -> None:
         if not self._channel:  # the broker has requeued them
@@ -132,6 +159,7 @@ class RabbitReceiver(QueueReceiver):
 
     async def _reset(self) -> None:
         channel, self._channel, self._is_subscribed = self._channel, None, False
+        self._check_at = -inf
         if channel:
             await channel.close()
 
@@ -156,3 +184,21 @@ def node_urls(url: str) -> list[str]:
         "RabbitQueue needs a URL such as amqp://user:password@host:5672/vhost, with any"
         " special characters in the password percent-encoded"
     )
+
+
+def _with_ca(url: str, cafile: str | os.PathLike[str]) -> str:
+    """Add the option that both channels understand."""
+    parts = urlsplit(url)
+    if parts.scheme != "amqps":
+        raise UsageError(
+            "RabbitQueue has a cafile, so its URL must begin with amqps://"
+        )
+    path = os.fspath(cafile)
+    try:
+        ssl.create_default_context(cafile=path)
+    except OSError as error:
+        raise UsageError(
+            f"RabbitQueue cannot load the PEM certificates in {path!r}: {error}"
+        ) from None
+    options = filter(None, [parts.query, urlencode({"cafile": path})])
+    return parts._replace(query="&".join(options)).geturl()

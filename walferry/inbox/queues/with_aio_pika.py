@@ -38,9 +38,10 @@ class Channel:
         self._channel = await _request(self._connection.channel())
         self._underlay = await self._channel.get_underlay_channel()
 
-    async def count_consumers(self) -> int:
+    async def count(self) -> tuple[int, int]:
         queue = await _request(self._channel.get_queue(self._name))
-        return int(queue.declaration_result.consumer_count)
+        found = queue.declaration_result
+        return found.message_count, found.consumer_count
 
     async def subscribe(self, prefetch: int) -> None:
         await _request(self._channel.set_qos(prefetch_count=prefetch))

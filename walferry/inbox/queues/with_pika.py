@@ -94,8 +94,9 @@ class Channel:
         self._on_close(connection, reason)
         connection.ioloop.stop()
 
-    async def count_consumers(self) -> int:
-        return int(self._look_up(self._queue, REQUEST_TIMEOUT_S).consumer_count)
+    async def count(self) -> tuple[int, int]:
+        found = self._look_up(self._queue, REQUEST_TIMEOUT_S)
+        return found.message_count, found.consumer_count
 
     def _look_up(self, queue: str, timeout_s: float) -> Any:
         declare = self._channel.queue_declare
