@@ -2,8 +2,8 @@
 
 Its ``start()`` asks the broker to create a missing topic, and fails if that is refused.
 A consumer is therefore started without its subscription, and gets each topic back once
-it exists. That, its settings and its deserializers need private attributes. The
-constructor reads them all, so that a release without one fails at once.
+it exists. That, its settings, positions and deserializers need private attributes. The
+constructor reads them, so that a release without one fails at once.
 """
 
 # ruff: noqa: SLF001
@@ -87,6 +87,7 @@ class Aiokafka(Client):
         self._fetch: asyncio.Task[None] | None = None
         self._commit: asyncio.Task[bool] | None = None
         self.missing_topics = set(consumer.subscription())
+        self._is_assigned = dict.fromkeys(self.missing_topics, False)
         # getmany() would raise a deserializer's error without the record.
         self._deserializers = consumer._key_deserializer, consumer._value_deserializer
         self._set_deserializers(*map(_catching, self._deserializers))
@@ -159,26 +160,36 @@ class Aiokafka(Client):
         own = partitions & self.assignment()
         self._consumer.resume(*(TopicPartition(*one) for one in own))
 
-    async def commit(self, partitions: set[Partition]) -> bool:
+    def positions(self) -> dict[Partition, int]:
+        fetch, subscription = self._fetch, self._state.subscription
+        if fetch and fetch.done() and (fetch.cancelled() or fetch.exception()):
+            return {}  # it may have moved positions past unread records
+        if not (subscription and subscription.assignment):
+            return {}
+        # Not position(), which waits for Kafka until it has one.
+        known = subscription.assignment.all_consumed_offsets()
+        return {partition: one.offset for partition, one in known.items()}
+
+    async def is_answering(self) -> bool:
+        with suppress(KafkaError, TimeoutError):
+            async with asyncio.timeout(REQUEST_TIMEOUT_S):
+                return (
+                    self._is_started and await self._connections.force_metadata_update()
+                )
+        return False
+
+    async def commit(self, offsets: dict[Partition, int]) -> bool:
         # Cancelling a commit would orphan aiokafka's task for it, whose error asyncio
         # then logs. So a late one continues in the background, ahead of the next.
         if self._commit and not await _has_finished(self._commit):
             return False
         commit = self._commit = asyncio.create_task(
-            self._commit_positions(set(partitions)), name="walferry inbox commit"
+            self._commit_offsets(offsets), name="walferry inbox commit"
         )
         return await _has_finished(commit) and commit.result()
 
-    async def _commit_positions(self, partitions: set[Partition]) -> bool:
+    async def _commit_offsets(self, offsets: dict[Partition, int]) -> bool:
         try:
-            async with asyncio.timeout(REQUEST_TIMEOUT_S):
-                offsets = {
-                    one: await self._consumer.position(TopicPartition(*one))
-                    for one in partitions
-                }
-            if self._fetch and self._fetch.done() and self._fetch.exception():
-                return False  # it may have moved positions past unread records
-            offsets |= self.first_pending()
             await self._consumer.commit(
                 {TopicPartition(*one): offset for one, offset in offsets.items()}
             )

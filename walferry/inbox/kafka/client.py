@@ -12,6 +12,7 @@ from dataclasses import fields
 from time import monotonic
 from typing import Any, Final
 
+from walferry.inbox.kafka.contact import Contact
 from walferry.inbox.message import Message, Undecodable
 from walferry.inbox.receiver import Receiver
 from walferry.inbox.status import SourceStatus
@@ -51,26 +52,35 @@ class Client(Receiver):
         self.missing_topics: set[str] = set()
         self._reported_missing: set[str] = set()
         self._paused_partitions: set[Partition] = set()
-        self._uncommitted: set[Partition] = set()
+        self._committed: dict[Partition, int] = {}
+        self._contact = Contact(monotonic())
         self._is_assigned: dict[str, bool] = {}  # for each topic that it has seen
         self._commit_at = self._find_topics_at = monotonic()
 
     @property
     def error(self) -> str | None:
+        if self._contact.is_lost:
+            return "Kafka does not answer"
         topics = ", ".join(sorted(self._reported_missing))
         return f"cannot find the topic {topics}" if topics else None
 
     def status(self) -> list[SourceStatus]:
-        sources = {
-            topic: SourceStatus(topic, "consuming")
-            if is_assigned
-            else SourceStatus(topic, "standing_by", "it has no partition")
-            # confluent-kafka does not reveal its subscription.
-            for topic, is_assigned in (self._is_assigned or {"": False}).items()
-        }
-        for topic in self._reported_missing:
-            sources[topic] = SourceStatus(topic, "waiting", self.error)
-        return list(sources.values())
+        missing = self._reported_missing
+        topics = dict.fromkeys(missing, False) | self._is_assigned
+        # confluent-kafka does not reveal its subscription.
+        return [
+            self._status_of(topic, is_assigned=is_assigned)
+            for topic, is_assigned in (topics or {"": False}).items()
+        ]
+
+    def _status_of(self, topic: str, *, is_assigned: bool) -> SourceStatus:
+        if self._contact.is_lost or topic in self._reported_missing:
+            return SourceStatus(topic, "waiting", self.error)
+        if is_assigned:
+            return SourceStatus(topic, "consuming")
+        if not self._contact.has_answered:
+            return SourceStatus(topic, "waiting", "connecting")
+        return SourceStatus(topic, "standing_by", "it has no partition")
 
     def source_of(self, topic: str) -> str:
         return topic
@@ -93,26 +103,51 @@ class Client(Receiver):
         self._drop_revoked()
 
     def _note_finished(self, message: Message) -> None:
-        self._uncommitted.add(partition_of(message))
+        """Do nothing: the next commit finds that the partition has advanced."""
 
     async def acknowledge(self) -> None:
-        self._uncommitted &= self.assignment()
-        if self._uncommitted and await self.commit(self._uncommitted):
-            self._uncommitted.clear()
+        # Also where no record has arrived: a transaction's marker counts as lag.
+        offsets = self.positions() | self.first_pending()
+        moved = dict(offsets.items() - self._committed.items())
+        if moved and await self.commit(moved):
+            self._committed = offsets
+            self._note_answer()
         self._commit_at = monotonic() + _COMMIT_EVERY_S
 
     async def _poll(self, limit: int, timeout_s: float) -> None:
         if monotonic() >= self._commit_at:
             await self.acknowledge()
-            known = dict.fromkeys(self._is_assigned, False)
-            self._is_assigned = known | dict.fromkeys(self.topics(), True)
+            self._note_assignment()
         if monotonic() >= self._find_topics_at:
             await self.find_topics()
             for topic in self.missing_topics - self._reported_missing:
                 _log.warning("waiting for topic %r, which Kafka has not listed", topic)
             self._reported_missing = set(self.missing_topics)
             self._find_topics_at = monotonic() + _FIND_TOPICS_EVERY_S
+        if monotonic() >= self._contact.ask_at:
+            await self._check_contact()
         await self.poll(limit, timeout_s)
+
+    def _note_assignment(self) -> None:
+        known = dict.fromkeys(self._is_assigned, False)
+        assigned = self.topics()
+        if any(not self._is_assigned.get(topic) for topic in assigned):
+            self._note_answer()
+        self._is_assigned = known | dict.fromkeys(assigned, True)
+
+    async def _check_contact(self) -> None:
+        if await self.is_answering():
+            self._note_answer()
+            return
+        was_lost = self._contact.is_lost
+        self._contact.note_silence(monotonic(), has_partitions=bool(self.assignment()))
+        if self._contact.is_lost and not was_lost:
+            _log.warning("Kafka does not answer; trying again")
+
+    def _note_answer(self) -> None:
+        if self._contact.is_lost:
+            _log.warning("Kafka answers again")
+        self._contact.note_answer(monotonic())
 
     def _drop_revoked(self) -> None:
         """Leave the records of revoked partitions to their new owner."""
@@ -160,8 +195,16 @@ class Client(Receiver):
         """Resume partitions, some of which may have been revoked."""
 
     @abstractmethod
-    async def commit(self, partitions: set[Partition]) -> bool:
-        """Commit each partition up to its first pending record; False on a failure."""
+    def positions(self) -> dict[Partition, int]:
+        """Return the next offset of each assigned partition, where it is known."""
+
+    @abstractmethod
+    async def commit(self, offsets: dict[Partition, int]) -> bool:
+        """Commit these offsets; return False on a failure."""
+
+    @abstractmethod
+    async def is_answering(self) -> bool:
+        """Make a request with a time limit, and return whether it was answered."""
 
     @abstractmethod
     async def close(self) -> None:

@@ -83,17 +83,25 @@ class Confluent(Client):
         # Revoked partitions too, or they would still be paused when they come back.
         self._consumer.resume(_listed(partitions))
 
-    async def commit(self, partitions: set[Partition]) -> bool:
-        positions = self._consumer.position(_listed(partitions))
-        offsets = {(one.topic, one.partition): one.offset for one in positions}
-        wanted = {
-            partition: offset
-            for partition, offset in (offsets | self.first_pending()).items()
-            if offset >= 0  # negative until the first record after a rebalance
+    def positions(self) -> dict[Partition, int]:
+        found = self._consumer.position(_listed(self.assignment()))
+        # An offset is negative until the first record after a rebalance.
+        return {
+            (one.topic, one.partition): one.offset for one in found if one.offset >= 0
         }
-        if not wanted:
-            return True
-        known = [TopicPartition(*one, offset) for one, offset in wanted.items()]
+
+    async def is_answering(self) -> bool:
+        try:
+            if assigned := _listed(self.assignment()):
+                self._consumer.committed(assigned[:1], timeout=REQUEST_TIMEOUT_S)
+            else:  # a larger reply
+                self._consumer.list_topics(timeout=REQUEST_TIMEOUT_S)
+        except KafkaException:
+            return False
+        return True
+
+    async def commit(self, offsets: dict[Partition, int]) -> bool:
+        known = [TopicPartition(*one, offset) for one, offset in offsets.items()]
         try:
             # A synchronous commit has no time limit, so read the result back instead.
             self._consumer.commit(offsets=known, asynchronous=True)
@@ -101,7 +109,7 @@ class Confluent(Client):
         except KafkaException as error:
             _log.warning("offsets were not committed: %s", error)
             return False
-        return wanted == {(one.topic, one.partition): one.offset for one in stored}
+        return offsets == {(one.topic, one.partition): one.offset for one in stored}
 
     async def close(self) -> None:
         self.stop_fetching(set())
