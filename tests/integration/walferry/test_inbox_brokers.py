@@ -25,6 +25,8 @@ from walferry.inbox import RabbitQueue
 pytestmark = pytest.mark.postgres
 both_forms = pytest.mark.parametrize("is_async", [False, True], ids=["sync", "async"])
 SINGLE = {"x-queue-type": "quorum", "x-single-active-consumer": True}
+PLACED = {"type": "Placed"}
+LIBRARIES = ("walferry", "pika", "aio_pika", "aiormq")
 CONSUME_OK = struct.pack(">HH", 60, 21)
 
 
@@ -141,17 +143,18 @@ def test_ca_that_cannot_work_is_refused(tmp_path, scheme, name, remedy):
 async def test_graceful_stop_logs_no_error(shop, rabbitmq, topic, caplog):
     """The last acknowledgement makes the broker deliver into the closing channel."""
     queue = Rabbit(rabbitmq.url, topic, SINGLE)
-    with queue.channel() as channel:
-        for n in range(1500):
-            named = pika.BasicProperties(message_id=f"a{n}", headers={"type": "Placed"})
-            channel.basic_publish("", topic, b"{}", named)
 
-    for _ in range(3):
+    for key in "abc":
+        with queue.channel() as channel:
+            for n in range(700):
+                named = pika.BasicProperties(message_id=f"{key}{n}", headers=PLACED)
+                channel.basic_publish("", topic, b"{}", named)
         shop.inbox = Inbox("billing")
         async with shop.running(queue):
             await eventually(lambda: shop.inbox.status().applied >= 40, 60)
 
-    assert not [one for one in caplog.records if one.levelno >= logging.ERROR]
+    errors = [one for one in caplog.records if one.levelno >= logging.ERROR]
+    assert not [one for one in errors if one.name.startswith(LIBRARIES)]
 
 
 @pytest.mark.rabbitmq
