@@ -323,17 +323,18 @@ def _refuse_reserved(rest: str) -> None:
 async def current_password(target: Target) -> str | None:
     """Read the password file or run the command; return None if neither is set.
 
-    If both are set, the command runs only while the file is missing or empty. Raises
+    If both are set, the command runs only while the file is missing or empty. Without
+    a command, an empty file gives None, because the server may need no password. Raises
     BadConnectionSettings, whose message never includes the content.
     """
     file, command = target.password_file, target.password_command
     if file is not None and (
         command is None or await asyncio.to_thread(may_hold_password, file)
     ):
-        source, hint = f"password file {file}", _CHECK_FILE
+        source = f"password file {file}"
         read = await asyncio.to_thread(_read_file, file)
     elif command is not None:
-        source, hint = "the password command's output", _CHECK_COMMAND
+        source = "the password command's output"
         read = await _run(command.get_secret_value())
     else:
         return None
@@ -343,11 +344,11 @@ async def current_password(target: Target) -> str | None:
         password = None  # the error would quote the undecodable bytes
     if password is None:
         raise BadConnectionSettings(f"{source} is not UTF-8 text")
-    if not password:
-        raise PasswordUnavailable(f"{source} is empty", hint=hint)
+    if not password and command is not None:
+        raise PasswordUnavailable(f"{source} is empty", hint=_CHECK_COMMAND)
     if "\0" in password:
         raise BadConnectionSettings(f"{source} contains a NUL byte")
-    return password
+    return password or None
 
 
 async def blame_empty_password_file(target: Target, refusal: str) -> None:
