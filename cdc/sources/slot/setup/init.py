@@ -204,7 +204,12 @@ async def _slot_step(
     server = catalog.server
 
     async def run(connection: Connection) -> list[str]:
-        older = [table for table in config.tables if await has_rows(connection, table)]
+        publication = config.publication if config.uses_publication else None
+        older = [
+            table
+            for table in config.tables
+            if await has_rows(connection, table, publication)
+        ]
         await _create_slot(connection, config, server, timeout_s)
         created = f"slot {config.slot} created ({config.plugin})"
         if (await read_standbys(connection)).rely_on_patroni:
