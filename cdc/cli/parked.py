@@ -65,8 +65,8 @@ def parked(
         bool,
         typer.Option(
             "--all",
-            help="Select all parked events. With discard, events that are only blocked"
-            " by an earlier one are delivered. With park, show the events that wait"
+            help="With retry: all events. With discard: only the rejected ones; the"
+            " events behind them are then sent. With park: show the events that wait"
             " for HTTP, SQS or SNS, and have the running relay or recovery park them.",
         ),
     ] = False,
