@@ -23,6 +23,7 @@ from cdc.relay.lock import key_of
 from cdc.relay_states import State
 from slots.errors import SlotError
 from slots.postgres import connect
+from slots.postgres.pooled import PooledConnection
 from slots.redaction import redacted
 from slots.state.slot import RELAY_SESSION
 from slots.text import sql_identifier
@@ -145,7 +146,7 @@ async def read_heartbeats(
     # A pooler shares server sessions among clients, so a heartbeat may be visible only
     # briefly, or outlive its process. Our transaction pins one session, so that our own
     # queries do not overwrite a heartbeat.
-    is_pooled = config.target.may_be_pooled
+    is_pooled = isinstance(connection, PooledConnection)
     began_at = time.monotonic()
     deadline = began_at + is_pooled * (INTERVAL_S + 4 * _CHANGE_S)
     prefix, found = _prefix(config), {}
