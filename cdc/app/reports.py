@@ -108,6 +108,7 @@ class Reports:
             unsent_s=runtime.oldest_event_age_s() if is_idle else 0.0,
             window_full_s=runtime.window_full_s(),
             standby_wait=session.standby_wait if session else None,
+            recovery_wait=runtime.recovery_wait,
         )
         return readiness(activity)
 

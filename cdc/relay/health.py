@@ -73,6 +73,7 @@ class Activity:
             sink is busy with other events.
         standby_wait: the problem to report while Postgres withholds events until a
             standby has received them.
+        recovery_wait: a reason and a remedy, while open transactions block a recovery.
 
     """
 
@@ -85,6 +86,7 @@ class Activity:
     unsent_s: float = 0.0
     window_full_s: float = 0.0
     standby_wait: Problem | None = None
+    recovery_wait: tuple[str, str] | None = None
 
 
 class Readiness(NamedTuple):
@@ -126,9 +128,10 @@ def readiness(activity: Activity) -> Readiness:
     topic or parked events. Otherwise a rolling update would never finish.
     """
     state = activity.state
-    if state is State.RESNAPSHOT and activity.troubles:
+    wait = _delay(activity.troubles) if activity.troubles else activity.recovery_wait
+    if state is State.RESNAPSHOT and wait:
         # Whatever caused the recovery, its remedy does not end this wait.
-        delay, remedy = _delay(activity.troubles)
+        delay, remedy = wait
         reason = f"{state}: recovery and all new events wait: {delay}"
         return Readiness(state, is_ready=False, reason=reason, remedy=remedy)
     if state is not State.STREAMING:

@@ -177,3 +177,12 @@ def test_problem_of_parked_events_has_their_count_and_the_oldest_reason(count):
     (problem,) = health.problems
     assert str(count) in problem.reason.split()
     assert problem.reason.endswith("no id")
+
+
+def test_recovery_that_a_transaction_blocks_has_its_remedy():
+    wait = "pid 7 blocks the new slot", "end it"
+
+    found = readiness(Activity(state=State.RESNAPSHOT, recovery_wait=wait))
+
+    assert found.cause.endswith(wait[0])
+    assert found.remedy == wait[1]
