@@ -23,7 +23,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
 TOO_MANY_CONNECTIONS_REMEDY: Final = (
-    "raise max_connections or max_wal_senders, or close connections"
+    "raise max_connections or max_wal_senders, or the CONNECTION LIMIT if a role or"
+    " database has reached it; or close connections"
 )
 _LIMIT: Final = "raise that limit, for this role or on the server"
 _NO_PLUGIN: Final = (
