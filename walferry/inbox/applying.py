@@ -11,6 +11,7 @@ from walferry.errors import UsageError
 from walferry.inbox.backoff import after_transient_errors
 from walferry.inbox.batch_sizes import BatchSizes
 from walferry.inbox.batches import attempt_batch, batch_of, next_size
+from walferry.inbox.retrying import Scope
 from walferry.inbox.scheduler import MAX_WAITING, Scheduler, Stall
 from walferry.inbox.transient import is_read_only
 from walferry.transactions import reconnects
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
 _READ_ONLY_S: Final = 30.0
 # After this long, a message's transient errors count as an outage although others pass.
 _OUTAGE_S: Final = 60.0
+_MAX_TOPICS: Final = 1000
 
 
 class Applier:
@@ -58,6 +60,7 @@ class Applier:
         self._scheduler = Scheduler(concurrency)
         self._sizes = BatchSizes(batch_size)
         self._stalled: dict[Job, Stall] = {}
+        self._topics: set[str] = set()
         self._finished_at = -inf
         self._read_only_since = inf
         self.receive_limit = max(batch_size, self._scheduler.wanted_keys)
@@ -77,6 +80,14 @@ class Applier:
             if stall.since >= since or monotonic() - stall.since > _OUTAGE_S
         )
         return next(lasting, None)
+
+    def scope(self) -> Scope:
+        """Return the stored messages to retry; other loops may have other handlers."""
+        receiver = self._receiver
+        if not receiver.mixes_topics:
+            return Scope(receiver.topics())
+        # With its topics, so that a queue's replacement retries what that has left.
+        return Scope(self._topics - {""}, receiver.queue)
 
     def wants_more(self) -> bool:
         return self._scheduler.wants_more()
@@ -109,6 +120,8 @@ class Applier:
             if (arrival := self._processor.admit(message)) is None:
                 receiver.finish(message)
                 continue
+            if len(self._topics) < _MAX_TOPICS:
+                self._topics.add(message.topic)
             # Not ordered_by alone: it can differ between the event types of one key.
             has_own_key = self._processor.identifier.key_of is not None
             key = arrival.message.ordered_by if has_own_key else message.key

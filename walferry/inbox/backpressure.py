@@ -25,6 +25,8 @@ PATIENCE_S: Final = 30.0
 """How long a source waits for stored events without any of them being applied."""
 
 _MAX_FAILED: Final = 50
+# A queue cannot pause one topic, so it gets past a failing import instead.
+_MAX_FAILED_IN_QUEUE: Final = 5000
 # One applied event makes up for this many failures, so the limit is reached only while
 # more than nine in ten fail.
 _WEIGHT: Final = 10
@@ -42,7 +44,14 @@ class _Source:
 class Backpressure:
     """Decides which sources to pause, from what became of their messages."""
 
-    def __init__(self, pause_s: float, source_of: Callable[[str], str]) -> None:
+    def __init__(
+        self,
+        pause_s: float,
+        source_of: Callable[[str], str],
+        *,
+        mixes_topics: bool = False,
+    ) -> None:
+        self._limit = _MAX_FAILED_IN_QUEUE if mixes_topics else _MAX_FAILED
         self._pause_s = pause_s
         self._source_of = source_of
         self._sources = defaultdict[str, _Source](_Source)
@@ -52,7 +61,7 @@ class Backpressure:
         name = self._source_of(topic)
         if result == "retrying":
             source = self._sources[name]
-            source.failed, source.failed_at = min(source.failed + 1, _MAX_FAILED), now
+            source.failed, source.failed_at = min(source.failed + 1, self._limit), now
         elif result == "waiting":
             self._sources[name].added += 1
         elif result == "applied" and name in self._sources:
@@ -92,7 +101,7 @@ class Backpressure:
             if source.to_apply
             else "nearly all of its events fail"
             for name, source in self._sources.items()
-            if source.to_apply or source.failed == _MAX_FAILED
+            if source.to_apply or source.failed == self._limit
         }
 
     def paused(self, now: float) -> set[str]:
@@ -101,5 +110,5 @@ class Backpressure:
             name
             for name, source in self._sources.items()
             if source.to_apply
-            or (source.failed == _MAX_FAILED and now < source.failed_at + self._pause_s)
+            or (source.failed == self._limit and now < source.failed_at + self._pause_s)
         }

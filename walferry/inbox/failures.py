@@ -306,6 +306,8 @@ def _values(
         message.key,
         message.value,
         states.dump_headers(
-            message.headers, origin, time.time(), awaits_redelivery=awaits_redelivery
+            *(message.headers, origin, time.time()),
+            queue=store.queue,
+            awaits_redelivery=awaits_redelivery,
         ),
     )

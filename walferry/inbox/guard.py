@@ -9,6 +9,7 @@ transaction has not failed.
 from __future__ import annotations
 
 import re
+from secrets import token_hex
 from typing import TYPE_CHECKING, Any, Final
 
 from walferry.connections import Query, is_sqlite
@@ -23,13 +24,14 @@ ROLLED_BACK: Final = (
     " savepoint"
 )
 
-_COMMIT_REFUSED: Final = "walferry: an inbox handler must not commit"
+# With a token, because an error can quote an event, which may contain any known text.
+_COMMIT_REFUSED: Final = f"walferry: an inbox handler must not commit [{token_hex(6)}]"
 _FORBID_COMMIT: Final = f"""
 DECLARE walferry_handler NO SCROLL CURSOR WITH HOLD FOR
 SELECT CAST('{_COMMIT_REFUSED} in backend ' || pg_catalog.pg_backend_pid() AS int)
 """
 # With the number, as SQLAlchemy quotes the statement in any other error of it too.
-_IS_COMMIT_REFUSED: Final = re.compile(rf"{_COMMIT_REFUSED} in backend \d")
+_IS_COMMIT_REFUSED: Final = re.compile(rf"{re.escape(_COMMIT_REFUSED)} in backend \d")
 _ALLOW_COMMIT: Final = "CLOSE walferry_handler"
 
 

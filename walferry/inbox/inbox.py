@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from datetime import timedelta
 
     from walferry.connections import Steps
+    from walferry.inbox.databases import AsyncDatabase, Connection, Database
     from walferry.inbox.handlers import Handlers
     from walferry.inbox.loop import Loop
     from walferry.outbox import AsyncConnection
@@ -99,7 +100,7 @@ class Inbox:
     def run(
         self,
         consumer: Any,
-        database: Any,
+        database: AsyncDatabase,
         handler: Handlers[Awaitable[object]],
         *,
         batch_size: int = ...,
@@ -113,7 +114,7 @@ class Inbox:
     def run(
         self,
         consumer: Any,
-        database: Any,
+        database: Database,
         handler: Handlers[object],
         *,
         batch_size: int = ...,
@@ -171,6 +172,7 @@ class Inbox:
         receiver = receiver_for(consumer, database, store.consumer)
         processor = replace(
             processor,
+            store=store._replace(queue=receiver.queue),
             identifier=replace(self._identifier, parks_without_id=True),
             stores_failures=True,
         )
@@ -198,7 +200,7 @@ class Inbox:
     @overload
     def process(
         self,
-        database: Any,
+        database: AsyncDatabase,
         message: Any,
         handler: Handlers[Awaitable[object]],
         *,
@@ -209,7 +211,7 @@ class Inbox:
     @overload
     def process(
         self,
-        database: Any,
+        database: Database,
         message: Any,
         handler: Handlers[object],
         *,
@@ -254,7 +256,7 @@ class Inbox:
     @overload
     def process_many(
         self,
-        database: Any,
+        database: AsyncDatabase,
         messages: Iterable[Any],
         handler: Handlers[Awaitable[object]],
         *,
@@ -265,7 +267,7 @@ class Inbox:
     @overload
     def process_many(
         self,
-        database: Any,
+        database: Database,
         messages: Iterable[Any],
         handler: Handlers[object],
         *,
@@ -300,11 +302,11 @@ class Inbox:
 
     @overload
     def retry_due(
-        self, database: Any, handler: Handlers[Awaitable[object]]
+        self, database: AsyncDatabase, handler: Handlers[Awaitable[object]]
     ) -> Coroutine[Any, Any, int]: ...
 
     @overload
-    def retry_due(self, database: Any, handler: Handlers[object]) -> int: ...
+    def retry_due(self, database: Database, handler: Handlers[object]) -> int: ...
 
     def retry_due(self, database: Any, handler: Handlers[Any]) -> Any:
         """Retry parked messages as :meth:`run` does; return how many were applied.
@@ -318,11 +320,11 @@ class Inbox:
 
     @overload
     def retry_parked(
-        self, database: Any, handler: Handlers[Awaitable[object]]
+        self, database: AsyncDatabase, handler: Handlers[Awaitable[object]]
     ) -> Coroutine[Any, Any, int]: ...
 
     @overload
-    def retry_parked(self, database: Any, handler: Handlers[object]) -> int: ...
+    def retry_parked(self, database: Database, handler: Handlers[object]) -> int: ...
 
     def retry_parked(self, database: Any, handler: Handlers[Any]) -> Any:
         """Try every parked message once, in order; return how many were applied.
@@ -339,7 +341,7 @@ class Inbox:
     ) -> Coroutine[Any, Any, bool]: ...
 
     @overload
-    def take(self, connection: Any, message: Any) -> bool: ...
+    def take(self, connection: Connection, message: Any) -> bool: ...
 
     def take(self, connection: Any, message: Any) -> Any:
         """Store the event's id, and return whether the event is new.
@@ -362,7 +364,7 @@ class Inbox:
     ) -> Coroutine[Any, Any, list[T]]: ...
 
     @overload
-    def take_all(self, connection: Any, messages: Iterable[T]) -> list[T]: ...
+    def take_all(self, connection: Connection, messages: Iterable[T]) -> list[T]: ...
 
     def take_all(self, connection: Any, messages: Iterable[Any]) -> Any:
         """Store the ids of a batch, and return its new messages in order.
@@ -385,7 +387,7 @@ class Inbox:
     @overload
     def expect_version(
         self,
-        connection: Any,
+        connection: Connection,
         aggregate: object,
         version: int,
         *,
@@ -427,11 +429,11 @@ class Inbox:
 
     @overload
     def failed(
-        self, connection: AsyncConnection, message: Any, error: object
+        self, connection: AsyncDatabase, message: Any, error: object
     ) -> Coroutine[Any, Any, bool]: ...
 
     @overload
-    def failed(self, connection: Any, message: Any, error: object) -> bool: ...
+    def failed(self, connection: Database, message: Any, error: object) -> bool: ...
 
     def failed(self, connection: Any, message: Any, error: object) -> Any:
         """Count a failed attempt at a message, and return whether to acknowledge it.
@@ -447,11 +449,11 @@ class Inbox:
 
     @overload
     def parked(
-        self, connection: AsyncConnection, limit: int = ...
+        self, connection: AsyncDatabase, limit: int = ...
     ) -> Coroutine[Any, Any, list[ParkedMessage]]: ...
 
     @overload
-    def parked(self, connection: Any, limit: int = ...) -> list[ParkedMessage]: ...
+    def parked(self, connection: Database, limit: int = ...) -> list[ParkedMessage]: ...
 
     def parked(self, connection: Any, limit: int = 1000) -> Any:
         """Return the messages that were set aside for a later retry, oldest first.
@@ -464,6 +466,14 @@ class Inbox:
         """
         steps = failures.list_parked(self._store, limit)
         return run_committed(connection, steps)
+
+    @overload
+    def prune(
+        self, connection: AsyncDatabase, *, keep: timedelta = ...
+    ) -> Coroutine[Any, Any, int]: ...
+
+    @overload
+    def prune(self, connection: Database, *, keep: timedelta = ...) -> int: ...
 
     def prune(self, connection: Any, *, keep: timedelta = KEEP) -> Any:
         """Delete this consumer's old event ids, and return how many were deleted.

@@ -60,7 +60,9 @@ class Loop:
         self._consumer = processor.consumer
         self._concurrency = concurrency
         pause_s = time_to_park_s(processor.attempts, delay_s)
-        self._pressure = Backpressure(pause_s, receiver.source_of)
+        self._pressure = Backpressure(
+            pause_s, receiver.source_of, mixes_topics=receiver.mixes_topics
+        )
         self._upkeep = Upkeep(processor, pruning, delay_s, self._pressure, concurrency)
         self._applier = Applier(
             *(processor, receiver, self._pressure, self._upkeep),
@@ -172,7 +174,7 @@ class Loop:
         if self._is_stopping():
             return
         if self._upkeep.next_chore(is_idle=self._is_idle()) <= monotonic():
-            await self._workers.start(self._upkeep.chore(self._receiver.topics()))
+            await self._workers.start(self._upkeep.chore(self._applier.scope()))
             return
         for _ in range(self._free_workers()):
             if not (work := self._next_work()):

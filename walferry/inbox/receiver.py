@@ -21,12 +21,15 @@ class Receiver(ABC):
     """Waits out its broker's outages. With a synchronous client, it never suspends.
 
     Attributes:
+        mixes_topics: whether its one source is a queue, which may have any topic.
         queue: the name of its queue or stream; empty for Kafka.
         paused: the sources from which nothing is received for now.
         has_revoked: whether unfinished messages have gone to another consumer. The
             loop resets it.
 
     """
+
+    mixes_topics = False
 
     def __init__(self, queue: str = "") -> None:
         self.queue = queue
@@ -72,8 +75,8 @@ class Receiver(ABC):
         """Name what pauses together with a topic: the topic itself, or its queue."""
 
     @abstractmethod
-    def topics(self) -> set[str] | None:
-        """Return the topics that it reads; None for a queue, which may have any."""
+    def topics(self) -> set[str]:
+        """Return the topics that it is known to read."""
 
     @abstractmethod
     async def receive(self, limit: int, timeout_s: float) -> None:

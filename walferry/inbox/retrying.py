@@ -13,7 +13,7 @@ from walferry.inbox.message import Arrival
 from walferry.transactions import committed
 
 if TYPE_CHECKING:
-    from collections.abc import Coroutine
+    from collections.abc import Collection, Coroutine
 
     from walferry.connections import Steps
     from walferry.inbox.failures import ParkedMessage
@@ -41,19 +41,28 @@ _IS_DUE: Final = f"""CASE
         )
     END
 END"""
+
+
+def _is_in_scope(topics: str, own_mark: str, any_mark: str) -> str:
+    """Return the condition of a :class:`Scope`, given the names of its parameters."""
+    return f"""(
+        CAST({topics} AS text[]) IS NULL OR topic = ANY (CAST({topics} AS text[]))
+        OR {states.has_mark("f", own_mark)} OR NOT {states.has_mark("f", any_mark)}
+    )"""
+
+
 # The due messages that wait for no other. Those with attempts left go first.
 _LIST_DUE: Final = f"""
 SELECT event_id FROM (
     SELECT event_id, ordered_by, attempts, failed_at, number,
         {_IS_RETRYING} AS is_retrying,
-        {_IS_DUE} AND (CAST($6 AS text[]) IS NULL OR topic = ANY (CAST($6 AS text[])))
-            AS is_due,
+        {_IS_DUE} AND {_is_in_scope("$7", "$8", "$9")} AS is_due,
         lag({_IS_RETRYING} OR CAST($5 AS boolean))
             OVER (PARTITION BY ordered_by ORDER BY number) AS is_behind
     FROM {{failed}} AS f WHERE consumer = $1 AND {states.is_stored("f")}
 ) AS stored
 WHERE is_due AND (ordered_by IS NULL OR is_behind IS NOT TRUE)
-ORDER BY NOT is_retrying, is_retrying AND attempts = 0, failed_at, number LIMIT $7
+ORDER BY NOT is_retrying, is_retrying AND attempts = 0, failed_at, number LIMIT $6
 """
 _CLAIMED: Final = f"number, {_IS_RETRYING}, {failures.MESSAGE_COLUMNS}"
 # Restarting the pause keeps the other instances from using up another attempt. Losing
@@ -71,7 +80,7 @@ SELECT {_CLAIMED}, NULL FROM (
     SELECT * FROM {{failed}} AS f
     WHERE consumer = $1 AND ordered_by = $2 AND number > $3 AND {states.is_stored("f")}
     ORDER BY number LIMIT 1
-) AS f WHERE attempts = 0
+) AS f WHERE attempts = 0 AND {_is_in_scope("$4", "$5", "$6")}
 """
 
 
@@ -84,6 +93,23 @@ def time_to_park_s(attempts: int, delay_s: float | None) -> float:
     """Return how long a message that always fails takes to use up its attempts."""
     pauses, count = _pauses_s(delay_s), max(attempts - 1, 0)
     return sum(pauses[:count]) + pauses[-1] * max(count - len(pauses), 0)
+
+
+class Scope(NamedTuple):
+    """The stored messages that a consumer has the handlers for.
+
+    Attributes:
+        topics: includes those of these topics; None for all.
+        queue: also includes those from this queue, and those that name no queue.
+
+    """
+
+    topics: Collection[str] | None = None
+    queue: str | None = None
+
+    def parameters(self) -> tuple[object, ...]:
+        marks = (None, None) if self.queue is None else states.queue_marks(self.queue)
+        return None if self.topics is None else list(self.topics), *marks
 
 
 class _Stored(NamedTuple):
@@ -117,7 +143,7 @@ class DueMessages:
         self._processor = processor
         self._pauses_s = _pauses_s(delay_s)
         self._max_pause_s = _MAX_PAUSE_S
-        self._topics: set[str] | None = None
+        self._scope = Scope()
         # A due id, or an applied message whose successor is next.
         self._queue = deque[str | _Stored]()
         self._stalled: dict[str, _Stall] = {}
@@ -130,9 +156,9 @@ class DueMessages:
         """The transient error that holds up a message with attempts left, if any."""
         return next((stall.error for stall in self._stalled.copy().values()), None)
 
-    def select(self, topics: set[str] | None, max_pause_s: float) -> None:
+    def select(self, scope: Scope, max_pause_s: float) -> None:
         """Say which messages count as due from now on."""
-        self._topics, self._max_pause_s = topics, min(max_pause_s, _MAX_PAUSE_S)
+        self._scope, self._max_pause_s = scope, min(max_pause_s, _MAX_PAUSE_S)
 
     async def find(self, limit: int) -> list[str]:
         """Return the due ids. This reads all of the consumer's stored messages."""
@@ -170,9 +196,7 @@ class DueMessages:
     async def _retry(self, lookup: Steps[_Stored | None]) -> Retried:
         processor = self._processor
         stored = await committed(processor.database, lookup)
-        if not stored or not (
-            self._topics is None or stored.message.topic in self._topics
-        ):
+        if not stored:
             return Retried()
         arrival = Arrival(event_id := stored.message.event_id, stored.message)
         try:
@@ -190,8 +214,8 @@ class DueMessages:
         return Retried(event_id)
 
     def _list(self, limit: int) -> Steps[list[str]]:
-        topics = None if self._topics is None else list(self._topics)
-        rows = yield self._query(_LIST_DUE, self._processor.store.by_key, topics, limit)
+        by_key, scope = self._processor.store.by_key, self._scope.parameters()
+        rows = yield self._query(_LIST_DUE, by_key, limit, *scope)
         return [event_id for (event_id,) in rows]
 
     def _claim(self, event_id: str) -> Steps[_Stored | None]:
@@ -200,7 +224,8 @@ class DueMessages:
     def _find_next(self, previous: _Stored) -> Steps[_Stored | None]:
         processor = self._processor
         values = processor.consumer, previous.message.ordered_by, previous.number
-        return _one(Query(processor.store.sql(_FIND_NEXT), values))
+        sql = processor.store.sql(_FIND_NEXT)
+        return _one(Query(sql, (*values, *self._scope.parameters())))
 
     def _query(self, sql: str, *further: object) -> Query:
         processor = self._processor

@@ -24,6 +24,9 @@ Headers = tuple[tuple[str, bytes | None], ...]
 # it, and could acknowledge a message without setting is_parked; such a row is parked.
 _STORED_AT: Final = "walferry.stored_at"
 _AWAITS_REDELIVERY: Final = ("walferry.awaits_redelivery", "true")
+# Put before a header of the message that has one of our names, as a forwarded one can.
+_ESCAPED: Final = "walferry.escaped."
+_RESERVED: Final = (_STORED_AT, _AWAITS_REDELIVERY[0], _ESCAPED)
 _PERMANENT: Final = "PermanentError: "
 _REQUESTED: Final = "Retry requested: "
 
@@ -37,30 +40,67 @@ class Origin(NamedTuple):
 
 
 def dump_headers(
-    headers: Headers, origin: Origin, now_s: float, *, awaits_redelivery: bool
+    headers: Headers,
+    origin: Origin,
+    now_s: float,
+    *,
+    queue: str | None,
+    awaits_redelivery: bool,
 ) -> str:
-    """Return the stored form of a message's headers and origin."""
+    """Return the stored form of a message's headers, followed by our notes."""
     pairs = [
-        (name, None if value is None else value.decode("utf-8", "surrogateescape"))
+        (
+            _ESCAPED + name if name.startswith(_RESERVED) else name,
+            None if value is None else value.decode("utf-8", "surrogateescape"),
+        )
         for name, value in headers
     ]
-    marks = [_AWAITS_REDELIVERY] if awaits_redelivery else []
     # Earlier releases hide every header of this name from their handlers.
-    own = (_STORED_AT, f"{now_s:.0f}"), (_STORED_AT, json.dumps(origin))
-    return json.dumps([*pairs, *own, *marks])
+    notes = [(_STORED_AT, f"{now_s:.0f}"), (_STORED_AT, json.dumps(origin))]
+    if queue is not None:  # not in the origin, where 0.8.0 rejects a fourth element
+        notes.append(_queue_note(queue))
+    if awaits_redelivery:
+        notes.append(_AWAITS_REDELIVERY)
+    return json.dumps([*pairs, *notes])
 
 
 def load_headers(stored: str) -> tuple[Headers, Origin]:
     """Return the headers as the broker delivered them, and the message's origin."""
-    headers, origin = [], Origin()
-    for name, text in json.loads(stored):
-        if name == _STORED_AT:
-            if (text or "").startswith("["):
-                origin = Origin(*json.loads(text))
-        elif (name, text) != _AWAITS_REDELIVERY:
-            value = None if text is None else text.encode("utf-8", "surrogateescape")
-            headers.append((name, value))
-    return tuple(headers), origin
+    pairs, origin = json.loads(stored), Origin()
+    # Our notes begin with the last time. Earlier releases did not escape our names.
+    times = [
+        number
+        for number, (name, text) in enumerate(pairs)
+        if name == _STORED_AT and (text or "").isdecimal()
+    ]
+    count = max(times, default=len(pairs))
+    for name, text in pairs[count:]:
+        if name == _STORED_AT and text.startswith("["):
+            origin = Origin(*json.loads(text))
+    headers = tuple(
+        (
+            name.removeprefix(_ESCAPED),
+            None if text is None else text.encode("utf-8", "surrogateescape"),
+        )
+        for name, text in pairs[:count]
+        if times or (name, text) != _AWAITS_REDELIVERY
+    )
+    return headers, origin
+
+
+def queue_marks(queue: str) -> tuple[str, str]:
+    """Return the text that marks the rows of this queue, and that of any queue."""
+    own = json.dumps(_queue_note(queue))
+    return own, own[: own.index(":")]
+
+
+def _queue_note(queue: str) -> tuple[str, str]:
+    return _STORED_AT, json.dumps({"queue": queue})
+
+
+def has_mark(row: str, parameter: str) -> str:
+    """Return whether the row's headers contain a text from :func:`queue_marks`."""
+    return f"(strpos({_headers(row)}, CAST({parameter} AS text)) > 0)"
 
 
 def as_permanent(error: str) -> str:
@@ -97,7 +137,9 @@ def requested_error(row: str) -> str:
 
 
 def age_s(row: str) -> str:
-    stored_at = f'substring({_headers(row)}, \'"{_STORED_AT}", "([0-9]+)"\')'
+    # The last such header, as in load_headers().
+    pattern = f'^.*[[]"{_STORED_AT}", "([0-9]+)"'
+    stored_at = f"substring({_headers(row)}, '{pattern}')"
     return (
         "date_part('epoch', pg_catalog.now())"
         f" - least(date_part('epoch', {row}.failed_at), CAST({stored_at} AS float8))"

@@ -42,12 +42,14 @@ class Store(NamedTuple):
 
     Attributes:
         by_key: whether a parked message holds back the later ones of its key.
+        queue: where the messages come from, as noted in the rows that it stores.
 
     """
 
     tables: Tables
     consumer: str
     by_key: bool
+    queue: str | None = None
 
     def sql(self, template: str) -> str:
         """Put the tables' names into a statement."""

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from walferry.inbox.backpressure import Backpressure
     from walferry.inbox.processing import Processor
     from walferry.inbox.pruning import Pruning
-    from walferry.inbox.retrying import Retried
+    from walferry.inbox.retrying import Retried, Scope
     from walferry.inbox.workers import Report, Work
 
 _SLICE_S: Final = 0.1
@@ -98,13 +98,13 @@ class Upkeep:
             return inf
         return max(-inf if is_idle else self._retries_rest_until, self._resume_at)
 
-    def chore(self, topics: set[str] | None) -> Work:
-        """Return the next chore; other topics' messages may need other handlers."""
+    def chore(self, scope: Scope) -> Work:
+        """Return the next chore; messages outside ``scope`` may need other handlers."""
         self.has_chore, now = True, monotonic()
         if now < self._next_scan():
             return self._tolerating(self._prune(), is_chore=True)
         # Whatever failed before the start is due: this may be the fixed code.
-        self._due.select(topics, now - self._started_at)
+        self._due.select(scope, now - self._started_at)
         scan = self._scan(with_count=self._pressure.needs_count())
         return self._tolerating(scan, is_chore=True)
 

@@ -91,3 +91,12 @@ def test_pause_ends_if_nothing_is_applied():
 def test_pause_is_the_time_that_a_record_takes_to_be_parked():
     assert [time_to_park_s(n, None) for n in (1, 2, 5, 7)] == [0, 2, 14, 34]
     assert time_to_park_s(7, 0.5) == 3
+
+
+@pytest.mark.parametrize(("failures", "paused"), [(4999, set()), (5000, {"queue"})])
+def test_queue_gets_past_a_failing_import_but_not_through_an_outage(failures, paused):
+    pressure = Backpressure(14, lambda _: "queue", mixes_topics=True)
+    for _ in range(failures):
+        pressure.note("products", "retrying", now=100)
+
+    assert pressure.paused(100) == paused

@@ -27,7 +27,7 @@ from walferry.errors import UsageError
 from walferry.inbox.queues.receiver import Deliveries, QueueReceiver
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
 # The same for every instance, so that a successor takes all returned messages at once.
 # If it took some and returned them too, a quorum queue would put them behind the rest.
@@ -39,6 +39,9 @@ _log: Final = logging.getLogger("walferry.inbox")
 
 class Channel(Protocol):
     """A connection with one channel, for one queue. Its receipts are delivery tags."""
+
+    last_headers: Mapping[str, object]
+    """Those of the last delivery, with their AMQP types."""
 
     async def open(self, url: str) -> None: ...
 
@@ -98,7 +101,8 @@ class RabbitReceiver(QueueReceiver):
             await self._sleep(timeout_s)
             return []
         deliveries = await channel.get(timeout_s)
-        if deliveries and deliveries[0][0].header("x-stream-offset") is not None:
+        # The relay sends only text, so a forwarded header of this name is no integer.
+        if isinstance(channel.last_headers.get("x-stream-offset"), int):
             raise UsageError(
                 f"{self._name!r} is a stream, and RabbitMQ does not remember a"
                 " consumer's place in it: use a quorum queue"

@@ -47,6 +47,8 @@ class QueueReceiver(Receiver):
 
     """
 
+    mixes_topics = True
+
     def __init__(
         self, name: str, errors: tuple[type[Exception], ...], *, is_async: bool
     ) -> None:
@@ -75,8 +77,8 @@ class QueueReceiver(Receiver):
     def source_of(self, topic: str) -> str:  # noqa: ARG002 - they share the queue
         return self._name
 
-    def topics(self) -> set[str] | None:
-        return None
+    def topics(self) -> set[str]:
+        return set()
 
     async def receive(self, limit: int, timeout_s: float) -> None:
         async def request() -> None:

@@ -28,6 +28,8 @@ _log: Final = logging.getLogger("walferry.inbox")
 class RedisReceiver(QueueReceiver):
     """Its receipts are entry ids."""
 
+    mixes_topics = False
+
     def __init__(self, redis: Any, stream: str, group: str, *, is_async: bool) -> None:
         super().__init__(stream, (RedisError,), is_async=is_async)
         command = getattr(redis, "execute_command", None)

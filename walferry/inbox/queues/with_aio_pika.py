@@ -30,6 +30,7 @@ class Channel:
         self._underlay: Any = None
         self._tag: str | None = None
         self._arrived: Deliveries = []
+        self.last_headers: dict[str, object] = {}
         self._has_arrived = asyncio.Event()
 
     async def open(self, url: str) -> None:
@@ -49,6 +50,7 @@ class Channel:
         self._tag = await _request(queue.consume(self._on_message))
 
     async def _on_message(self, message: Any) -> None:
+        self.last_headers = message.headers or {}
         self._arrived.append((read(message), message.delivery_tag))
         self._has_arrived.set()
 

@@ -52,6 +52,7 @@ class Channel:
         self._connection: Any = None
         self._channel: Any = None
         self._arrived = SimpleQueue[tuple[Any, ...]]()
+        self.last_headers: dict[str, object] = {}
         self._closed_by = Future[BaseException]()
         self._thread = _Thread(
             target=self._run, name="walferry inbox pika", daemon=True
@@ -118,6 +119,7 @@ class Channel:
         with suppress(Empty):
             while True:
                 message = self._arrived.get(timeout=0 if deliveries else timeout_s)
+                self.last_headers = message[1].headers or {}
                 deliveries.append((read(message), message[0].delivery_tag))
         return deliveries
 

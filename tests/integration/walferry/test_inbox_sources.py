@@ -1,0 +1,236 @@
+"""Several sources share an inbox name, and no event's content stops a consumer."""
+
+import asyncio
+import json
+import os
+import subprocess
+import sys
+import tarfile
+from pathlib import Path
+
+import pika
+import psycopg
+import pytest
+
+from tests.integration.walferry.test_inbox_queues import (  # noqa: F401 - fixtures
+    both_forms,
+    is_async,
+    redis_url,
+    shop,
+    sqs,
+    waiting_at,
+)
+from tests.services.kafka_consumers import apply
+from tests.services.queues import Rabbit, Redis, Sqs
+from tests.waiting import eventually
+from walferry import Inbox, Message, UsageError
+
+# ruff: noqa: F811 - fixtures
+pytestmark = pytest.mark.postgres
+RELEASE = next(Path(__file__).parents[2].glob("released/0.8.0-*/library.tar.gz"))
+STORED = "SELECT count(*) FROM walferry_inbox_failed"
+RETRY_ALL = """
+import json, sys, psycopg, walferry
+with psycopg.connect(sys.argv[1], autocommit=True) as db:
+    db.execute("UPDATE walferry_inbox_failed SET failed_at = '2000-01-01'")
+    seen = []
+    walferry.Inbox("billing").retry_due(db, lambda _, one: seen.append(one.id))
+print(json.dumps([walferry.__file__, seen]))
+"""
+
+
+def failing(_connection, _event):
+    raise KeyError("total")
+
+
+def publish(queue, name, routing_key, headers=()):
+    with queue.channel() as channel:
+        channel.confirm_delivery()
+        channel.exchange_declare(queue.name, "fanout")
+        channel.queue_bind(queue.name, queue.name)
+        named = {"type": "Placed", "cdc.key": name[0], **dict(headers)}
+        properties = pika.BasicProperties(message_id=name, headers=named)
+        channel.basic_publish(queue.name, routing_key, b"{}", properties)
+
+
+async def store(shop, queue, count):
+    """Let a consumer of the queue store its events, and stop it."""
+    shop.inbox = Inbox("billing", attempts=1000)
+    async with shop.running(queue, failing):
+        await eventually(lambda: shop.database.value(f"SELECT ({STORED}) = {count}"))
+
+
+def failing_once():
+    tried = set()
+
+    def handler(connection, event):
+        if event.id not in tried:
+            tried.add(event.id)
+            raise KeyError("total")
+        return apply(connection, event)
+
+    return handler
+
+
+@pytest.mark.rabbitmq
+async def test_stored_event_is_retried_by_its_queue_or_a_reader_of_its_topic(
+    shop, rabbitmq, topic
+):
+    payments, refunds = (Rabbit(rabbitmq.url, f"{topic}.{one}") for one in "pr")
+    publish(payments, "a1", "payment")
+    publish(payments, "b1", "fee")
+    await store(shop, payments, 2)
+
+    # Its own retry shows that it has been through the due events, which are older.
+    publish(refunds, "c1", "refund")
+    async with shop.running(refunds, failing_once(), retry_delay_s=0.1):
+        assert await shop.effects(1) == ["c1"]
+        publish(refunds, "d1", "fee")
+        assert sorted(await shop.effects(3)) == ["b1", "c1", "d1"]
+    async with shop.running(payments):
+        assert (await shop.effects(4))[3] == "a1"
+
+
+@pytest.mark.aws
+async def test_sqs_queue_leaves_the_stored_events_of_another_alone(shop, sqs, topic):
+    payments, refunds = (Sqs(sqs, f"{topic}-{one}") for one in "pr")
+    payments.send("a1")
+    await store(shop, payments, 1)
+    await shop.database.execute("UPDATE walferry_inbox_failed SET topic = 'payment'")
+
+    refunds.send("c1")
+    async with shop.running(refunds, failing_once(), retry_delay_s=0.1):
+        await shop.effects(1)
+
+    assert await shop.effects(1) == ["c1"]
+
+
+@pytest.mark.rabbitmq
+async def test_release_0_8_retries_the_rows_that_name_their_queue(
+    shop, rabbitmq, topic, tmp_path
+):
+    queue = Rabbit(rabbitmq.url, topic)
+    publish(queue, "a1", "payment", {"walferry.stored_at": "[1, 2, 3, 4]"})
+    publish(queue, "a2", "payment")
+    await store(shop, queue, 2)
+    with tarfile.open(RELEASE) as archive:
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)
+        archive.extractall(tmp_path)  # noqa: S202 - our own archive
+
+    printed = await asyncio.to_thread(
+        subprocess.check_output,
+        [sys.executable, "-c", RETRY_ALL, shop.database.dsn],
+        cwd=tmp_path,
+        env=os.environ | {"PYTHONPATH": str(tmp_path)},
+        timeout=120,
+    )
+
+    library, retried = json.loads(printed)
+    assert (Path(library).is_relative_to(tmp_path), retried) == (True, ["a1", "a2"])
+
+
+@pytest.mark.rabbitmq
+@both_forms
+async def test_forwarded_headers_are_only_headers(shop, rabbitmq, topic):
+    queue, seen, retried = Rabbit(rabbitmq.url, topic), [], failing_once()
+    forwarded = [
+        {"x-stream-offset": "17"},
+        {"walferry.stored_at": "["},
+        {"walferry.stored_at": "9" * 400, "walferry.awaits_redelivery": "true"},
+    ]
+    for key, headers in zip("abc", forwarded, strict=True):
+        publish(queue, f"{key}1", "orders", headers)
+
+    def handler(connection, event):
+        seen.append(event.headers)
+        return retried(connection, event)
+
+    async with shop.running(queue, handler, retry_delay_s=0.1):
+        await shop.effects(3)
+
+    assert (len(seen), len(set(seen))) == (6, 3)
+
+
+def test_error_that_quotes_another_process_s_refused_commit_is_a_failure(database):
+    inbox, event = Inbox("billing", attempts=1), Message(headers=(("id", b"a"),))
+    quoted = "walferry: an inbox handler must not commit{} in backend 7"
+
+    with psycopg.connect(database.dsn) as db:
+        with pytest.raises(UsageError, match="commit"):
+            inbox.process(db, event, lambda one, _: one.execute("COMMIT"))
+        for token in "", " [0123456789ab]":
+            text = [quoted.format(token)]
+            outcome = inbox.process(
+                db,
+                Message(headers=(("id", f"b{token}".encode()),)),
+                lambda one, _, text=text: one.execute("SELECT CAST(%s AS int)", text),
+            )
+            assert outcome == "parked"
+
+
+@pytest.mark.rabbitmq
+@pytest.mark.slow
+async def test_orders_pass_a_failing_import_and_the_table_drains_afterwards(
+    shop, rabbitmq, topic
+):
+    queue, is_down = Rabbit(rabbitmq.url, topic), True
+    queue.send(*(f"product{n}-1" for n in range(200)), "order1")
+
+    def handler(connection, event):
+        if is_down and event.id != "order1":
+            raise ConnectionError
+        return apply(connection, event)
+
+    async with shop.running(queue, handler):
+        assert await shop.effects(1) == ["order1"]
+        is_down = False
+        await shop.effects(201)
+
+    assert await shop.database.value(STORED) == 0
+
+
+@pytest.mark.redis
+async def test_status_shows_the_source_that_stands_still(shop, redis_url, topic):
+    busy, stuck = (Redis(redis_url, f"{topic}.{one}") for one in "ab")
+    busy.send("a1")
+    stuck.send("b1")
+
+    def states():
+        return {one.name: one.state for one in shop.inbox.status().sources}
+
+    assert (shop.inbox.status().state, states()) == ("stopped", {})
+    async with shop.running(busy):
+        await eventually(lambda: shop.inbox.status().state == "consuming")
+        async with shop.running(stuck, waiting_at("b1")):
+            await eventually(lambda: "Transient" in (shop.inbox.status().reason or ""))
+            assert shop.inbox.status().state == "waiting"
+            assert states() == {busy.name: "consuming", stuck.name: "waiting"}
+
+    assert set(states().values()) == {"stopped"}
+
+
+@pytest.mark.redis
+async def test_status_keeps_a_failed_source_until_it_runs_again(shop, redis_url, topic):
+    broken, other = (Redis(redis_url, f"{topic}.{one}") for one in "ab")
+    broken.send("a1")
+    other.send("b1")
+
+    with pytest.raises(UsageError):
+        async with shop.running(broken, lambda db, _: db.execute("COMMIT")) as task:
+            await eventually(task.done)
+    async with shop.running(other):
+        await shop.effects(1)
+        assert shop.inbox.status().state == "stopped"
+        async with shop.running(broken):
+            await eventually(lambda: shop.inbox.status().state == "consuming")
+
+
+@pytest.mark.redis
+async def test_status_says_why_a_source_is_paused(shop, redis_url, topic):
+    queue, shop.inbox = Redis(redis_url, topic), Inbox("billing", attempts=1000)
+    queue.send(*(f"k{n}-1" for n in range(60)))
+
+    async with shop.running(queue, failing):
+        await eventually(lambda: shop.inbox.status().state == "paused", 60)
+
+        assert shop.inbox.status().reason
