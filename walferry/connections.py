@@ -423,6 +423,9 @@ async def _asyncpg(connection: Any, steps: Steps[T], *, autocommit: bool | None)
     _check(autocommit=autocommit, is_open=connection.is_in_transaction())
 
     async def execute(query: Query) -> Rows:
+        if not (query.has_rows or query.values):
+            await connection.execute(query.sql)  # saves preparing it
+            return []
         return [tuple(row) for row in await connection.fetch(query.sql, *query.values)]
 
     is_proxy = type(connection).__name__ == "PoolConnectionProxy"  # new at each use
