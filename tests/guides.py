@@ -19,10 +19,10 @@ def blocks(page, language):
     return re.findall(rf"(?s)```{language}\n(.*?)```", (ROOT / page).read_text("utf-8"))
 
 
-def threaded_consumer():
+def concurrent_consumer():
     """Return the inbox guide's first program, with the ending for slow handlers."""
     first, *others = blocks("docs/inbox.md", "python")
-    (ending,) = (block for block in others if "ThreadPoolExecutor" in block)
+    (ending,) = (block for block in others if "concurrency=" in block)
     return first[: first.index("with pool")] + ending
 
 

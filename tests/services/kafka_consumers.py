@@ -58,13 +58,18 @@ def subscribed(client, servers, topic, **further):
     return consumer
 
 
+def _sizes(options):
+    extra = options.get("concurrency", 0)
+    return {"min_size": 1, "max_size": 1 + extra}
+
+
 def run_sync(inbox, consumer, dsn, handler, **options):
-    with ConnectionPool(dsn, min_size=1, open=True) as pool:
+    with ConnectionPool(dsn, open=True, **_sizes(options)) as pool:
         inbox.run(consumer, pool, {"Placed": handler}, **options)
 
 
 async def run_async(inbox, consumer, dsn, handler, **options):
-    async with AsyncConnectionPool(dsn, min_size=1, open=False) as pool:
+    async with AsyncConnectionPool(dsn, open=False, **_sizes(options)) as pool:
         await inbox.run(consumer, pool, {"Placed": handler}, **options)
 
 

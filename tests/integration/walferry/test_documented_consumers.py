@@ -22,7 +22,7 @@ from redis.asyncio import Redis
 from cdc.local import LocalSqs
 from cdc.local.aws import aws_environment
 from docs.lists import ROOT
-from tests.guides import threaded_consumer
+from tests.guides import concurrent_consumer
 from tests.relays.harness import Relay
 from tests.servers.redis import redis_server
 from tests.services.example_consumers import EXAMPLES, place
@@ -101,7 +101,7 @@ def block(page, part):
 
 PROGRAMS = {
     "kafka": lambda: block("inbox.md", "from confluent_kafka import"),
-    "threads": threaded_consumer,
+    "threads": concurrent_consumer,
     "faststream_kafka": lambda: EXAMPLES["with_faststream_kafka"],
     "aio_pika": lambda: EXAMPLES["with_aio_pika"],
     "faststream_rabbitmq": lambda: EXAMPLES["with_faststream_rabbitmq"],

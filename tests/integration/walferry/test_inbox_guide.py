@@ -20,7 +20,7 @@ from sqlalchemy import text
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 
 from docs.lists import ROOT
-from tests.guides import threaded_consumer
+from tests.guides import concurrent_consumer
 from tests.services.transactions import uri
 from tests.waiting import eventually
 from walferry import Inbox, UsageError
@@ -97,12 +97,12 @@ async def test_documented_kafka_consumer_bills_and_a_new_name_rebuilds(
 
 @pytest.mark.postgres
 @pytest.mark.kafka
-async def test_documented_threads_share_the_partitions_and_stop_on_a_signal(
+async def test_documented_concurrent_consumer_bills_and_stops_on_a_signal(
     database, kafka, topics, topic
 ):
     await database.execute("CREATE TABLE invoice (total int)")
     await topics.create(topic, partitions=6)
-    program = threaded_consumer()
+    program = concurrent_consumer()
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-c"),
         program.replace("billing", topic).replace("outbox.event.order", topic),

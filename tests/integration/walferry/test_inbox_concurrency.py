@@ -1,0 +1,338 @@
+"""Handlers run side by side, each key's in order. The histories add faults."""
+
+import asyncio
+import threading
+from collections import Counter
+from contextlib import suppress
+from contextvars import ContextVar
+from functools import partial
+
+import pika
+import psycopg
+import pytest
+import sqlalchemy
+from django.db import connections
+from psycopg_pool import ConnectionPool
+from sqlalchemy.orm import Session, scoped_session, sessionmaker
+
+from tests.integration.walferry.test_inbox_queues import (  # noqa: F401 - fixtures
+    both_forms,
+    every_broker,
+    is_async,
+    queue,
+    redis_url,
+    shop,
+    sqs,
+)
+from tests.services.kafka_consumers import apply, run_async, run_sync
+from tests.services.queues import Rabbit, Redis, Sqs
+from tests.services.transactions import known_to_django
+from tests.waiting import eventually
+from walferry import Inbox, TransientError, UsageError
+from walferry.inbox import RedisStream
+
+# ruff: noqa: F811 - fixtures
+pytestmark = pytest.mark.postgres
+on_redis = pytest.mark.parametrize(
+    "queue", [pytest.param("redis", marks=pytest.mark.redis)], indirect=True
+)
+
+
+class Gate:
+    """A handler that holds the named events, in a thread or a task, until it opens."""
+
+    def __init__(self, is_async):
+        self.closed, self.inside = set(), set()
+        self.handler = self._in_task if is_async else self._in_thread
+        self._changed = threading.Condition()
+
+    def open(self):
+        with self._changed:
+            self.closed.clear()
+            self._changed.notify_all()
+
+    def holds(self, *names):
+        return eventually(lambda: self.inside >= set(names), 60)
+
+    def _in_thread(self, connection, event):
+        self.inside.add(event.id)
+        with self._changed:
+            self._changed.wait_for(lambda: event.id not in self.closed, 120)
+        apply(connection, event)
+
+    async def _in_task(self, connection, event):
+        self.inside.add(event.id)
+        await eventually(lambda: event.id not in self.closed, 120)
+        await apply(connection, event)
+
+
+@pytest.fixture
+def gate(is_async):
+    gate = Gate(is_async)
+    yield gate
+    gate.open()
+
+
+@every_broker
+@both_forms
+async def test_slow_event_holds_only_its_key_and_a_stop_finishes_it(shop, queue, gate):
+    gate.closed = {"a1", "b1"}
+    queue.send("a1", "a2", "b1", "c1", "c2")
+    stop = threading.Event()
+
+    async with queue.source(is_async=shop.is_async) as source:
+        run = run_async if shop.is_async else partial(asyncio.to_thread, run_sync)
+        arguments = shop.inbox, source, shop.database.dsn, gate.handler
+        task = asyncio.create_task(run(*arguments, concurrency=3, stop=stop))
+        try:
+            await gate.holds("a1", "b1")
+            assert await shop.effects(2) == ["c1", "c2"]
+        finally:
+            stop.set()
+            gate.open()
+            await asyncio.wait_for(task, 60)
+
+    assert sorted(await shop.effects(4)) == ["a1", "b1", "c1", "c2"]
+    shop.inbox = Inbox("billing")
+    async with shop.running(queue, concurrency=3):
+        await eventually(lambda: shop.inbox.status().applied, 60)
+    assert shop.inbox.status().duplicates == 0  # what was finished was acknowledged
+
+
+@on_redis
+@both_forms
+async def test_outage_tries_no_more_events_than_the_concurrency(shop, queue):
+    names, tries = [f"{key}1" for key in "abcdefgh"], Counter()
+    is_over = threading.Event()
+    queue.send(*names)
+
+    def handler(connection, event):
+        if not is_over.is_set():
+            tries[event.id] += 1
+            raise TransientError
+        return apply(connection, event)
+
+    async with shop.running(queue, handler, concurrency=3, retry_delay_s=0):
+        await eventually(lambda: all(tries[name] > 3 for name in names[:3]))
+        assert set(tries) == set(names[:3])
+        await eventually(lambda: shop.inbox.status().state == "waiting")
+        is_over.set()
+        assert sorted(await shop.effects(8)) == names
+        await eventually(lambda: shop.inbox.status().state == "consuming")
+
+
+@on_redis
+@both_forms
+async def test_handlers_get_the_caller_s_context(shop, queue):
+    tenant, seen = ContextVar("tenant", default=None), []
+    tenant.set("acme")
+    queue.send("a1", "b1")
+
+    def handler(connection, event):
+        seen.append(tenant.get())
+        return apply(connection, event)
+
+    async with shop.running(queue, handler, concurrency=2):
+        await shop.effects(2)
+
+    assert seen == ["acme", "acme"]
+
+
+@on_redis
+async def test_key_of_decides_which_events_wait_for_each_other(shop, queue, gate):
+    shop.inbox = Inbox("billing", key_of=lambda message: message.id[-1])
+    gate.closed = {"a1"}
+    queue.send("a1", "b1", "a2")
+
+    async with shop.running(queue, gate.handler, concurrency=3):
+        assert await shop.effects(1) == ["a2"]
+        gate.open()
+        assert await shop.effects(3) == ["a2", "a1", "b1"]
+
+
+@pytest.mark.rabbitmq
+async def test_key_keeps_its_order_across_routing_keys(shop, rabbitmq, topic, gate):
+    queue, gate.closed = Rabbit(rabbitmq.url, topic), {"a1"}
+    with queue.channel() as channel:
+        channel.confirm_delivery()
+        channel.exchange_declare(topic, "fanout")
+        channel.queue_bind(topic, topic)
+        for name, route in ("a1", "order_new"), ("a2", "order_paid"), ("b1", "any"):
+            headers = {"type": "Placed", "cdc.key": name[0]}
+            properties = pika.BasicProperties(message_id=name, headers=headers)
+            channel.basic_publish(topic, route, b"{}", properties)
+
+    async with shop.running(queue, gate.handler, concurrency=3):
+        assert await shop.effects(1) == ["b1"]
+        gate.open()
+        assert await shop.effects(3) == ["b1", "a1", "a2"]
+
+
+@pytest.mark.aws
+@pytest.mark.slow
+async def test_sqs_message_is_renewed_while_others_arrive(shop, sqs, topic, gate):
+    queue, gate.closed = Sqs(sqs, topic, VisibilityTimeout="6"), {"a1"}
+    queue.send("a1")
+    loop = asyncio.get_running_loop()
+
+    async with shop.running(queue, gate.handler, concurrency=3):
+        await gate.holds("a1")
+        until, count = loop.time() + 9, 0
+        while loop.time() < until:
+            queue.send(f"b{(count := count + 1)}")
+            await shop.effects(count)
+        gate.open()
+        queue.send("a2")
+        await shop.effects(count + 2)
+
+    assert shop.inbox.status().duplicates == 0
+
+
+@on_redis
+@both_forms
+async def test_hanging_handler_ends_liveness_although_others_go_on(
+    shop, queue, gate, monkeypatch
+):
+    gate.closed = {"a1"}
+    queue.send("a1", "b1")
+
+    async with shop.running(queue, gate.handler, concurrency=2):
+        await shop.effects(1)
+        assert shop.inbox.status().is_alive
+        monkeypatch.setattr("walferry.inbox.loop._STUCK_S", 1.5)
+        await eventually(lambda: not shop.inbox.status().is_alive)
+        await eventually(lambda: shop.inbox.status().state == "waiting")
+        gate.open()
+        await eventually(lambda: shop.inbox.status().is_alive)
+
+
+@on_redis
+@pytest.mark.parametrize("is_async", [True])
+async def test_cancellation_rolls_back_and_acknowledges_only_what_is_finished(
+    shop, queue, gate
+):
+    gate.closed = {"a1", "c1"}
+    queue.send("a1", "b1", "c1")
+    async with queue.source(is_async=True) as source:
+        arguments = shop.inbox, source, shop.database.dsn, gate.handler
+        task = asyncio.create_task(run_async(*arguments, concurrency=3))
+        await gate.holds("a1", "c1")
+        await eventually(lambda: shop.inbox.status().applied)
+        await eventually(lambda: queue.left() == 2)
+
+        task.cancel()
+        await asyncio.wait([task], timeout=60)
+
+    assert (task.cancelled(), queue.left()) == (True, 2)
+    assert await shop.effects(1) == ["b1"]
+
+
+@on_redis
+@pytest.mark.parametrize("is_async", [True])
+async def test_cancellation_that_the_client_swallows_still_ends_the_call(shop, queue):
+    queue.send("a1")
+    has_swallowed = asyncio.Event()
+    async with queue.source(is_async=True) as source:
+        execute = source.redis.execute_command
+
+        async def swallowing(*arguments, **options):
+            if not has_swallowed.is_set():
+                has_swallowed.set()
+                task.cancel()
+                with suppress(asyncio.CancelledError):
+                    await asyncio.Event().wait()
+            return await execute(*arguments, **options)
+
+        source.redis.execute_command = swallowing
+        arguments = shop.inbox, source, shop.database.dsn, apply
+        task = asyncio.create_task(run_async(*arguments))
+        await asyncio.wait([task], timeout=60)
+
+    assert task.cancelled()
+
+
+@on_redis
+@both_forms
+async def test_fatal_error_lets_the_other_handlers_finish(shop, queue, gate):
+    gate.closed = {"a1"}
+    queue.send("a1", "b1", "b2")
+
+    def handler(connection, event):
+        if event.id == "b1":
+            return connection.execute("COMMIT")
+        return gate.handler(connection, event)
+
+    async def consume():
+        async with shop.running(queue, handler, concurrency=2):
+            await gate.holds("a1")
+            await eventually(lambda: "commit" in (shop.inbox.status().error or ""))
+            gate.open()
+
+    with pytest.raises(UsageError, match="commit"):
+        await consume()
+    assert await shop.effects(1) == ["a1"]
+
+
+@pytest.mark.redis
+async def test_django_gives_each_thread_a_connection_and_closes_it(
+    shop, redis_url, topic
+):
+    queue, stop = Redis(redis_url, topic), threading.Event()
+    queue.send("a1", "b1", "c1")
+    together, used = threading.Barrier(3, timeout=60), set()
+
+    def handler(connection, _event):
+        together.wait()
+        used.add(connection.connection)
+        stop.set()
+
+    def consume():
+        with known_to_django(shop.database.dsn) as alias, queue.client() as client:
+            source = RedisStream(client, topic)
+            shop.inbox.run(
+                source, connections[alias], handler, concurrency=3, stop=stop
+            )
+
+    await asyncio.to_thread(consume)
+
+    assert shop.inbox.status().applied == 3
+    assert [connection.closed for connection in used] == [True] * 3
+
+
+@pytest.mark.redis
+def test_call_that_cannot_work_is_refused_and_a_small_pool_is_named(
+    database, redis_url, topic, caplog
+):
+    queue, stop = Redis(redis_url, topic), threading.Event()
+    stop.set()
+    engine = sqlalchemy.create_engine(
+        "postgresql+psycopg://",
+        creator=lambda: psycopg.connect(database.dsn),
+        pool_size=2,
+        max_overflow=2,
+    )
+
+    def run(target, **options):
+        caplog.clear()
+        source = RedisStream(client, topic)
+        Inbox("billing").run(source, target, apply, stop=stop, **options)
+        return "pool" in caplog.text
+
+    with (
+        queue.client() as client,
+        ConnectionPool(database.dsn, min_size=1, max_size=4, open=True) as pool,
+        psycopg.connect(database.dsn) as bare,
+        engine.connect() as bound,
+    ):
+        sessions = sessionmaker(engine)
+        for one in bare, Session(engine), scoped_session(sessions), sessionmaker(bound):
+            with pytest.raises(UsageError, match="pool"):
+                run(one, concurrency=2)
+        with pytest.raises(UsageError, match="batch_size"):
+            run(pool, concurrency=2, batch_size=2)
+        for number in 0, "4", 2.0:
+            with pytest.raises(UsageError, match="concurrency"):
+                run(pool, concurrency=number)
+        for one in pool, engine, sessions:
+            assert (run(one, concurrency=3), run(one, concurrency=4)) == (False, True)
+    engine.dispose()
