@@ -20,6 +20,7 @@ from bench.audit import audit
 from bench.batch_jobs import BATCH_JOBS
 from bench.broker import Broker
 from bench.catch_up import catch_up
+from bench.concurrency import concurrency
 from bench.consumer import consumer
 from bench.cost import cost
 from bench.delayed import delayed
@@ -64,6 +65,7 @@ SCENARIOS: Final[Mapping[str, Callable[[Session], Awaitable[None]]]] = {
     "delayed": delayed,
     "library": library,
     "consumer": consumer,
+    "concurrency": concurrency,
     "catch-up": catch_up,
     "latency": latency,
     **BATCH_JOBS,

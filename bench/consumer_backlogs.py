@@ -1,40 +1,83 @@
-"""Fills a queue of each broker with events, laid out as the relay's sinks do."""
+"""Sends events to a queue of each broker, laid out as the relay's sinks do."""
 
 from __future__ import annotations
 
 import asyncio
 import json
-from contextlib import closing
+import time
+from collections.abc import Callable
+from contextlib import closing, contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Final
 from uuid import uuid4
 
 import aio_pika
+import pika
 from aiokafka import AIOKafkaProducer
+from aiokafka.admin import AIOKafkaAdminClient, NewTopic
+from confluent_kafka import Producer
 from redis import Redis
 
+from bench.broker import PARTITIONS
 from cdc.demo.queues import create_queue
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from cdc.local import LocalRabbitmq, LocalRedis, LocalSqs
 
+Send = Callable[[str, int], object]
+"""Sends an order's event to a queue at once."""
+
 TOPIC: Final = "consumer"
+_NOTE_BYTES: Final = 400
 _SQS_BATCH: Final = 10
 _UNCONFIRMED: Final = 500
 
 
-def _event(order: int) -> tuple[str, dict[str, str]]:
-    value = json.dumps({"id": order, "total": 12, "note": "x" * 400})
-    return value, {"id": str(uuid4()), "type": "Placed"}
+def _event(order: int, note_bytes: int = _NOTE_BYTES) -> tuple[str, dict[str, str]]:
+    value = {"id": order, "total": 12, "sent": time.time(), "note": "x" * note_bytes}
+    return json.dumps(value), {"id": str(uuid4()), "type": "Placed"}
 
 
-async def fill_kafka(address: str, orders: range) -> None:
-    """Append to ``TOPIC``, which every consumer reads from its beginning."""
+async def fill_kafka(
+    address: str, orders: range, topic: str = TOPIC, note_bytes: int = _NOTE_BYTES
+) -> None:
+    """Append to a topic, which every consumer reads from its beginning."""
     async with AIOKafkaProducer(bootstrap_servers=address, linger_ms=20) as producer:
         for order in orders:
-            value, headers = _event(order)
+            value, headers = _event(order, note_bytes)
             pairs = [(name, text.encode()) for name, text in headers.items()]
-            await producer.send(TOPIC, value.encode(), b"%d" % order, headers=pairs)
+            await producer.send(topic, value.encode(), b"%d" % order, headers=pairs)
+
+
+def fill_new_topic(address: str, events: int, note_bytes: int = _NOTE_BYTES) -> str:
+    """Return the name of a new topic."""
+    topic = uuid4().hex
+
+    async def create_and_fill() -> None:
+        admin = AIOKafkaAdminClient(bootstrap_servers=address)
+        try:
+            await admin.start()
+            await admin.create_topics([NewTopic(topic, PARTITIONS, 1)])
+        finally:
+            await admin.close()
+        await fill_kafka(address, range(events), topic, note_bytes)
+
+    asyncio.run(create_and_fill())
+    return topic
+
+
+@contextmanager
+def kafka_sender(address: str) -> Iterator[Send]:
+    def send(topic: str, order: int) -> None:
+        value, headers = _event(order)
+        producer.produce(topic, value, str(order), headers=list(headers.items()))
+
+    producer = Producer({"bootstrap.servers": address, "linger.ms": 0})
+    producer.list_topics(timeout=30)
+    yield send
+    producer.flush(30)
 
 
 def fill_rabbitmq(server: LocalRabbitmq, events: int) -> str:
@@ -66,15 +109,42 @@ def _amqp_message(order: int) -> aio_pika.Message:
     )
 
 
-def fill_redis(server: LocalRedis, events: int) -> str:
+@contextmanager
+def rabbitmq_sender(server: LocalRabbitmq) -> Iterator[Send]:
+    def send(queue: str, order: int) -> None:
+        value, headers = _event(order)
+        properties = pika.BasicProperties(
+            message_id=headers["id"],
+            type=headers["type"],
+            headers={**headers, "cdc.key": str(order)},
+        )
+        channel.basic_publish("", queue, value, properties)
+
+    with pika.BlockingConnection(pika.URLParameters(server.url)) as connection:
+        channel = connection.channel()
+        channel.confirm_delivery()
+        yield send
+
+
+def fill_redis(server: LocalRedis, events: int, note_bytes: int = _NOTE_BYTES) -> str:
     """Return the name of a new stream."""
     stream = uuid4().hex
     with Redis.from_url(server.url) as client, client.pipeline() as pipeline:
         for order in range(events):
-            value, headers = _event(order)
-            pipeline.xadd(stream, {"cdc.key": order, "cdc.payload": value, **headers})
+            pipeline.xadd(stream, _redis_entry(order, note_bytes))
         pipeline.execute()
     return stream
+
+
+def _redis_entry(order: int, note_bytes: int = _NOTE_BYTES) -> dict[str, object]:
+    value, headers = _event(order, note_bytes)
+    return {"cdc.key": order, "cdc.payload": value, **headers}
+
+
+@contextmanager
+def redis_sender(server: LocalRedis) -> Iterator[Send]:
+    with Redis.from_url(server.url) as client:
+        yield lambda stream, order: client.xadd(stream, _redis_entry(order))
 
 
 def fill_sqs(server: LocalSqs, events: int) -> str:
@@ -85,6 +155,14 @@ def fill_sqs(server: LocalSqs, events: int) -> str:
             orders = range(first, min(first + _SQS_BATCH, events))
             sqs.send_message_batch(QueueUrl=url, Entries=list(map(_sqs_entry, orders)))
     return url
+
+
+@contextmanager
+def sqs_sender(server: LocalSqs) -> Iterator[Send]:
+    with closing(server.client("sqs")) as sqs:
+        yield lambda url, order: sqs.send_message_batch(
+            QueueUrl=url, Entries=[_sqs_entry(order)]
+        )
 
 
 def _sqs_entry(order: int) -> dict[str, object]:

@@ -83,7 +83,8 @@ class _Billing:
                 yield record
 
 
-def _connect(loop: Loop, address: str, queue: str, stack: ExitStack) -> Any:
+def connect(loop: Loop, address: str, queue: str, stack: ExitStack) -> Any:
+    """Return the first argument of ``Inbox.run()``."""
     if loop.broker == RABBITMQ:
         from walferry.inbox import RabbitQueue
 
@@ -138,7 +139,7 @@ def main(fields: str, dsn: str, address: str, queue: str, events: str) -> None:
     loop = Loop(*json.loads(fields))
     bill = _Billing(int(events), loop.fails_every)
     with ConnectionPool(dsn, min_size=1, open=False) as pool, ExitStack() as stack:
-        _consume(loop, _connect(loop, address, queue, stack), pool, bill)
+        _consume(loop, connect(loop, address, queue, stack), pool, bill)
         seconds = time.perf_counter() - bill.began
         with pool.connection() as connection:
             count = "SELECT count(*), count(DISTINCT order_id) FROM invoice"

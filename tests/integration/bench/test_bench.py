@@ -121,3 +121,17 @@ async def test_small_run_compares_http_and_redis_with_bare_clients(tmp_path):
     verdicts = [row[-1] for row in stored(tmp_path)["tables"][0]["rows"]]
     assert len(verdicts) == 6
     assert set(verdicts) <= {"met", "MISSED"}
+
+
+@pytest.mark.rabbitmq
+@pytest.mark.redis
+@pytest.mark.aws
+async def test_small_run_compares_every_target_of_concurrent_handlers(tmp_path):
+    async with running(tmp_path, "--only", "concurrency") as process:
+        async with asyncio.timeout(DEADLINE_S):
+            printed, _ = await process.communicate()
+
+    assert process.returncode == 0, printed.decode()
+    verdicts = [row[-1] for row in stored(tmp_path)["tables"][0]["rows"]]
+    assert len(verdicts) == 26
+    assert set(verdicts) <= {"met", "MISSED"}
