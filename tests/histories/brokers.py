@@ -1,9 +1,10 @@
-"""Each broker, with a short acknowledgement timeout, and a way to interrupt it."""
+"""Each broker, with a short acknowledgement timeout, and ways to interrupt it."""
 
 import asyncio
 import json
-from contextlib import AsyncExitStack, closing
-from typing import NamedTuple
+from contextlib import AsyncExitStack, asynccontextmanager, closing, nullcontext
+
+from redis.asyncio import Redis as RedisClient
 
 from cdc.demo.queues import create_queue
 from cdc.local import (
@@ -17,65 +18,85 @@ from cdc.local.aws import aws_environment
 from tests.servers.kafka import Topics
 from tests.servers.kafka_classes import make_archive
 from tests.servers.proxy import Direction, Proxy
+from tests.servers.rabbitmq import QUORUM, Queues
+from tests.servers.rabbitmq_cluster import rabbitmq_cluster
+from tests.waiting import eventually
 
 TIMEOUT_S = 4
 """How long each broker but Redis waits for a consumer that has taken a message."""
 
 _MAX_RECEIVES = 3
-
-
-class Route(NamedTuple):
-    """The way from a relay to the consumers."""
-
-    address: str
-    queue: str
-    relay_settings: dict[str, str]
-    init_options: tuple[str, ...] = ()
+_PATIENCE_S = 120
 
 
 class Broker(AsyncExitStack):
-    """A server for any number of histories, one after the other.
+    """One history's way from a relay to the consumers, with a queue for each source.
+
+    Args:
+        shared: holds what ``new_server()`` has returned.
+        sources: the aggregate types of the events.
 
     Attributes:
+        name: the relay's sink.
+        faults: those that only some brokers have.
         outage_s: how long the database must be down for the broker to give up on a
             consumer that does nothing about it.
-        environment: variables for the consumers.
+        address: for the consumers, as are ``queues`` and ``environment``.
 
     """
 
+    faults = ("restart_broker", "cut_broker_connections")
     outage_s = 2 * TIMEOUT_S
 
-    def __init__(self, version=""):
+    def __init__(self, shared, sources):
         super().__init__()
-        self._version, self.environment = version, {}
+        self._shared, self._server, self._sources = shared, shared.server, sources
+        self.queues = [f"outbox.event.{source}" for source in sources]
+        self.environment = {}
 
-    async def __aenter__(self):
-        self._server = await asyncio.to_thread(lambda: self.enter_context(self._new()))
-        return self
+    def disrupted(self):
+        """Return the context for a fault that affects the other histories too."""
+        return self._shared.disrupted()
 
     async def restart(self, *, is_crash):
-        await asyncio.to_thread(self._server.kill if is_crash else self._server.stop)
-        await asyncio.to_thread(self._server.start)
+        await self._shared.together(lambda: _restart(self._server, is_crash=is_crash))
+
+    async def cut_connections(self):
+        await self._proxy.drop_connections()
+
+    async def _start_proxy(self):
+        proxy = Proxy("127.0.0.1", self._server.port)
+        self._proxy = await self.enter_async_context(proxy)
+        return proxy.address
+
+
+def _restart(server, *, is_crash):
+    (server.kill if is_crash else server.stop)()
+    server.start()
 
 
 class Kafka(Broker):
-    name = "kafka"
+    """Its clients would bypass a proxy, so only a restart cuts their connections."""
 
-    def _new(self):
-        version = self._version or DEFAULT_KAFKA_VERSION
+    name = "kafka"
+    faults = ("restart_broker",)
+
+    @staticmethod
+    def new_server(version):
+        version = version or DEFAULT_KAFKA_VERSION
         make_archive(version)
         properties = {"group.min.session.timeout.ms": "1000"}
         return LocalKafka(version, properties=properties)
 
-    async def route(self, name):
-        address, topic = self._server.bootstrap_servers, f"outbox.event.{name}"
-        async with Topics(address, "none to delete") as topics:
-            await topics.create(topic, partitions=4)
-        settings = {
-            "CDC_KAFKA__BOOTSTRAP_SERVERS": address,
+    async def set_up(self):
+        self.address = self._server.bootstrap_servers
+        async with Topics(self.address, "none to delete") as topics:
+            for topic in self.queues:
+                await topics.create(topic, partitions=4)
+        self.relay_settings = {
+            "CDC_KAFKA__BOOTSTRAP_SERVERS": self.address,
             "CDC_KAFKA__CREATE_TOPICS": "true",
         }
-        return Route(address, topic, settings)
 
 
 class _PunctualRabbitmq(LocalRabbitmq):
@@ -91,60 +112,136 @@ class _PunctualRabbitmq(LocalRabbitmq):
 class Rabbitmq(Broker):
     name = "rabbitmq"
 
-    def _new(self):
-        settings = {"consumer_timeout": str(TIMEOUT_S * 1000)}
-        return _PunctualRabbitmq(settings, self._version)
+    @staticmethod
+    def new_server(version):
+        return _PunctualRabbitmq({"consumer_timeout": str(TIMEOUT_S * 1000)}, version)
 
-    async def route(self, name):
-        url = self._server.url
-        settings = {"CDC_RABBITMQ__URL": url, "CDC_RABBITMQ__EXCHANGE": name}
+    async def set_up(self):
+        await self._declare(self._server.url, await self._start_proxy())
+
+    async def _declare(self, url, consumers_hosts):
+        exchange = self._sources[0]
+        arguments = QUORUM | {"x-single-active-consumer": True, "x-delivery-limit": 999}
+        async with Queues(url, exchange) as queues:
+            await queues.create_exchange()
+            for queue, source in zip(self.queues, self._sources, strict=True):
+                await queues.create(queue, f"{source}.*", arguments)
+        self.relay_settings = {
+            "CDC_RABBITMQ__URL": url,
+            "CDC_RABBITMQ__EXCHANGE": exchange,
+        }
         # A frozen consumer keeps the queue until its heartbeats are missed, because it
         # never confirms that consumer_timeout has closed its channel.
-        address = f"{url}/?heartbeat={TIMEOUT_S}"
-        options = "--queue", name, "--single-active-consumer"
-        return Route(address, name, settings, options)
+        self.address = f"amqp://guest:guest@{consumers_hosts}/?heartbeat={TIMEOUT_S}"
+
+
+class RabbitmqCluster(Rabbitmq):
+    """Three nodes. The first leads the queues, and every client tries it first."""
+
+    faults = ("lose_node",)
+
+    @staticmethod
+    def new_server(_version):
+        return rabbitmq_cluster()
+
+    async def set_up(self):
+        hosts = ",".join(f"127.0.0.1:{node.port}" for node in self._server)
+        await self._declare(f"amqp://guest:guest@{hosts}", hosts)
+
+    @asynccontextmanager
+    async def node_down(self):
+        await self._shared.together(self._server[0].kill)
+        try:
+            yield
+        finally:
+            await self._shared.together(self._server[0].start)
 
 
 class Redis(Broker):
+    """It starts in a moment, so each history has its own."""
+
     name = "redis"
+    faults = (*Broker.faults, "fail_over")
     outage_s = 3
 
-    def _new(self):
-        # With everysec, a slow disk delays the writes too, and a kill would lose them.
-        return LocalRedis({"appendfsync": "no"})
+    @staticmethod
+    def new_server(_version):
+        return nullcontext()
 
-    async def route(self, name):
-        url = self._server.url
-        return Route(url, f"outbox.event.{name}", {"CDC_REDIS__URL": url})
+    async def set_up(self):
+        self._server = await self._start_server()
+        self.address = f"redis://{await self._start_proxy()}/0"
+        self.relay_settings = {"CDC_REDIS__URL": self.address}
+
+    async def _start_server(self):
+        # With everysec, a slow disk delays the writes too, and a kill would lose them.
+        settings = {"appendfsync": "no", "repl-diskless-sync-delay": "0"}
+        return await asyncio.to_thread(self.enter_context, LocalRedis(settings))
+
+    def disrupted(self):
+        return nullcontext()
+
+    async def restart(self, *, is_crash):
+        await asyncio.to_thread(_restart, self._server, is_crash=is_crash)
+
+    async def add_replica(self):
+        self._replica = await self._start_server()
+        await _ask(self._replica, "REPLICAOF", "127.0.0.1", self._server.port)
+
+        async def is_online():
+            theirs = await _ask(self._server, "INFO")
+            ours = await _ask(self._replica, "INFO")
+            return (
+                "online" in str(theirs.get("slave0"))
+                and ours["master_link_status"] == "up"
+                and ours["aof_enabled"]
+                and not ours["aof_rewrite_in_progress"]
+                and not ours["aof_rewrite_scheduled"]
+            )
+
+        await eventually(is_online, _PATIENCE_S)
+
+    async def fail_over(self):
+        """Swap the roles; the old primary keeps its clients. The name follows later."""
+        await _ask(self._server, "FAILOVER")
+
+        async def is_promoted():
+            return (await _ask(self._replica, "INFO"))["role"] == "master"
+
+        await eventually(is_promoted, _PATIENCE_S)
+        await asyncio.sleep(2)
+        self._server = self._replica
+        self._proxy.redirect(self._server.port)
+
+
+async def _ask(server, *command):
+    async with RedisClient.from_url(server.url) as client:
+        return await client.execute_command(*command)
 
 
 class Sqs(Broker):
-    """The emulator keeps nothing on disk, so its connections are cut instead."""
+    """The emulator keeps nothing on disk, so it is made unreachable instead."""
 
     name = "sqs"
     outage_s = (_MAX_RECEIVES + 0.5) * TIMEOUT_S
 
-    def _new(self):
+    @staticmethod
+    def new_server(_version):
         return LocalSqs()
 
-    async def __aenter__(self):
-        await super().__aenter__()
-        proxy = Proxy("127.0.0.1", self._server.port)
-        self._proxy = await self.enter_async_context(proxy)
-        self._url = f"http://{proxy.address}"
-        self.environment = aws_environment(self._url)
-        return self
+    async def set_up(self):
+        self.address = f"http://{await self._start_proxy()}"
+        self.environment = aws_environment(self.address)
+        self.queues = await asyncio.to_thread(self._create_queues)
+        self.relay_settings = self.environment | {
+            "CDC_OUTBOX__TOPIC": "{aggregatetype}"
+        }
 
-    async def route(self, name):
-        queue = await asyncio.to_thread(self._create_queue, name)
-        settings = self.environment | {"CDC_SQS__QUEUE": f"{name}.fifo"}
-        return Route(self._url, queue, settings)
-
-    def _create_queue(self, name):
+    def _create_queues(self):
         """Nobody reads the dead letters, so the checker misses their effects."""
         with closing(self._server.client("sqs")) as sqs:
             dead = sqs.get_queue_attributes(
-                QueueUrl=create_queue(sqs, f"{name}-dead.fifo"),
+                QueueUrl=create_queue(sqs, f"{self._sources[0]}-dead.fifo"),
                 AttributeNames=["QueueArn"],
             )
             redrive = {
@@ -156,8 +253,14 @@ class Sqs(Broker):
                 "VisibilityTimeout": str(TIMEOUT_S),
                 "RedrivePolicy": json.dumps(redrive),
             }
-            created = sqs.create_queue(QueueName=f"{name}.fifo", Attributes=attributes)
-        return created["QueueUrl"]
+            created = [
+                sqs.create_queue(QueueName=f"{source}.fifo", Attributes=attributes)
+                for source in self._sources
+            ]
+        return [one["QueueUrl"] for one in created]
+
+    def disrupted(self):
+        return nullcontext()
 
     async def restart(self, *, is_crash):
         if is_crash:  # responses get lost, and their requests have taken effect
@@ -170,3 +273,4 @@ class Sqs(Broker):
 
 
 BROKERS = {one.name: one for one in (Kafka, Rabbitmq, Redis, Sqs)}
+CLUSTERS = {"rabbitmq-cluster": RabbitmqCluster}

@@ -17,14 +17,16 @@ class Event(NamedTuple):
     key: str
     type: str
     payload: dict
+    source: int = 0
 
 
 class Effect(NamedTuple):
-    """What a handler has stored of an event."""
+    """What a handler has stored of an event; ``source`` is the handler's own."""
 
     id: str
     key: str
     payload: dict
+    source: int = 0
 
 
 class Violation(NamedTuple):
@@ -36,7 +38,7 @@ class Violation(NamedTuple):
 def violations(sent, effects, fixed):
     """Return each key's first wrong effect. No later effect can put these right."""
     expected, applied = _expected(sent, fixed), defaultdict(list)
-    handled = {event.id for event in sent if event.type in HANDLED_TYPES}
+    handled = {one.id: one.source for one in sent if one.type in HANDLED_TYPES}
     found = {}
     for effect in effects:
         earlier, due = applied[effect.key], expected[effect.key]
@@ -44,6 +46,8 @@ def violations(sent, effects, fixed):
         if next_due != [effect] and effect.key not in found:
             if effect.id not in handled:
                 kind = "not an event to apply"
+            elif effect.source != handled[effect.id]:
+                kind = "applied by another source's handler"
             elif effect.id in {one.id for one in earlier}:
                 kind = "applied twice"
             elif effect.id not in {one.id for one in due}:
@@ -70,5 +74,6 @@ def _expected(sent, fixed):
         if (cause := event.payload.get("cause")) and cause not in fixed:
             blocked.add(event.key)
         if event.key not in blocked:
-            expected[event.key].append(Effect(event.id, event.key, event.payload))
+            effect = Effect(event.id, event.key, event.payload, event.source)
+            expected[event.key].append(effect)
     return expected

@@ -11,8 +11,10 @@ import signal
 import sys
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, ExitStack, closing
 from datetime import timedelta
+from functools import partial
 from types import SimpleNamespace
 
 import walferry
@@ -20,16 +22,24 @@ from walferry import Inbox, PermanentError
 
 INBOX = "billing"
 RUNNING = "running on "
-# The effect is stored before any error, so that only a rollback removes it. The pause
-# makes it likely that a fault finds a consumer inside a transaction.
+# The effect is stored before any error, so that only a rollback removes it. A slow
+# event shows in pg_stat_activity, and sleeps first, so that whatever overtakes it gets
+# a lower number. Keys share no rows, so nothing needs a lock.
 TABLES = """
-CREATE TABLE effect (n serial, id text, key text, payload jsonb, process text);
+CREATE TABLE effect (
+    n serial, id text, key text, payload jsonb, source int, process text
+);
 CREATE TABLE fixed (cause text);
 CREATE TABLE dependency_outage ();
-CREATE FUNCTION apply(id text, key text, body text, process text) RETURNS text AS $$
+CREATE FUNCTION apply(id text, key text, body text, source int, process text)
+RETURNS text AS $$
 DECLARE payload jsonb := body;
 BEGIN
-    INSERT INTO effect VALUES (DEFAULT, id, key, payload, process);
+    IF payload ? 'sleep_s' THEN
+        PERFORM set_config('application_name', id || process, true);
+        PERFORM pg_sleep((payload ->> 'sleep_s')::float);
+    END IF;
+    INSERT INTO effect VALUES (DEFAULT, id, key, payload, source, process);
     PERFORM pg_sleep(0.003);
     IF EXISTS (SELECT FROM dependency_outage) THEN
         RETURN 'python';
@@ -41,14 +51,14 @@ BEGIN
     RETURN payload ->> 'error';
 END $$ LANGUAGE plpgsql
 """
-_APPLY = "SELECT apply(%s, %s, %s, %s)"
+_APPLY = "SELECT apply(%s, %s, %s, %s, %s)"
 
 
 class Handler:
     """Stores an event's effect with each driver, and fails as its payload says."""
 
-    def __init__(self, process):
-        self._process, self._seen = process, set()
+    def __init__(self, source, process):
+        self._source, self._process, self._seen = source, process, set()
 
     def psycopg(self, connection, event):
         self._finish(event, *connection.execute(_APPLY, self._row(event)).fetchone())
@@ -58,11 +68,17 @@ class Handler:
         self._finish(event, *await cursor.fetchone())
 
     async def asyncpg(self, connection, event):
-        query = _APPLY % ("$1", "$2", "$3", "$4")
+        query = _APPLY % ("$1", "$2", "$3", "$4", "$5")
         self._finish(event, await connection.fetchval(query, *self._row(event)))
 
     def _row(self, event):
-        return event.id, event.key_text, event.value.decode(), self._process
+        return (
+            event.id,
+            event.key_text,
+            event.value.decode(),
+            self._source,
+            self._process,
+        )
 
     def _finish(self, event, error):
         if error == "permanent":
@@ -72,10 +88,10 @@ class Handler:
             raise KeyError("total")
 
 
-def kafka(options, stack):
+def kafka(options, queue, stack):
     settings = {
         "bootstrap_servers": options.address,
-        "group_id": options.queue,
+        "group_id": queue,
         "enable_auto_commit": False,
         "auto_offset_reset": "earliest",
         "session_timeout_ms": options.timeout_s * 1000,
@@ -85,21 +101,21 @@ def kafka(options, stack):
     if isinstance(stack, AsyncExitStack):
         from aiokafka import AIOKafkaConsumer
 
-        return AIOKafkaConsumer(options.queue, **settings)
+        return AIOKafkaConsumer(queue, **settings)
     from confluent_kafka import Consumer
 
     consumer = Consumer({name.replace("_", "."): v for name, v in settings.items()})
-    consumer.subscribe([options.queue])
+    consumer.subscribe([queue])
     return stack.enter_context(closing(consumer))
 
 
-def rabbitmq(options, _stack):
+def rabbitmq(options, queue, _stack):
     from walferry.inbox import RabbitQueue
 
-    return RabbitQueue(options.address, options.queue)
+    return RabbitQueue(options.address, queue)
 
 
-def redis(options, stack):
+def redis(options, queue, stack):
     from redis import Redis
     from redis.asyncio import Redis as AsyncRedis
 
@@ -111,49 +127,86 @@ def redis(options, stack):
         stack.push_async_callback(client.aclose)
     else:
         client = stack.enter_context(Redis.from_url(options.address, protocol=protocol))
-    return RedisStream(client, options.queue)
+    return RedisStream(client, queue)
 
 
-def sqs(options, stack):
+def sqs(options, queue, stack):
     import boto3
 
     from walferry.inbox import SqsQueue
 
     client = boto3.client("sqs", endpoint_url=options.address)
-    return SqsQueue(stack.enter_context(closing(client)), options.queue)
+    return SqsQueue(stack.enter_context(closing(client)), queue)
 
 
-def run(options, stack, pool):
+def loops(options, stack, pool):
+    """Return a call for each source; they share the inbox, and end together."""
     connect = {one.__name__: one for one in (kafka, rabbitmq, redis, sqs)}
-    handler = getattr(Handler(options.name), options.driver.replace(" ", "_"))
-    return Inbox(INBOX, attempts=options.attempts).run(
-        connect[options.broker](options, stack),
-        pool,
-        {"Placed": handler, "Paid": handler},
-        batch_size=options.batch_size,
-        keep=timedelta(days=1),
-        retry_delay_s=0.3,
-    )
+    inbox, stop = Inbox(INBOX, attempts=options.attempts), threading.Event()
+    # Earlier releases do not have this argument.
+    further = {"concurrency": options.concurrency} if options.concurrency > 1 else {}
+    calls = []
+    for source, queue in enumerate(options.queues):
+        handler = getattr(
+            Handler(source, options.name), options.driver.replace(" ", "_")
+        )
+        call = partial(
+            inbox.run,
+            connect[options.broker](options, queue, stack),
+            pool,
+            {"Placed": handler, "Paid": handler},
+            batch_size=options.batch_size,
+            keep=timedelta(days=1),
+            retry_delay_s=0.3,
+            stop=stop,
+            **further,
+        )
+        calls.append(call)
+    return calls, stop
+
+
+def pool_size(options):
+    return len(options.queues) * (options.concurrency + (options.concurrency > 1))
 
 
 def run_sync(options):
     from psycopg_pool import ConnectionPool
 
-    with ConnectionPool(options.dsn, min_size=1) as pool, ExitStack() as stack:
-        run(options, stack, pool)
+    def run(loop):
+        try:
+            loop()
+        finally:
+            stop.set()
+
+    pool = ConnectionPool(
+        options.dsn, min_size=1, max_size=pool_size(options), open=False
+    )
+    with pool, ExitStack() as stack, ThreadPoolExecutor() as threads:
+        (first, *others), stop = loops(options, stack, pool)
+        futures = [threads.submit(run, loop) for loop in others]
+        run(first)  # only the main thread can handle signals
+        for future in futures:
+            future.result()
 
 
 async def run_async(options):
-    async with AsyncExitStack() as stack:
-        if options.driver == "asyncpg":
-            from asyncpg import create_pool
+    async def run(loop):
+        await loop()
+        stop.set()
 
-            pool = create_pool(options.dsn, min_size=0, max_size=1)
-        else:
-            from psycopg_pool import AsyncConnectionPool
+    size = pool_size(options)
+    if options.driver == "asyncpg":
+        from asyncpg import create_pool
 
-            pool = AsyncConnectionPool(options.dsn, min_size=1, open=False)
-        await run(options, stack, await stack.enter_async_context(pool))
+        pool = create_pool(options.dsn, min_size=0, max_size=size)
+    else:
+        from psycopg_pool import AsyncConnectionPool
+
+        pool = AsyncConnectionPool(options.dsn, min_size=1, max_size=size, open=False)
+    async with pool, AsyncExitStack() as stack, asyncio.TaskGroup() as tasks:
+        calls, stop = loops(options, stack, pool)
+        for loop in calls:
+            tasks.create_task(run(loop))
 
 
 def announce():

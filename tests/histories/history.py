@@ -10,59 +10,79 @@ from uuid import UUID
 
 from tests.histories.checker import HANDLED_TYPES, Event
 
-DRIVERS = ("psycopg", "async psycopg", "asyncpg")
-BATCH_SIZES = (1, 1, 7, 100)
+DRIVERS = {
+    "any": ("psycopg", "async psycopg", "asyncpg"),
+    "threads": ("psycopg",),
+    "tasks": ("async psycopg", "asyncpg"),
+}
 FAULTS = (
-    *("kill", "freeze", "rolling_update", "restart_broker"),
-    *("database_outage", "stop_during_outage", "dependency_outage"),
+    *("kill", "freeze", "rolling_update", "racing_retries"),
+    *("database_outage", "stop_during_outage", "cut_database_connections"),
+    "dependency_outage",
 )
+"""Those of every broker; ``Broker.faults`` has the others."""
+
 BUG = "bug"
 """The cause of failure that is fixed only after the history's last check but one."""
 
-_KEYS = 12
+_MODES = (
+    *({"batch_size": size} for size in (7, 100)),
+    *({"concurrency": count} for count in (1, 2, 3, 4, 8, 16, 16)),
+)
+_SERVER_WIDE = ("restart_broker", "lose_node")
+_KEYS = 20
+_HOT_KEY, _HOT_SHARE = "hot", 0.3
 
 
 class Consumer(NamedTuple):
-    """The database driver also decides whether the broker's client is asynchronous.
+    """The database driver also decides between threads and tasks.
 
     ``release`` names a folder in ``tests/released``; by default it is the current code.
     """
 
     driver: str
-    batch_size: int
+    batch_size: int = 1
+    concurrency: int = 1
     release: str = ""
 
 
 class History(NamedTuple):
+    """Each consumer reads all ``sources`` under one inbox name, with a handler each."""
+
     seed: int
     consumers: tuple[Consumer, Consumer]
     faults: tuple[str, ...]
     attempts: int = 3
+    sources: int = 1
 
     @classmethod
-    def draw(cls, seed):
-        """Return a history with every fault, in an order of its own."""
+    def draw(cls, seed, broker, workers="any", length=None):
+        """Return a history with ``length`` of the broker's faults, or all of them."""
         chance = Random(seed)
-        first, second = (
-            Consumer(chance.choice(DRIVERS), chance.choice(BATCH_SIZES))
-            for _ in range(2)
-        )
-        faults = tuple(chance.sample(FAULTS, len(FAULTS)))
+        modes = chance.choices(_MODES, k=2)
         # With a thousand attempts, an event that fails is never parked.
-        return cls(seed, (first, second), faults, chance.choice([1, 3, 3, 1000]))
+        attempts, sources = chance.choice([1, 3, 3, 1000]), chance.choice([1, 2])
+        possible = (*FAULTS, *broker.faults)
+        faults = chance.sample(possible, len(possible))[:length]
+        for fault in set(faults).intersection(_SERVER_WIDE):
+            # Histories that share a server wait for each other at this point.
+            faults.remove(fault)
+            faults.insert(len(faults) // 2, fault)
+        first, second = (Consumer(chance.choice(DRIVERS[workers]), **m) for m in modes)
+        return cls(seed, (first, second), tuple(faults), attempts, sources)
 
 
 class Traffic:
-    """An endless series of events on a few busy keys.
+    """An endless series of events on a few busy keys, of which one is hot.
 
-    Some are duplicates, some have a type without a handler, and some fail the first
-    time that a process sees them.
+    Some are duplicates, some have a type without a handler, some are slow, and some
+    fail the first time that a process sees them. Each key belongs to one source.
     """
 
-    def __init__(self, seed):
-        self._chance = Random(seed)
+    def __init__(self, seed, sources=1):
+        self._chance, self._sources = Random(seed), sources
         self._keys = [f"order {number}" for number in range(_KEYS)]
-        self._made = []
+        self._source_of, self._made = {}, []
 
     def events(self, count):
         return [self._next() for _ in range(count)]
@@ -79,16 +99,31 @@ class Traffic:
                 self._keys[at] = f"order {len(self._made)}é"
         return events
 
+    def slow(self, seconds):
+        """Return a slow event of a new key, and a quick one that must wait for it."""
+        key = f"slow {len(self._made)}"
+        return [self._event(key, "Placed", sleep_s=seconds), self._event(key, "Paid")]
+
+    def hot(self, count, **payload):
+        kinds = self._chance.choices(HANDLED_TYPES, k=count)
+        return [self._event(_HOT_KEY, kind, **payload) for kind in kinds]
+
     def _next(self):
-        draw, key = self._chance.random(), self._chance.choice(self._keys)
+        is_hot = self._chance.random() < _HOT_SHARE
+        key = _HOT_KEY if is_hot else self._chance.choice(self._keys)
+        draw = self._chance.random()
         if draw < 0.04 and self._made:
             return self._chance.choice(self._made[-100:])
         if draw < 0.08:
             return self._event(key, "Viewed")
         kind = self._chance.choice(HANDLED_TYPES)
+        if draw > 0.97:
+            return self._event(key, kind, sleep_s=0.03)
         return self._event(key, kind, is_flaky=draw < 0.09)
 
     def _event(self, key, kind, **payload):
         event_id = str(UUID(int=self._chance.getrandbits(128), version=4))
-        self._made.append(Event(event_id, key, kind, {"n": len(self._made), **payload}))
+        source = self._source_of.setdefault(key, len(self._source_of) % self._sources)
+        payload = {"n": len(self._made), **payload}
+        self._made.append(Event(event_id, key, kind, payload, source))
         return self._made[-1]

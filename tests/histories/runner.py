@@ -12,6 +12,7 @@ import signal
 import subprocess
 import sys
 import tarfile
+import threading
 import time
 from contextlib import (
     AsyncExitStack,
@@ -25,6 +26,8 @@ from pathlib import Path
 from random import Random
 from uuid import uuid4
 
+from psycopg.sql import SQL
+
 from tests.histories import consumer as program
 from tests.histories.brokers import TIMEOUT_S
 from tests.histories.checker import Effect, missing, violations
@@ -34,20 +37,33 @@ from tests.relays.process import UNCLEAN
 from tests.servers.postgres import Source
 from tests.servers.postgres_template import TemplatePostgres
 from tests.waiting import eventually
+from walferry import Inbox
 from walferry import __main__ as command_line
 
 _ROOT = Path(__file__).parents[2]
 _PATIENCE_S = 120
 _BURST = 60
+_SLOW_S = 0.3
 _LIVE_PER_FAULT = 300
 _POSTGRES = {
     "fsync": "off",
+    "max_connections": "200",
     # As the manual advises: this releases the locks of a frozen consumer.
     "idle_in_transaction_session_timeout": f"{2 * TIMEOUT_S}s",
 }
-_INSERT = """
+# The row of a duplicate would violate the primary key.
+_INSERT = SQL("""
+DELETE FROM outbox WHERE id = {};
 INSERT INTO outbox (id, aggregateid, type, payload, aggregatetype)
-VALUES (%s, %s, %s, %s, %s)"""
+VALUES ({}, {}, {}, {}, {})""")
+_WHO_HAS = """
+SELECT min(process) FROM (
+    SELECT process FROM effect WHERE id = %s
+    UNION ALL
+    SELECT substr(application_name, 37) FROM pg_stat_activity
+    WHERE starts_with(application_name, %s)
+) AS found"""
+_REDIRECTING = threading.Lock()
 
 
 class Failure(Exception):
@@ -103,15 +119,17 @@ class Process:
 class Run(AsyncExitStack):
     """A history in progress. Each name in ``History.faults`` is a method."""
 
-    def __init__(self, history, broker, logs):
+    def __init__(self, history, shared, logs):
         super().__init__()
-        self._history, self._broker, self._logs = history, broker, logs
+        self._history, self._shared, self._logs = history, shared, logs
         self._chance = Random(history.seed)  # noqa: S311 - faults, not secrets
-        self._traffic = Traffic(history.seed)
+        self._traffic = Traffic(history.seed, history.sources)
         self._name = f"h{uuid4().hex[:12]}"
+        self._sources = [f"{self._name}s{one}" for one in range(history.sources)]
+        self._broker = shared.kind(shared, self._sources)
         self._sending, self._live_until = asyncio.Lock(), 0
         self._sent, self._fixed = [], set()
-        self._current, self._processes = {}, []
+        self._current, self._processes, self._effects = {}, [], []
 
     async def play(self):
         """Return how many events each process has applied, or raise Failure."""
@@ -157,9 +175,47 @@ class Run(AsyncExitStack):
             await self._busy()
             await old.stop()
 
+    async def racing_retries(self):
+        """Fix the hot key's failure, and keep sending while its stored events drain."""
+        cause = f"{self._cause}, on the hot key"
+        events = self._traffic.hot(1, cause=cause, error="python")
+        events += self._traffic.hot(20)
+        await self._send(events)
+        await self._until_stored(events)
+        await self._fix(cause)
+        for _ in range(25):
+            await self._send(self._traffic.hot(4))
+            await asyncio.sleep(0.1)
+
     async def restart_broker(self):
+        async with self._broker.disrupted():
+            await self._busy()
+            await self._broker.restart(is_crash=self._chance.random() < 0.5)
+
+    async def cut_broker_connections(self):
+        """Let the consumer reconnect while a handler of the old connection runs."""
+        await self._busy(slow_s=1.5)
+        await self._broker.cut_connections()
+
+    async def fail_over(self):
+        await self._broker.add_replica()
         await self._busy()
-        await self._broker.restart(is_crash=self._chance.random() < 0.5)
+        await self._broker.fail_over()
+        await self._busy()
+
+    async def lose_node(self):
+        async with self._broker.disrupted():
+            await self._busy()
+            async with self._broker.node_down():
+                await self._busy()
+                await self._catch_up()
+
+    async def cut_database_connections(self):
+        await self._busy()
+        await self._shop.execute(
+            "SELECT pg_terminate_backend(pid) FROM pg_stat_activity"
+            " WHERE datname = current_database() AND pid <> pg_backend_pid()"
+        )
 
     async def database_outage(self):
         await self._busy()
@@ -195,24 +251,30 @@ class Run(AsyncExitStack):
             await self._start(storing)
 
     async def _set_up(self):
+        await self.enter_async_context(self._shared.used())
         self._orders, self._shop = await self._database(), await self._database()
-        # The oldest release creates the tables, as before an upgrade.
-        releases = [one.release for one in self._history.consumers if one.release]
-        tables = await asyncio.to_thread(
-            subprocess.check_output,
-            [sys.executable, "-P", "-m", "walferry", "inbox", "sql"],
-            env=self._environment(min(releases, default="")),
-            text=True,
-        )
-        await self._shop.execute(f"{tables}; {program.TABLES}")
-        self._route = await self._broker.route(self._name)
+        await self._shop.execute(f"{await self._inbox_tables()}; {program.TABLES}")
+        await self.enter_async_context(self._broker)
+        await self._broker.set_up()
         settings = {"CDC_NAME": self._name, "CDC_SINK": self._broker.name}
-        settings |= {"CDC_BACKOFF__MAX_S": "1", **self._route.relay_settings}
+        settings |= {"CDC_BACKOFF__MAX_S": "1", **self._broker.relay_settings}
         relay = Relay(source=self._orders, overrides=settings)
-        await relay.succeeds("init", "--yes", *self._route.init_options)
+        await relay.succeeds("init", "--yes")
         self._relay = await self.enter_async_context(relay.process(with_http=False))
         log = self._logs / "relay.log"
         self.callback(lambda: log.write_text(self._relay.stderr))
+
+    async def _inbox_tables(self):
+        """Return those of the oldest release, as before an upgrade."""
+        releases = [one.release for one in self._history.consumers if one.release]
+        if not releases:
+            return Inbox.create_table()
+        return await asyncio.to_thread(
+            subprocess.check_output,
+            [sys.executable, "-P", "-m", "walferry", "inbox", "sql"],
+            env=self._environment(min(releases)),
+            text=True,
+        )
 
     async def _database(self):
         server = self.enter_context(closing(TemplatePostgres("18", settings=_POSTGRES)))
@@ -239,8 +301,8 @@ class Run(AsyncExitStack):
             "attempts": self._history.attempts,
             "dsn": self._shop.dsn,
             "broker": self._broker.name,
-            "address": self._route.address,
-            "queue": self._route.queue,
+            "address": self._broker.address,
+            "queues": self._broker.queues,
             "timeout_s": TIMEOUT_S,
         }
         process = Process(options, self._environment(consumer.release), self._logs)
@@ -269,34 +331,37 @@ class Run(AsyncExitStack):
             await writer
 
     async def _send(self, events):
+        """Commit the events in one round trip, which a busy machine makes slow."""
+        statements = []
+        for event in events:
+            source = self._sources[event.source]
+            row = *event[:3], json.dumps(event.payload), source
+            statements.append(_INSERT.format(event.id, *row))
         async with self._sending:
             connection = await self._orders.open()
             self._sent += events
-            async with connection.transaction():
-                for event in events:
-                    # The row of a duplicate would violate the primary key.
-                    delete = "DELETE FROM outbox WHERE id = %s"
-                    await connection.execute(delete, [event.id])
-                    row = *event[:3], json.dumps(event.payload), self._name
-                    await connection.execute(_INSERT, row)
+            await connection.execute(SQL(";").join(statements))
 
-    async def _busy(self):
-        """Send a burst, and return the place of a consumer that is working on it."""
-        burst = self._traffic.events(_BURST)
-        before = {event.id for event in self._sent}
-        await self._send(burst)
-        query = "SELECT min(process) FROM effect WHERE id = ANY (%s)"
-        ids = [event.id for event in burst if event.id not in before]
+    async def _busy(self, slow_s=_SLOW_S):
+        """Send a burst, and return the place of the consumer that has its slow event.
 
-        def first_to_apply():
+        That event is still in flight, unless the machine is very busy. With several
+        workers, later ones have finished.
+        """
+        events = self._traffic.events
+        before, slow = events(_BURST // 4), self._traffic.slow(slow_s)
+        await self._send([*before, *slow, *events(_BURST - len(before))])
+
+        async def has_begun():
+            await asyncio.sleep(_SLOW_S / 4)
             self._require_no_exit()
-            return self._shop.value(query, ids)
+            return await self._shop.value(_WHO_HAS, slow[0].id, slow[0].id)
 
         try:
-            name = await eventually(first_to_apply, _PATIENCE_S)
+            name = await eventually(has_begun, _PATIENCE_S)
         except AssertionError:
             await self._catch_up()  # this says which effects are missing
-            name = await first_to_apply()
+            name = await has_begun()
         self._note(f"{name} is busy")
         return int(name.split("-")[1])
 
@@ -324,8 +389,7 @@ class Run(AsyncExitStack):
     async def _retry_parked(self, *event_id):
         """Act as an operator, without whom a PermanentError is never retried."""
         command = ["inbox", "retry", program.INBOX, *event_id, "--dsn", self._shop.dsn]
-        with redirect_stdout(StringIO()), redirect_stderr(StringIO()):
-            await asyncio.to_thread(command_line.main, command)
+        await asyncio.to_thread(_run_quietly, command)
 
     async def _catch_up(self):
         """Wait for the effects of all events so far, as long as there is progress."""
@@ -346,12 +410,13 @@ class Run(AsyncExitStack):
 
     async def _missing(self, sent):
         self._require_no_exit()
-        rows = await self._shop.fetch("SELECT id, key, payload FROM effect ORDER BY n")
-        effects = [Effect(**row) for row in rows]
-        if wrong := violations(self._sent, effects, self._fixed):
-            await self._note_stored()
-            raise Failure(str(wrong))
-        return missing(sent, effects, self._fixed)
+        if await self._shop.value("SELECT count(*) FROM effect") != len(self._effects):
+            query = "SELECT id, key, payload, source FROM effect ORDER BY n"
+            self._effects = [Effect(**row) for row in await self._shop.fetch(query)]
+            if wrong := violations(self._sent, self._effects, self._fixed):
+                await self._note_stored()
+                raise Failure(str(wrong))
+        return missing(sent, self._effects, self._fixed)
 
     def _require_no_exit(self):
         if not self._relay.is_running:
@@ -372,12 +437,17 @@ class Run(AsyncExitStack):
             log.write(f"{time.strftime('%X')} {text}\n")
 
 
-async def play(history, broker, logs):
+def _run_quietly(command):
+    with _REDIRECTING, redirect_stdout(StringIO()), redirect_stderr(StringIO()):
+        command_line.main(command)
+
+
+async def play(history, shared, logs):
     """Run a history, with its logs in an empty folder; see :meth:`Run.play`."""
-    async with Run(history, broker, logs) as run:
+    async with Run(history, shared, logs) as run:
         try:
             return await run.play()
-        except Failure as failure:
+        except Exception as error:
             steps = (logs / "history.log").read_text()
-            failure.add_note(f"{broker.name}, {history}\n{steps}logs: {logs}")
+            error.add_note(f"{shared.kind.name}, {history}\n{steps}logs: {logs}")
             raise

@@ -68,13 +68,25 @@ def test_effect_with_another_payload_or_key_is_wrong():
     assert violations(SENT, [right._replace(key="b")], [])
 
 
-@given(st.integers(0, 1000), st.sampled_from(["drop", "repeat", "swap"]), st.data())
+def test_effect_of_another_sources_handler_is_wrong():
+    (right,) = effects("a1")
+
+    (found,) = violations(SENT, [right._replace(source=1)], [])
+
+    assert found.kind == "applied by another source's handler"
+
+
+@given(
+    st.integers(0, 1000),
+    st.sampled_from(["drop", "repeat", "swap", "other handler"]),
+    st.data(),
+)
 def test_any_single_mistake_in_a_long_history_is_found(seed, mistake, data):
-    traffic = Traffic(seed)
+    traffic = Traffic(seed, sources=2)
     sent = traffic.events(100) + traffic.failing("bug") + traffic.events(100)
     fixed = {event.payload.get("cause") for event in sent}
     applied = [
-        Effect(event.id, event.key, event.payload)
+        Effect(event.id, event.key, event.payload, event.source)
         for at, event in enumerate(sent)
         if event.type != "Viewed" and event not in sent[:at]
     ]
@@ -87,6 +99,8 @@ def test_any_single_mistake_in_a_long_history_is_found(seed, mistake, data):
         del applied[one]
     elif mistake == "repeat":
         applied.insert(other, applied[one])
+    elif mistake == "other handler":
+        applied[one] = applied[one]._replace(source=1 - applied[one].source)
     else:
         applied[one], applied[other] = applied[other], applied[one]
 

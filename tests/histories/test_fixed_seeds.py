@@ -8,24 +8,35 @@ import os
 import pytest
 
 from cdc.local import NEWEST_RABBITMQ
-from tests.histories.brokers import BROKERS
-from tests.histories.history import DRIVERS, Consumer, History
+from tests.histories.brokers import BROKERS, CLUSTERS
+from tests.histories.history import DRIVERS, FAULTS, Consumer, History
 from tests.histories.runner import play
+from tests.histories.shared import SharedServer
 
 pytestmark = [pytest.mark.postgres, pytest.mark.faults, pytest.mark.timeout(900)]
 
 VERSIONS = {"kafka": os.environ.get("WALFERRY_TEST_KAFKA_VERSION", "")}
-SHORT = History(
-    seed=1,
-    consumers=(Consumer("psycopg", 1), Consumer("asyncpg", 20)),
-    faults=("kill", "rolling_update", "database_outage"),
-)
-SEEDS = (6, 8)
-EARLIER = "0.7.0-2ff2722"
+KINDS = BROKERS | CLUSTERS
+THREADS, TASKS = Consumer("psycopg", concurrency=8), Consumer("asyncpg", concurrency=8)
+SHORT = {
+    name: History(1, consumers, ("kill", "rolling_update", "database_outage"), **more)
+    for name, consumers, more in [
+        ("kafka", (THREADS, Consumer("asyncpg", batch_size=20)), {}),
+        ("rabbitmq", (THREADS, TASKS), {"sources": 2}),
+        ("redis", (Consumer("psycopg"), TASKS), {}),
+        ("sqs", (Consumer("psycopg", batch_size=20), TASKS), {}),
+    ]
+}
+SEEDS = {"kafka": (52, 59), "rabbitmq": (8, 41), "redis": (3, 40), "sqs": (26, 39)}
+DRAWN = {
+    name: [History.draw(seed, BROKERS[name], length=6) for seed in seeds]
+    for name, seeds in SEEDS.items()
+}
+NODE_LOSS = History(1, (THREADS, TASKS), ("lose_node", "rolling_update"), sources=2)
 
 
 def case(name, history, *, is_slow=True, version=""):
-    marks = [getattr(pytest.mark, "aws" if name == "sqs" else name)]
+    marks = [getattr(pytest.mark, "aws" if name == "sqs" else KINDS[name].name)]
     return pytest.param(
         *(name, version or VERSIONS.get(name, ""), history),
         marks=marks + [pytest.mark.slow] * is_slow,
@@ -36,44 +47,71 @@ def case(name, history, *, is_slow=True, version=""):
 @pytest.mark.parametrize(
     ("name", "version", "history"),
     [
-        *(case(name, SHORT, is_slow=False) for name in BROKERS),
-        *(case(name, History.draw(seed)) for name in BROKERS for seed in SEEDS),
-        case("rabbitmq", History.draw(4), version=NEWEST_RABBITMQ),
+        *(case(name, history, is_slow=False) for name, history in SHORT.items()),
+        *(case(name, history) for name in DRAWN for history in DRAWN[name]),
+        case(
+            "rabbitmq",
+            History.draw(4, BROKERS["rabbitmq"], length=7),
+            version=NEWEST_RABBITMQ,
+        ),
+        case("rabbitmq-cluster", NODE_LOSS),
     ],
 )
 async def test_each_event_has_its_effect_once_and_in_order(
     name, version, history, tmp_path
 ):
-    async with BROKERS[name](version) as broker:
-        applied = await play(history, broker, tmp_path)
+    async with SharedServer(KINDS[name], version) as server:
+        applied = await play(history, server, tmp_path)
 
     assert len(applied) > 1, "no process has taken over from another"
 
 
-def test_seeds_include_every_driver_with_and_without_batches():
-    histories = [SHORT, *map(History.draw, SEEDS)]
+def test_seeds_include_every_driver_singly_in_batches_and_concurrently():
+    consumers = [
+        one
+        for drawn in DRAWN.values()
+        for history in drawn
+        for one in history.consumers
+    ]
 
     assert {
-        (one.driver, one.batch_size > 1)
-        for history in histories
-        for one in history.consumers
-    } == {(driver, has_batches) for driver in DRIVERS for has_batches in (False, True)}
+        (one.driver, one.batch_size > 1, one.concurrency > 1) for one in consumers
+    } == {
+        (driver, *mode)
+        for driver in DRIVERS["any"]
+        for mode in [(False, False), (True, False), (False, True)]
+    }
+
+
+@pytest.mark.parametrize("name", BROKERS)
+def test_seeds_include_every_fault_and_a_second_source(name):
+    faults = {fault for history in DRAWN[name] for fault in history.faults}
+
+    assert faults == {*FAULTS, *BROKERS[name].faults}
+    assert {history.sources for history in DRAWN[name]} == {1, 2}
 
 
 @pytest.mark.slow
-@pytest.mark.kafka
-@pytest.mark.parametrize("attempts", [1000, 2], ids=["retrying", "parked"])
-async def test_kafka_consumer_of_an_earlier_release_works_beside_a_new_one(
-    attempts, tmp_path
+@pytest.mark.parametrize(
+    ("name", "release", "attempts"),
+    [
+        pytest.param("kafka", "0.7.0-2ff2722", 1000, marks=pytest.mark.kafka),
+        pytest.param("kafka", "0.7.0-2ff2722", 2, marks=pytest.mark.kafka),
+        pytest.param("rabbitmq", "0.8.0-188f422", 2, marks=pytest.mark.rabbitmq),
+    ],
+)
+async def test_consumer_of_an_earlier_release_works_beside_a_new_one(
+    name, release, attempts, tmp_path
 ):
+    new = TASKS if attempts == 2 else Consumer("asyncpg", batch_size=20)
     history = History(
         seed=attempts,
-        consumers=(Consumer("psycopg", 20, EARLIER), Consumer("asyncpg", 20)),
+        consumers=(Consumer("psycopg", batch_size=20, release=release), new),
         faults=("take_turns", "dependency_outage", "kill", "rolling_update"),
         attempts=attempts,
     )
 
-    async with BROKERS["kafka"](VERSIONS["kafka"]) as broker:
-        applied = await play(history, broker, tmp_path)
+    async with SharedServer(BROKERS[name], VERSIONS.get(name, "")) as server:
+        applied = await play(history, server, tmp_path)
 
-    assert {name.split("-")[1] for name in applied} == {"0", "1"}
+    assert {process.split("-")[1] for process in applied} == {"0", "1"}
