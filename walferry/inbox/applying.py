@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from functools import partial
 from math import inf
 from time import monotonic
@@ -20,6 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from walferry.inbox.backpressure import Backpressure
+    from walferry.inbox.message import Message
     from walferry.inbox.processing import Processor, Result
     from walferry.inbox.receiver import Receiver
     from walferry.inbox.scheduler import Job
@@ -61,6 +63,8 @@ class Applier:
         self._sizes = BatchSizes(batch_size)
         self._stalled: dict[Job, Stall] = {}
         self._topics: set[str] = set()
+        self._arrived = deque["Message"]()
+        self._fatal: Message | None = None
         self._finished_at = -inf
         self._read_only_since = inf
         self.receive_limit = max(batch_size, self._scheduler.wanted_keys)
@@ -90,7 +94,7 @@ class Applier:
         return Scope(self._topics - {""}, receiver.queue)
 
     def wants_more(self) -> bool:
-        return self._scheduler.wants_more()
+        return self._scheduler.wants_more() and not self._arrived
 
     def has_waiting(self) -> bool:
         return self._scheduler.waiting > 0
@@ -115,20 +119,28 @@ class Applier:
         if receiver.has_revoked:
             receiver.has_revoked = False
             self._drop_revoked()
-        messages = receiver.take_arrivals()
-        for message in messages:
-            if (arrival := self._processor.admit(message)) is None:
-                receiver.finish(message)
-                continue
-            if len(self._topics) < _MAX_TOPICS:
-                self._topics.add(message.topic)
-            # Not ordered_by alone: it can differ between the event types of one key.
-            has_own_key = self._processor.identifier.key_of is not None
-            key = arrival.message.ordered_by if has_own_key else message.key
-            self._scheduler.add(
-                message, arrival, key, receiver.source_of(message.topic)
-            )
+        self._arrived += (messages := receiver.take_arrivals())
+        # A message that will end the loop has no known key, so any could overtake it.
+        while self._arrived and not (
+            self._fatal and receiver.is_unfinished(self._fatal)
+        ):
+            if receiver.is_unfinished(message := self._arrived.popleft()):
+                self._schedule(message)
         return bool(messages)
+
+    def _schedule(self, message: Message) -> None:
+        if (arrival := self._processor.admit(message)) is None:
+            self._receiver.finish(message)
+            return
+        if arrival.error:
+            self._fatal = message
+        if len(self._topics) < _MAX_TOPICS:
+            self._topics.add(message.topic)
+        # Not ordered_by alone: it can differ between the event types of one key.
+        has_own_key = self._processor.identifier.key_of is not None
+        key = arrival.message.ordered_by if has_own_key else message.key
+        source = self._receiver.source_of(message.topic)
+        self._scheduler.add(message, arrival, key, source)
 
     def next_work(self) -> Work | None:
         limit = next_size(self._processor, self._sizes)

@@ -86,8 +86,8 @@ class Loop:
 
     @property
     def error(self) -> str | None:
-        own = self.failure or self._applier.error or self._upkeep.error
-        return own or self._receiver.error
+        stall = None if self.has_ended else self._applier.error
+        return self.failure or stall or self._upkeep.error or self._receiver.error
 
     def status(self) -> list[SourceStatus]:
         return [self._status_of(source) for source in self._receiver.status()]

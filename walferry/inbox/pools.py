@@ -1,13 +1,17 @@
-"""Checks that a database can give each concurrent handler a connection of its own."""
+"""Gives each concurrent handler a database connection of its own."""
 
 from __future__ import annotations
 
 import logging
-from contextlib import suppress
-from typing import Any, Final
+import threading
+from contextlib import contextmanager, suppress
+from typing import TYPE_CHECKING, Any, Final
 
 from walferry.errors import UsageError
 from walferry.transactions import is_pool
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
 
 _PSYCOPG_DEFAULT_SIZE: Final = 4
 _log: Final = logging.getLogger("walferry.inbox")
@@ -35,9 +39,36 @@ def for_workers(database: Any, concurrency: int) -> Any:
     return database
 
 
-def release_connections(database: Any, *, only_pooled: bool) -> None:
-    """Close this thread's Django connections, as the end of a request would."""
-    if _is_django(database):
+class ThreadConnections:
+    """Does for a worker thread's Django connections what a request's end would."""
+
+    def __init__(self, database: Any) -> None:
+        self._database = database
+        self._is_django = _is_django(database)
+        self._losses = 0
+        self._seen = threading.local()
+
+    @contextmanager
+    def lent(self) -> Iterator[None]:
+        """Surround one piece of work."""
+        if not self._is_django:
+            yield
+            return
+        # After one thread has lost its connection, each of the others would fail a try.
+        if getattr(self._seen, "losses", 0) != (losses := self._losses):
+            self._seen.losses = losses
+            self.close()
+        kept = self._database.connection
+        try:
+            yield
+        finally:
+            if getattr(kept, "closed", False):
+                self._losses += 1
+            self.close(only_pooled=True)
+
+    def close(self, *, only_pooled: bool = False) -> None:
+        if not self._is_django:
+            return
         from django.db import connections
 
         for one in connections.all(initialized_only=True):

@@ -88,7 +88,8 @@ class Upkeep:
         """Return when :meth:`chore` is due."""
         if self.has_chore:
             return inf
-        prune_at = max(self._prune_at, -inf if is_idle else self._prunes_rest_until)
+        is_free = is_idle and not self._due
+        prune_at = max(self._prune_at, -inf if is_free else self._prunes_rest_until)
         return max(min(self._next_scan(), prune_at), self._resume_at)
 
     def next_retry(self, *, is_idle: bool) -> float:

@@ -17,7 +17,7 @@ from queue import Empty, SimpleQueue
 from time import monotonic
 from typing import Any, Final, TypeAlias
 
-from walferry.inbox.pools import release_connections
+from walferry.inbox.pools import ThreadConnections
 from walferry.transactions import complete, is_async
 
 Report: TypeAlias = Callable[[], None]
@@ -84,6 +84,7 @@ class Threads(Workers):
     def __init__(self, database: Any) -> None:
         super().__init__()
         self._database = database
+        self._connections = ThreadConnections(database)
         self._threads: list[threading.Thread] = []
         self._to_do = SimpleQueue[tuple[Work, Context] | None]()
         self._done = SimpleQueue[tuple[Work, Report]]()
@@ -116,12 +117,12 @@ class Threads(Workers):
     def _serve(self) -> None:
         for work, context in iter(self._to_do.get, None):
             try:
-                report = context.run(complete, self._database, work)
+                with self._connections.lent():
+                    report = context.run(complete, self._database, work)
             except BaseException as error:  # noqa: BLE001 - the loop raises it
                 report = partial(_raise, error)
-            release_connections(self._database, only_pooled=True)
             self._done.put((work, report))
-        release_connections(self._database, only_pooled=False)
+        self._connections.close()
 
 
 def _raise(error: BaseException) -> None:

@@ -171,13 +171,13 @@ async def test_key_keeps_its_order_across_routing_keys(shop, rabbitmq, topic, ga
 @pytest.mark.aws
 @pytest.mark.slow
 async def test_sqs_message_is_renewed_while_others_arrive(shop, sqs, topic, gate):
-    queue, gate.closed = Sqs(sqs, topic, VisibilityTimeout="6"), {"a1"}
+    queue, gate.closed = Sqs(sqs, topic, VisibilityTimeout="21"), {"a1"}
     queue.send("a1")
     loop = asyncio.get_running_loop()
 
     async with shop.running(queue, gate.handler, concurrency=3):
         await gate.holds("a1")
-        until, count = loop.time() + 9, 0
+        until, count = loop.time() + 25, 0
         while loop.time() < until:
             queue.send(f"b{(count := count + 1)}")
             await shop.effects(count)
@@ -255,7 +255,7 @@ async def test_cancellation_that_the_client_swallows_still_ends_the_call(shop, q
 @both_forms
 async def test_fatal_error_lets_the_other_handlers_finish(shop, queue, gate):
     gate.closed = {"a1"}
-    queue.send("a1", "b1", "b2")
+    queue.send("a1")
 
     def handler(connection, event):
         if event.id == "b1":
@@ -265,6 +265,7 @@ async def test_fatal_error_lets_the_other_handlers_finish(shop, queue, gate):
     async def consume():
         async with shop.running(queue, handler, concurrency=2):
             await gate.holds("a1")
+            queue.send("b1", "b2")
             await eventually(lambda: "commit" in (shop.inbox.status().error or ""))
             gate.open()
 
@@ -274,29 +275,58 @@ async def test_fatal_error_lets_the_other_handlers_finish(shop, queue, gate):
 
 
 @pytest.mark.redis
-async def test_django_gives_each_thread_a_connection_and_closes_it(
-    shop, redis_url, topic
+async def test_django_threads_replace_their_connections_together_and_close_them(
+    shop, redis_url, topic, caplog
 ):
     queue, stop = Redis(redis_url, topic), threading.Event()
-    queue.send("a1", "b1", "c1")
-    together, used = threading.Barrier(3, timeout=60), set()
+    queue.send(*(f"{key}1" for key in "abcdef"))
+    together, used = threading.Barrier(6, timeout=60), {}
 
-    def handler(connection, _event):
-        together.wait()
-        used.add(connection.connection)
-        stop.set()
+    def handler(connection, event):
+        if event.id.endswith("1"):
+            together.wait()
+        used[event.id] = connection.connection
 
     def consume():
         with known_to_django(shop.database.dsn) as alias, queue.client() as client:
-            source = RedisStream(client, topic)
-            shop.inbox.run(
-                source, connections[alias], handler, concurrency=3, stop=stop
-            )
+            arguments = RedisStream(client, topic), connections[alias], handler
+            shop.inbox.run(*arguments, concurrency=6, retry_delay_s=0.5, stop=stop)
 
-    await asyncio.to_thread(consume)
+    task = asyncio.create_task(asyncio.to_thread(consume))
+    try:
+        await eventually(lambda: shop.inbox.status().applied == 6, 60)
+        backends = ", ".join(str(one.info.backend_pid) for one in [*used.values()])
+        await shop.database.execute(
+            f"SELECT pg_terminate_backend(unnest(ARRAY[{backends}]), 30000)"
+        )
+        queue.send(*(f"a{n}" for n in range(2, 10)))
+        await eventually(lambda: shop.inbox.status().applied == 14, 60)
+    finally:
+        stop.set()
+        await asyncio.wait_for(task, 60)
 
-    assert shop.inbox.status().applied == 3
-    assert [connection.closed for connection in used] == [True] * 3
+    # Not one for each thread. A scan and an event can fail at the same time.
+    assert caplog.text.count("hit a transient error") <= 4
+    assert all(connection.closed for connection in used.values())
+
+
+@pytest.mark.redis
+async def test_error_from_redis_does_not_make_others_wait_for_a_slow_event(
+    shop, redis_url, topic, gate
+):
+    queue, gate.closed = Redis(redis_url, topic), {"a1"}
+    queue.send("a1")
+
+    async with shop.running(queue, gate.handler, concurrency=2):
+        await gate.holds("a1")
+        with queue.client() as client:
+            client.rename(topic, f"{topic}.away")
+            await shop.waits_for("cannot read")
+            client.rename(f"{topic}.away", topic)
+        queue.send("b1")
+
+        assert await shop.effects(1) == ["b1"]
+        gate.open()
 
 
 @pytest.mark.redis

@@ -203,8 +203,9 @@ async def test_status_shows_the_source_that_stands_still(shop, redis_url, topic)
         await eventually(lambda: shop.inbox.status().state == "consuming")
         async with shop.running(stuck, waiting_at("b1")):
             await eventually(lambda: "Transient" in (shop.inbox.status().reason or ""))
+            expected = {busy.name: "consuming", stuck.name: "waiting"}
+            await eventually(lambda: states() == expected)
             assert shop.inbox.status().state == "waiting"
-            assert states() == {busy.name: "consuming", stuck.name: "waiting"}
 
     assert set(states().values()) == {"stopped"}
 

@@ -89,9 +89,6 @@ class RabbitReceiver(QueueReceiver):
 
     async def _receive(self, limit: int, timeout_s: float) -> Deliveries:  # noqa: ARG002
         if self._channel is None:
-            if self._receipts:  # on a new channel, their tags would name other messages
-                await self._sleep(timeout_s)
-                return []
             self._channel = self._client.Channel(self._name)
             await self._channel.open(next(self._urls))
         channel = self._channel
@@ -160,6 +157,9 @@ class RabbitReceiver(QueueReceiver):
     async def _keep_alive(self, receipts: Sequence[Any]) -> None:  # noqa: ARG002
         if self._channel:
             self._channel.require_open()
+
+    def _must_drain(self) -> bool:
+        return self._channel is None  # on a new one, their tags name other messages
 
     async def _reset(self) -> None:
         channel, self._channel, self._is_subscribed = self._channel, None, False
