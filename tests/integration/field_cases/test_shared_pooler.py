@@ -102,9 +102,8 @@ async def test_no_command_changes_the_applications_sessions(
     await source.execute(f"ALTER DATABASE {source.database} SET TimeZone = -9")
     await source.execute(Inbox.create_table())
     # Pruning then takes enough batches for psycopg to prepare its statement.
-    await source.execute("ALTER TABLE walferry_inbox SET (fillfactor = 10)")
     await source.execute(
-        "INSERT INTO walferry_inbox"
+        "ALTER TABLE walferry_inbox SET (fillfactor = 10); INSERT INTO walferry_inbox"
         " SELECT 'billing', n, '2020-01-01' FROM generate_series(1, 50000) n"
     )
     slot, other, ran = f"{source.slot}_a", f"{source.slot}_b", {"cdc run", "cdc status"}
