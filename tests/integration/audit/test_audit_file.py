@@ -124,6 +124,7 @@ async def test_rows_from_before_the_relay_and_skewed_clocks_raise_no_alarm(shop)
     assert counted(await ask(shop, "audit", **tables)) == {"unproven": 1, "verified": 3}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tracks_commits", ["off", "on"])
 async def test_audit_finds_a_lost_event_beside_an_old_row_that_has_no_timestamp(
     private_postgres, source_of, tmp_path, tracks_commits
@@ -154,6 +155,7 @@ async def test_audit_finds_a_lost_event_beside_an_old_row_that_has_no_timestamp(
     assert trace["events"][0]["state"] == "not_found"
 
 
+@pytest.mark.slow
 async def test_audit_is_inconclusive_if_a_lost_row_has_neither_txid_nor_time(
     private_postgres, source_of, tmp_path
 ):
@@ -195,6 +197,7 @@ async def test_since_an_event_id_clears_the_blind_spot_of_a_table_without_timest
     assert (await ask(shop, *audit))["blind_spots"] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "default",
     [

@@ -204,6 +204,7 @@ async def test_audit_reports_a_lost_event_as_missing_if_it_is_its_keys_newest(
     assert listed(report["findings"]) == {("missing", lost)}
 
 
+@pytest.mark.slow
 async def test_audit_judges_expiry_by_a_rows_insert_time_and_not_by_its_update(
     undated, topic, topics
 ):

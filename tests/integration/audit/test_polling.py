@@ -48,6 +48,7 @@ async def test_status_audit_and_trace_work_through_pgbouncer(source_of, tmp_path
     assert (stopped["state"], stopped["last_stop"]["kind"]) == ("stopped", "requested")
 
 
+@pytest.mark.slow
 async def test_unproven_row_with_a_copied_txid_does_not_hide_a_later_lost_event(
     source_of, tmp_path
 ):

@@ -114,6 +114,7 @@ async def test_audit_stays_incremental_after_a_restore_that_lost_no_event(shop):
     assert report["rows"] == 2
 
 
+@pytest.mark.slow
 @only("polling")
 async def test_restore_that_an_operator_has_adopted_is_audited_in_full(shop):
     copy = await copied(shop)
@@ -126,6 +127,7 @@ async def test_restore_that_an_operator_has_adopted_is_audited_in_full(shop):
     assert report["rows"] == 5
 
 
+@pytest.mark.slow
 async def test_restore_that_includes_the_relays_position_is_audited_in_full(shop):
     copy = await copied(shop)
     files = {path: path.read_bytes() for path in (shop.path, shop.sidecar)}
@@ -139,6 +141,7 @@ async def test_restore_that_includes_the_relays_position_is_audited_in_full(shop
     assert report["rows"] == 5
 
 
+@pytest.mark.slow
 async def test_server_restart_does_not_make_the_audit_report_an_accepted_loss_again(
     shop,
 ):

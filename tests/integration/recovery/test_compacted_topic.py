@@ -98,6 +98,7 @@ async def shop(source_of, kafka, topics, topic, request):
     return shop
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("columns", ["txid", "legacy"])
 async def test_replay_of_missed_rows_does_not_overwrite_a_later_resnapshot(
     shop, columns
@@ -119,6 +120,7 @@ async def test_replay_of_missed_rows_does_not_overwrite_a_later_resnapshot(
     assert await shop.values("older") == [before, newer]
 
 
+@pytest.mark.slow
 async def test_replay_publishes_a_newer_row_after_the_txid_column_was_dropped(shop):
     """The key's older record is in the topic, but is ahead of the stored position."""
     await shop.run("switch polling --yes")
@@ -140,6 +142,7 @@ async def test_replay_publishes_a_newer_row_after_the_txid_column_was_dropped(sh
     assert await shop.values("k") == [older, newer]
 
 
+@pytest.mark.slow
 async def test_updated_row_without_txid_does_not_hide_a_newer_one(shop):
     await shop.source.execute("ALTER TABLE outbox DROP txid, DROP seq")
     old, newest = await shop.skip("k", "k")
@@ -152,6 +155,7 @@ async def test_updated_row_without_txid_does_not_hide_a_newer_one(shop):
     assert await shop.values("k") == [old, newest]
 
 
+@pytest.mark.slow
 async def test_replay_orders_rows_that_resnapshot_since_omitted_by_their_commit(shop):
     """A row is published only if it committed after its key's last record."""
     await shop.source.drop_slot()
@@ -172,6 +176,7 @@ async def test_replay_orders_rows_that_resnapshot_since_omitted_by_their_commit(
     assert await shop.values("slow") == [first, last]
 
 
+@pytest.mark.slow
 async def test_replay_does_not_overwrite_events_streamed_before_a_source_switch(shop):
     await shop.skip("k")
     (newest,) = await shop.stream("k")
@@ -185,6 +190,7 @@ async def test_replay_does_not_overwrite_events_streamed_before_a_source_switch(
     assert await shop.values("k") == [newest]
 
 
+@pytest.mark.slow
 async def test_row_with_an_edited_payload_does_not_overwrite_a_later_event(shop):
     before = await shop.insert("older")
     _, newer = [await shop.source.insert_event("no topic", k) for k in ("k", "older")]
@@ -199,6 +205,7 @@ async def test_row_with_an_edited_payload_does_not_overwrite_a_later_event(shop)
     assert await shop.values("older") == [before, newer]
 
 
+@pytest.mark.slow
 async def test_resnapshot_does_not_resend_an_updated_row_that_was_compacted(shop):
     old, newest = await shop.stream("k", "k")
     await shop.source.drop_slot()
@@ -225,6 +232,7 @@ async def test_full_resnapshot_overwrites_a_value_that_the_database_has_lost(sho
     assert await shop.values("k") == [compacted, lost, kept]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("source", ["polling", "slot without seq"])
 async def test_replay_keeps_the_newest_value_of_a_key_if_the_parking_store_is_lost(
     shop, source
@@ -252,6 +260,7 @@ async def test_replay_keeps_the_newest_value_of_a_key_if_the_parking_store_is_lo
     assert await shop.values("k") == [old, newest]
 
 
+@pytest.mark.slow
 async def test_replay_publishes_a_newer_row_that_was_written_outside_the_publication(
     shop,
 ):
@@ -277,6 +286,7 @@ async def test_replay_publishes_a_newer_row_that_was_written_outside_the_publica
     assert await shop.values("k") == [old, newest]
 
 
+@pytest.mark.slow
 async def test_resnapshot_publishes_a_row_with_a_copied_txid(shop):
     (old,) = await shop.stream("k")
     staged = await shop.source.value("SELECT pg_current_xact_id()::text")
@@ -294,6 +304,7 @@ async def test_resnapshot_publishes_a_row_with_a_copied_txid(shop):
     assert await shop.values("k") == [old, newest]
 
 
+@pytest.mark.slow
 async def test_replay_publishes_a_newer_row_that_copies_the_txid_of_its_keys_record(
     shop,
 ):
@@ -313,6 +324,7 @@ async def test_replay_publishes_a_newer_row_that_copies_the_txid_of_its_keys_rec
     assert len(await shop.values("missed")) == 1
 
 
+@pytest.mark.slow
 async def test_replay_of_an_updated_row_from_before_polling_overwrites_no_newer_value(
     shop,
 ):

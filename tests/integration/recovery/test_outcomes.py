@@ -182,6 +182,7 @@ async def test_resnapshot_honours_parked_and_discarded_events(shop):
     assert len(shop.ids()) == len({*shop.ids()})
 
 
+@pytest.mark.slow
 async def test_parked_events_stay_in_order_when_a_restore_loses_one_of_their_rows(
     private_postgres, source_of, tmp_path
 ):
@@ -213,6 +214,7 @@ async def test_parked_events_stay_in_order_when_a_restore_loses_one_of_their_row
     assert ["is_new" in str(value) for value in values] == [False, True]
 
 
+@pytest.mark.slow
 async def test_approximate_order_does_not_overtake_a_parked_event(shop):
     """The slow transaction has the older time and id, but commits last."""
     await shop.source.execute("ALTER TABLE outbox DROP txid, DROP seq")
@@ -230,6 +232,7 @@ async def test_approximate_order_does_not_overtake_a_parked_event(shop):
     assert await parked(shop) == [bad, late]
 
 
+@pytest.mark.slow
 async def test_resnapshot_omits_rewritten_rows_with_derived_ids(shop):
     derived = str(uuid.uuid5(uuid.NAMESPACE_OID, "payment-1"))
     await shop.source.execute(

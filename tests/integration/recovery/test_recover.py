@@ -122,6 +122,7 @@ async def test_new_cluster_gets_only_the_events_written_since(
     assert relay.ids() == missed
 
 
+@pytest.mark.slow
 async def test_backdated_row_on_a_new_cluster_is_not_taken_for_published(moved):
     relay = await moved("copy")
     backdated = await relay.source.value(
@@ -134,6 +135,7 @@ async def test_backdated_row_on_a_new_cluster_is_not_taken_for_published(moved):
     assert relay.ids() == [backdated]
 
 
+@pytest.mark.slow
 async def test_copy_whose_xid_equals_an_old_txid_repeats_nothing(moved):
     relay = await moved("copy")
     source = relay.source

@@ -8,7 +8,7 @@ from tests.relays.to_file import FileRelay
 from tests.servers.postgres import connect
 from tests.servers.postgres_copies import dump, restore
 
-pytestmark = pytest.mark.postgres
+pytestmark = [pytest.mark.postgres, pytest.mark.slow]
 
 INSERT = """
 INSERT INTO outbox (aggregatetype, aggregateid, type) VALUES ('order', 'k', 'set')

@@ -7,7 +7,7 @@ from tests.relays.to_file import FileRelay
 from tests.servers.postgres import connect
 from tests.waiting import eventually
 
-pytestmark = pytest.mark.postgres
+pytestmark = [pytest.mark.postgres, pytest.mark.slow]
 
 AS_IF_RESTORED = """
 INSERT INTO outbox (aggregatetype, aggregateid, type, txid)

@@ -91,6 +91,7 @@ async def test_topic_with_an_unknown_size_limit_gets_smaller_batches(
     assert numbers(record.value for record in await topics.read_to_end(topic)) == ROWS
 
 
+@pytest.mark.slow
 async def test_redis_gets_each_event_once_despite_a_lost_connection(
     prepare, proxy, topic
 ):
@@ -126,6 +127,7 @@ async def test_rabbitmq_gets_every_event_despite_a_lost_connection(
     assert (list(dict.fromkeys(found)), found[-1]) == (ROWS, ROWS[-1])
 
 
+@pytest.mark.slow
 async def test_command_starts_over_if_postgres_ends_its_connections(prepare):
     async with Receiver().listening() as receiver:
         relay, command = await prepare(CDC_SINK="http", CDC_HTTP_SINK__URL=receiver.url)

@@ -114,6 +114,7 @@ async def waits_for(relay, topic):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("recovery", RECOVERIES)
 async def test_stop_at_a_rejected_row_is_shown_with_a_remedy_that_works(
     source, restored, tmp_path, recovery
@@ -142,6 +143,7 @@ async def test_stop_at_a_rejected_row_is_shown_with_a_remedy_that_works(
     assert relay.ids() == ids
 
 
+@pytest.mark.slow
 @pytest.mark.kafka
 @pytest.mark.parametrize("recovery", RECOVERIES)
 async def test_wait_for_a_missing_topic_is_shown_and_ends_with_its_creation(
@@ -194,6 +196,7 @@ async def test_recovery_that_is_stopped_and_then_killed_is_repeated_in_full(
     assert "no reason recorded" in killed
 
 
+@pytest.mark.slow
 async def test_failed_backfill_stores_only_its_leader_term_and_why_it_stopped(
     source, tmp_path
 ):

@@ -90,6 +90,7 @@ async def test_relay_without_a_wal_file_names_the_command_that_helps(
     assert datetime.fromisoformat(since + "Z") <= stuck_at
 
 
+@pytest.mark.slow
 async def test_slot_is_kept_although_an_uncommitted_change_cannot_be_decoded(shop_on):
     shop = await shop_on("18")
     source = shop.source

@@ -7,7 +7,7 @@ from tests.relays.harness import Relay
 from tests.servers.receiver import Receiver
 from tests.waiting import eventually
 
-pytestmark = pytest.mark.postgres
+pytestmark = [pytest.mark.postgres, pytest.mark.slow]
 
 INSERT = """
 INSERT INTO outbox (aggregatetype, aggregateid, type, payload)

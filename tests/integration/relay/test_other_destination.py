@@ -287,6 +287,7 @@ async def test_leader_that_only_reconnects_is_not_replaced(first):
             await leader.streaming(8)
 
 
+@pytest.mark.slow
 async def test_reconnecting_does_not_extend_a_standbys_handover_time_limit(first):
     first.overrides |= IN_TABLE
     await first.succeeds("init")
@@ -329,6 +330,7 @@ async def test_standby_behind_pgbouncer_is_compared_only_with_the_leader_of_its_
     assert WARNING not in events_of(standby)
 
 
+@pytest.mark.slow
 async def test_refused_second_relay_stays_refused_after_a_postgres_restart(
     first, private_postgres, source_of
 ):

@@ -205,6 +205,7 @@ async def test_parked_row_does_not_block_a_resnapshot(
     assert [one["id"] for one in await parked(shop)] == [no_topic]
 
 
+@pytest.mark.slow
 async def test_parked_row_does_not_block_an_unproven_replay(
     source_of: Callable[..., Awaitable[Source]], tmp_path: Path
 ) -> None:

@@ -81,6 +81,7 @@ async def test_rows_that_are_loaded_while_the_attach_waits_for_a_lock_are_kept(r
     await assert_kept_until_replayed(relay, row)
 
 
+@pytest.mark.slow
 async def test_partition_that_is_attached_during_a_replay_stays_unproven(relay):
     source = relay.source
     async with await connect(source.dsn) as migration:
@@ -108,6 +109,7 @@ async def test_rows_attached_by_a_transaction_older_than_the_relay_are_kept(new_
     await assert_kept_until_replayed(relay, row)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("new_relay", ["slot"], indirect=True)
 @pytest.mark.parametrize(
     ("change", "was_seen"),
@@ -130,6 +132,7 @@ async def test_attached_rows_are_kept_after_a_rolled_back_catalog_change(
     await assert_kept_until_replayed(relay, row)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("new_relay", ["slot"], indirect=True)
 async def test_attached_rows_are_kept_after_a_rolled_back_alter_and_a_vacuum_freeze(
     relay,
@@ -144,6 +147,7 @@ async def test_attached_rows_are_kept_after_a_rolled_back_alter_and_a_vacuum_fre
     await assert_kept_until_replayed(relay, row)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("new_relay", ["polling"], indirect=True)
 async def test_rows_that_are_attached_during_the_first_snapshot_are_kept(new_relay):
     relay, source = new_relay, new_relay.source

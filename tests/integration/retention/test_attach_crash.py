@@ -53,6 +53,7 @@ async def crash(server, source):
     await asyncio.to_thread(server.start)
 
 
+@pytest.mark.slow
 async def test_rows_of_a_partition_that_the_relay_has_not_seen_are_kept(relay, server):
     # This takes the full-page images of the catalog, which would keep the command ids.
     await relay.source.execute("CREATE TABLE other (LIKE outbox INCLUDING DEFAULTS)")
@@ -62,6 +63,7 @@ async def test_rows_of_a_partition_that_the_relay_has_not_seen_are_kept(relay, s
     await assert_kept_until_replayed(relay, row)
 
 
+@pytest.mark.slow
 async def test_updated_rows_of_an_attached_partition_are_kept(relay, server):
     row = await load(await relay.source.open(), 2000)
     await relay.source.execute(attach(2000))

@@ -135,6 +135,7 @@ async def test_polling_stops_until_unpublished_rows_are_copied_into_the_new_tabl
     assert relay.ids() == ids
 
 
+@pytest.mark.slow
 async def test_polling_recovers_rows_written_without_txid(relay_of):
     relay = await relay_of(polling_relay)
     ids = await relay.run_once(1)
@@ -166,6 +167,7 @@ async def test_harmless_migrations_stop_nothing(relay_of, kind):
     assert relay.ids() == ids
 
 
+@pytest.mark.slow
 async def test_printed_resnapshot_recovers_a_row_written_while_a_column_was_missing(
     relay_of,
 ):
@@ -184,6 +186,7 @@ async def test_printed_resnapshot_recovers_a_row_written_while_a_column_was_miss
     assert [missed, *await relay.run_once(1)] == relay.ids()
 
 
+@pytest.mark.slow
 async def test_switch_refuses_rows_with_the_txid_of_another_cluster(relay_of):
     relay = await relay_of(FileRelay)
     await relay.run_once(1)

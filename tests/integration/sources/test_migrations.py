@@ -105,6 +105,7 @@ async def test_wal2json_publishes_pending_rows_once_if_copied_into_a_rebuilt_tab
     assert [*ids, *await relay.run_once(1)] == relay.ids()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "change",
     [
@@ -125,6 +126,7 @@ async def test_polling_keeps_the_order_across_a_new_sequence(relay_of, change):
     assert [*ids, *await relay.run_once(1)] == relay.ids()
 
 
+@pytest.mark.slow
 async def test_first_polling_init_refuses_rows_with_a_future_txid(relay_of):
     relay = await relay_of(polling_relay)
     await relay.succeeds("destroy", "--yes")

@@ -126,6 +126,7 @@ async def test_cdc_adopt_moves_a_relay_to_another_table_and_skips_unpublished_ev
     assert relay.ids() == ids
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("plugin", ["pgoutput", "wal2json"])
 async def test_relay_takes_its_position_back_from_a_second_service(relay_of, plugin):
     relay = await relay_of(plugin=plugin)
@@ -174,6 +175,7 @@ async def test_prune_keeps_rows_that_another_slot_has_not_consumed(relay_of, plu
         await eventually(is_empty, 30)
 
 
+@pytest.mark.slow
 async def test_recovery_from_a_shared_slot_keeps_the_other_relays_events(relay_of):
     first = await relay_of()
     second = second_of(first)

@@ -78,6 +78,7 @@ async def test_running_relay_leaves_a_primary_that_nobody_has_stopped(relays):
     assert on_new.ids() == [*before, event]
 
 
+@pytest.mark.slow
 async def test_only_the_flag_moves_a_relay_to_an_older_timeline(relays):
     """A single address leads to the old server, which could be a restored backup."""
     on_old, on_new = relays

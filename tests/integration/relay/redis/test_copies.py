@@ -70,6 +70,7 @@ async def test_copy_stops_until_it_has_its_own_redis(original_and_copy):
     assert await is_undisturbed(shop, relay)
 
 
+@pytest.mark.slow
 async def test_commands_on_a_copy_advise_its_own_redis_and_no_recovery(
     original_and_copy,
 ):

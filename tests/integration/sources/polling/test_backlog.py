@@ -190,6 +190,7 @@ async def test_deleting_a_published_row_skips_no_later_row_of_a_large_transactio
     assert [await sliced(2), await sliced(4)] == [[30, 40], [50, 60]]
 
 
+@pytest.mark.slow
 async def test_row_with_a_copied_txid_in_a_half_read_transaction_raises_a_mismatch(
     relay, sliced
 ):

@@ -67,6 +67,7 @@ async def test_rows_of_a_partition_attached_mid_poll_are_not_pruned_and_can_be_r
     assert relay.position().epoch == 0
 
 
+@pytest.mark.slow
 async def test_resumed_poll_omits_a_partition_whose_attach_was_uncommitted_at_the_time(
     relay,
 ):
@@ -84,6 +85,7 @@ async def test_resumed_poll_omits_a_partition_whose_attach_was_uncommitted_at_th
     assert relay.ids() == [stuck, *later]
 
 
+@pytest.mark.slow
 async def test_resumed_poll_includes_a_partition_that_was_detached_and_reattached(
     relay,
 ):
@@ -126,6 +128,7 @@ async def test_partition_key_may_have_a_type_that_the_role_cannot_name(
     assert relay.ids() == [stuck, *later]
 
 
+@pytest.mark.slow
 async def test_row_with_a_copied_txid_stops_an_unfinished_poll_despite_an_attach(relay):
     source = relay.source
     attached = await load(await source.open(), 2000)
@@ -140,6 +143,7 @@ async def test_row_with_a_copied_txid_stops_an_unfinished_poll_despite_an_attach
     assert relay.ids() == [attached, stuck, copied, *later]
 
 
+@pytest.mark.slow
 async def test_replay_publishes_the_attached_rows_that_an_unfinished_poll_omits(relay):
     """One transaction wrote to the new partition alone, another also to the outbox."""
     source = relay.source
@@ -188,6 +192,7 @@ async def test_partition_that_is_attached_while_a_poll_is_planned_is_counted(
     assert (await appending).events == 2
 
 
+@pytest.mark.slow
 async def test_attach_that_adds_rows_to_a_half_read_transaction_raises_a_mismatch(
     source, polls
 ):

@@ -41,6 +41,7 @@ async def unproven(relay):
     return json.loads(out)[0]["unproven"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rows", [3, pytest.param(65_000, marks=pytest.mark.slow)])
 async def test_upgrade_adds_receipts_for_published_rows_but_not_for_a_copied_txid(
     relay, rows
@@ -59,6 +60,7 @@ async def test_upgrade_adds_receipts_for_published_rows_but_not_for_a_copied_txi
     assert await unproven(relay) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("publisher", ["replay", "slot"])
 async def test_row_published_by_a_slot_or_a_replay_is_still_pruned_after_an_update(
     relay, publisher
@@ -101,6 +103,7 @@ async def test_receipts_of_deleted_rows_are_removed_even_if_many_older_rows_rema
     assert await unproven(relay) == 0
 
 
+@pytest.mark.slow
 async def test_idle_relay_lets_retention_delete_updated_rows(relay):
     async def is_pruned():
         return (await prune(relay))["deleted"]

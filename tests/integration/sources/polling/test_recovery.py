@@ -89,6 +89,7 @@ async def test_failover_stops_only_if_published_events_were_lost(
     assert relay.positions_increase()
 
 
+@pytest.mark.slow
 async def test_audit_does_not_compare_a_row_with_an_event_that_a_failover_lost(
     private_postgres, source_of, tmp_path
 ):
@@ -174,6 +175,7 @@ async def test_restored_dump_publishes_exactly_the_unpublished_rows(
     assert all(relay.headers("cdc.replay")[40:-80])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("next_step", ["run", "switch"])
 async def test_events_published_after_the_dump_are_not_sent_or_parked_again(
     private_postgres, source_of, tmp_path, next_step
@@ -201,6 +203,7 @@ async def test_events_published_after_the_dump_are_not_sent_or_parked_again(
     assert [one["id"] for one in parked] == [bad]
 
 
+@pytest.mark.slow
 async def test_restarts_do_not_repeat_restored_rows_with_numeric_ids(
     private_postgres, source_of, tmp_path
 ):
@@ -225,6 +228,7 @@ async def test_restarts_do_not_repeat_restored_rows_with_numeric_ids(
     assert run_id in printed
 
 
+@pytest.mark.slow
 @pytest.mark.kafka
 async def test_restored_event_is_not_parked_again_without_read_access(
     private_postgres, source_of, kafka_security, topics, topic
@@ -270,6 +274,7 @@ async def test_restored_event_is_not_parked_again_without_read_access(
     assert [one["id"] for one in parked] == ids
 
 
+@pytest.mark.slow
 @pytest.mark.rabbitmq
 async def test_restored_event_is_not_parked_again_if_the_sink_cannot_be_read(
     private_postgres, source_of, rabbitmq, queues, topic
@@ -320,6 +325,7 @@ async def test_restored_event_is_not_parked_again_if_the_sink_cannot_be_read(
     assert [one["id"] for one in parked] == [bad]
 
 
+@pytest.mark.slow
 async def test_old_parked_event_does_not_make_a_restore_resend_published_rows(
     private_postgres, source_of
 ):
@@ -356,6 +362,7 @@ async def test_old_parked_event_does_not_make_a_restore_resend_published_rows(
     assert receiver.ids == [published, pending]
 
 
+@pytest.mark.slow
 async def test_restored_dump_does_not_resend_the_acknowledged_part_of_a_poll(
     private_postgres, source_of
 ):
@@ -395,6 +402,7 @@ async def test_restored_dump_does_not_resend_the_acknowledged_part_of_a_poll(
     assert receiver.ids == ids[done:]
 
 
+@pytest.mark.slow
 async def test_remedy_for_a_rejected_row_of_a_dump_resends_no_older_row(
     private_postgres, source_of, tmp_path
 ):
@@ -419,6 +427,7 @@ async def test_remedy_for_a_rejected_row_of_a_dump_resends_no_older_row(
     assert [one["id"] for one in parked] == [bad]
 
 
+@pytest.mark.slow
 async def test_row_deleted_from_an_unfinished_poll_stops_the_relay_with_a_remedy(relay):
     source = relay.source
     bad = await source.insert_event(headers=["not an object"])
@@ -436,6 +445,7 @@ async def test_row_deleted_from_an_unfinished_poll_stops_the_relay_with_a_remedy
     assert "nothing to adopt" in (await relay.cdc("adopt"))[2]
 
 
+@pytest.mark.slow
 async def test_row_added_to_an_unfinished_poll_stops_the_relay_with_a_remedy(relay):
     source = relay.source
     stuck = await source.insert_event(headers=["not an object"])
@@ -450,6 +460,7 @@ async def test_row_added_to_an_unfinished_poll_stops_the_relay_with_a_remedy(rel
     assert relay.ids() == [stuck, added, *later]
 
 
+@pytest.mark.slow
 async def test_emptied_poll_table_is_noticed_and_its_rows_can_be_replayed(relay):
     ids = [*await relay.run_once(1), await relay.source.insert_event()]
     await relay.source.execute("TRUNCATE walferry_poll")

@@ -38,6 +38,7 @@ async def test_round_trip_during_writes_publishes_each_event_once(source, tmp_pa
     assert relay.positions_increase()
 
 
+@pytest.mark.slow
 async def test_row_that_polling_would_miss_is_published_and_pruned_once_a_slot_is_used(
     relay,
 ):
@@ -55,6 +56,7 @@ async def test_row_that_polling_would_miss_is_published_and_pruned_once_a_slot_i
         await eventually(is_empty)
 
 
+@pytest.mark.slow
 async def test_outage_alarm_outlasts_a_switch_until_it_is_accepted(source, tmp_path):
     await source.execute(OUTBOX)
     relay = await initialized(source, tmp_path, CDC_SOURCE="slot")
@@ -82,6 +84,7 @@ async def test_outage_alarm_outlasts_a_switch_until_it_is_accepted(source, tmp_p
     await relay.run_once(1)
 
 
+@pytest.mark.slow
 async def test_deleted_rows_alarm_outlasts_a_switch_until_it_is_accepted(relay):
     await relay.run_once(1)
     await relay.source.execute(

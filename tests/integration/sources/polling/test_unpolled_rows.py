@@ -59,6 +59,7 @@ async def test_prune_keeps_a_row_with_a_copied_txid_but_not_updated_or_savepoint
     assert await source.value(ROWS) == []
 
 
+@pytest.mark.slow
 async def test_updated_row_of_a_dump_is_pruned_but_a_new_row_without_txid_is_kept(
     private_postgres, source_of, tmp_path
 ):
@@ -88,6 +89,7 @@ async def test_updated_row_of_a_dump_is_pruned_but_a_new_row_without_txid_is_kep
     assert await target.value(ROWS) == [unpolled]
 
 
+@pytest.mark.slow
 async def test_updated_row_is_pruned_although_the_statistics_were_reset(relay):
     source = relay.source
     updated = await relay.run_once(1)
@@ -105,6 +107,7 @@ async def test_updated_row_is_pruned_although_the_statistics_were_reset(relay):
     assert await source.value(ROWS) == []
 
 
+@pytest.mark.slow
 async def test_replay_publishes_a_row_with_a_copied_txid_after_older_queued_events(
     source_of, tmp_path
 ):
@@ -189,6 +192,7 @@ async def assert_prune_keeps_only(relay, copy):
     assert await relay.source.value(ROWS) == [copy]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("setup", ["updated table", "no position"])
 async def test_row_inserted_with_a_copied_txid_before_the_first_start_is_kept(
     source_of, tmp_path, setup
@@ -208,6 +212,7 @@ async def test_row_inserted_with_a_copied_txid_before_the_first_start_is_kept(
     await assert_prune_keeps_only(relay, copy)
 
 
+@pytest.mark.slow
 async def test_rows_that_a_slot_has_published_are_not_suspected_of_a_copied_txid(relay):
     source = relay.source
     unused = await source.value("SELECT pg_current_xact_id()::text")
@@ -223,6 +228,7 @@ async def test_rows_that_a_slot_has_published_are_not_suspected_of_a_copied_txid
     await assert_prune_keeps_only(relay, copy)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("xids_coincide", [False, True])
 async def test_source_switch_is_refused_after_a_restore_and_loses_no_unpublished_event(
     private_postgres, source_of, tmp_path, xids_coincide
@@ -252,6 +258,7 @@ async def test_source_switch_is_refused_after_a_restore_and_loses_no_unpublished
     assert moved.ids() == ids
 
 
+@pytest.mark.slow
 async def test_pg_upgrade_is_not_mistaken_for_a_restore_because_of_a_copied_txid(
     private_postgres, source_of, tmp_path
 ):

@@ -222,6 +222,7 @@ async def test_adopting_another_cluster_starts_a_new_epoch(
     assert "left cluster" in await shop.refuses()
 
 
+@pytest.mark.slow
 async def test_outage_alarm_outlasts_another_cluster_until_it_is_accepted(
     shop, elsewhere
 ):
@@ -279,6 +280,7 @@ async def test_adopt_resets_the_automatic_recovery_count(shop: FileRelay) -> Non
     await shop.run_once()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("major", ["15", "18"])
 async def test_accepted_gap_survives_a_server_crash(
     source_of: Callable[..., Awaitable[Source]],

@@ -375,6 +375,7 @@ async def test_printed_remedy_recovers_rows_of_an_unlogged_partition(
     assert missed in shop.ids()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "gap", ["table taken out and put back", "publication made again"]
 )

@@ -113,6 +113,7 @@ async def run_job(source, change, emit, *, step_end="ROLLBACK TO"):
     await source.insert_event(key="last")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CHANGES)
 async def test_change_during_a_rolled_back_savepoint_alters_no_event(source, name):
     preparation, change, emit = CHANGES[name]

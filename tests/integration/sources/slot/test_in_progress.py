@@ -207,6 +207,7 @@ async def test_server_is_asked_about_few_of_an_imports_savepoints(private_shop):
     assert 1 < await source.value("SELECT last_value FROM calls") < 50
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "trouble",
     [
@@ -253,6 +254,7 @@ async def test_savepoints_are_kept_while_the_commit_awaits_a_standby(
     assert not fallbacks(relay)
 
 
+@pytest.mark.slow
 async def test_savepoints_are_told_apart_across_a_wraparound(
     private_postgres, source_of, tmp_path
 ):

@@ -47,6 +47,7 @@ async def test_backlog_under_the_old_name_is_recovered(shop, statement, table):
     assert shop.ids() == ids
 
 
+@pytest.mark.slow
 async def test_rename_that_is_reverted_after_the_relay_stopped_is_recovered(shop):
     async with shop.process(with_http=False) as relay:
         await relay.logged(state="streaming")

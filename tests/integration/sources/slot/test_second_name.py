@@ -182,6 +182,7 @@ async def test_new_name_may_take_a_slot_that_has_moved_on(first):
     await replace(first, name="again").publishes(1)
 
 
+@pytest.mark.slow
 async def test_adopted_slot_is_refused_again_once_its_original_relay_has_resumed(first):
     await first.succeeds("init")
     await first.publishes(1)
@@ -218,6 +219,7 @@ async def test_relay_named_after_its_database_keeps_its_slot_when_that_is_rename
 POLLING = {"CDC_SOURCE": "polling"}
 
 
+@pytest.mark.slow
 async def test_switch_neither_drops_nor_takes_another_relays_slot(first):
     second = replace(first, name="second", overrides=POLLING)
     await second.succeeds("init")
@@ -248,6 +250,7 @@ async def test_relay_with_a_position_is_refused_another_relays_slot(first):
     await first.publishes(3)
 
 
+@pytest.mark.slow
 async def test_destroying_a_replaced_relay_keeps_the_adopted_slot(first):
     await first.succeeds("init")
     await first.publishes(1)
@@ -260,6 +263,7 @@ async def test_destroying_a_replaced_relay_keeps_the_adopted_slot(first):
     await second.publishes(2)
 
 
+@pytest.mark.slow
 async def test_destroy_keeps_a_slot_that_a_relay_with_another_position_store_has_read(
     first,
 ):
@@ -275,6 +279,7 @@ async def test_destroy_keeps_a_slot_that_a_relay_with_another_position_store_has
     assert "removed its stored position" in out
 
 
+@pytest.mark.slow
 async def test_replaced_relay_cannot_recover_on_its_successors_slot(first):
     await first.succeeds("init")
     await first.publishes(1)
@@ -324,6 +329,7 @@ async def test_init_suggests_different_names_to_a_second_and_a_third_relay(first
             assert await running.stop() == 0
 
 
+@pytest.mark.slow
 async def test_switch_leaves_a_slot_that_a_relay_with_another_position_store_has_read(
     first,
 ):

@@ -54,6 +54,7 @@ async def test_replay_sorts_by_commit_time_then_by_statement_order(
     assert keys(events) == ["b1", "b2", "a1", "a2", "a3", "c1"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("is_restored", "order"),
     [(False, "b1 a1"), (True, "a1 b1")],
@@ -183,6 +184,7 @@ async def test_rows_copied_into_an_older_table_are_ordered_by_seq(tracking):
     assert keys(await replayed(relay_source(tracking))) == ["a1", "b1"]
 
 
+@pytest.mark.slow
 async def test_restored_row_does_not_join_the_transaction_that_reuses_its_txid(plain):
     await plain.execute(
         "ALTER TABLE outbox ADD txid xid8 DEFAULT pg_current_xact_id(),"

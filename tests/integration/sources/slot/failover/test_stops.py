@@ -46,6 +46,7 @@ async def test_a_promoted_standby_without_the_slot_stops_the_relay(
     assert (position.identity.timeline, position.epoch) == (2, 0)
 
 
+@pytest.mark.slow
 async def test_resnapshot_ignores_xids_that_were_lost_with_the_old_primary(
     pair_of: Callable[..., Awaitable[StandbyPair]],
 ) -> None:
@@ -116,6 +117,7 @@ async def test_events_that_the_promoted_standby_never_had_stop_the_relay(
     assert shop.position().identity.timeline == 2
 
 
+@pytest.mark.slow
 async def test_the_old_primary_that_comes_back_is_refused(
     pair_of: Callable[..., Awaitable[StandbyPair]],
 ) -> None:
@@ -156,6 +158,7 @@ async def test_the_old_primary_that_comes_back_is_refused(
     assert shop.ids() == before
 
 
+@pytest.mark.slow
 async def test_lost_event_is_noticed_when_the_relay_died_before_storing_it(pair_of):
     pair = await pair_of("15")
     shop = pair.shop
@@ -177,6 +180,7 @@ async def test_lost_event_is_noticed_when_the_relay_died_before_storing_it(pair_
     assert dict(shop.events()[-1]["headers"])["cdc.position"].startswith("0001-")
 
 
+@pytest.mark.slow
 async def test_lost_event_is_noticed_when_it_was_only_parked(pair_of):
     pair = await pair_of("15")
     shop = pair.shop
