@@ -80,8 +80,10 @@ class Processor:
         is_new = not isinstance(message, ParkedMessage)
         if is_new and handlers.is_skipped(self.handler, message):
             if self.totals.is_newly_skipped(message.type):
-                names = self.consumer, message.type
-                _log.warning("consumer %r has no handler for %r, and skips it", *names)
+                _log.warning(
+                    "consumer %r has no handler for %r, and skips it in topic %r",
+                    *(self.consumer, message.type, message.topic),
+                )
             self.totals.count("skipped")
             return None
         return self.identifier.arrival(message)
