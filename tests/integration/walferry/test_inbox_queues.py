@@ -8,6 +8,7 @@ import json
 import time
 from contextlib import closing
 from dataclasses import fields
+from datetime import timedelta
 from functools import partial
 from urllib.parse import urlsplit
 
@@ -120,6 +121,23 @@ async def test_failure_delays_only_its_key_and_each_attempt_has_the_same_message
     assert all(one == attempts[0] for one in attempts[1:])
     assert shop.inbox.status().duplicates == 1
     await eventually(lambda: queue.left() == 0)
+
+
+@pytest.mark.redis
+async def test_pruning_that_never_ends_leaves_time_for_retries(shop, redis_url, topic):
+    queue, attempts = Redis(redis_url, topic), []
+    queue.send("a1")
+
+    def handler(connection, event):
+        attempts.append(event.id)
+        if len(attempts) == 1:
+            raise KeyError
+        return apply(connection, event)
+
+    # The next pass is due after a tenth of `keep`.
+    keep = timedelta(microseconds=1)
+    async with shop.running(queue, handler, keep=keep, retry_delay_s=0.1):
+        assert await shop.effects(1) == ["a1"]
 
 
 @every_broker

@@ -279,3 +279,23 @@ async def test_deserializer_that_is_down_stops_the_consumer_before_the_record(
             await asyncio.wait([task], timeout=30)
 
     assert (await shop.committed(), await shop.database.value(STORED)) == (None, 0)
+
+
+@pytest.mark.parametrize("shop", ["aiokafka"], indirect=True)
+async def test_nothing_overtakes_a_record_whose_deserializer_is_down(shop, topics):
+    await topics.create(shop.topic, partitions=1)
+    await shop.send("a1", value=b"new schema")
+    await shop.send("b1")
+    shop.inbox = Inbox("billing", key_of=lambda _message: "ledger")
+
+    def ask_registry(value):
+        if value == b"new schema":
+            raise ConnectionRefusedError
+        return value
+
+    consumer = deserializing(shop, ask_registry)
+    with pytest.raises(UsageError, match="offset 0"):
+        async with shop.running(apply, consumer, concurrency=3) as task:
+            await asyncio.wait([task], timeout=60)
+
+    assert await shop.database.value(EFFECTS) == []
