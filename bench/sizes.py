@@ -7,11 +7,12 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import ExitStack
+from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 import psycopg
 
-from bench.events import Events
+from bench.events import PAYLOAD_BYTES, Events
 from bench.fleet import run_until, settled_backends
 from bench.process import fresh_folder
 from bench.source import Source
@@ -21,30 +22,45 @@ from bench.walferry import init
 if TYPE_CHECKING:
     from bench.session import Session
 
+_PAYLOAD_BYTES: Final = (100, 300, 1_000, 1_500, 3_000, 20_000)
+"""Postgres moves the last two to the TOAST table."""
+
 _AFTER_CHECKPOINT: Final = 50
 """So few events that nearly each one is the first to change its page of the index."""
 
 
 async def sizes(session: Session) -> None:
     """Measure the default table, with one event per transaction."""
-    events = Events.about(session.options.events // 5, 1)
-    with session.report.table(Table(title="Sizes", head=("what", "size"))) as table:
-        table.notes.append(
-            f"{events.count:,} events of 1 KB, one per transaction, with random ids."
-            " A checkpoint precedes each VACUUM and the DELETE."
-        )
-        async with Source("18", session.broker.address) as source:
-            session.report.version("Postgres 18", source.release)
-            for what, size in (await _bytes_per_event(source, events)).items():
-                table.add(f"{what}, bytes per event", f"{size:,.0f}")
-            await source.execute("CREATE DATABASE relay")
-            dsn = psycopg.conninfo.make_conninfo(source.dsn, dbname="relay")
-            await init(dsn, session.broker.address, slot="sizes")
-            alone, both = await asyncio.to_thread(
-                _connections, source.dsn, dsn, session.broker.address
-            )
-            table.add("connections of a leader", str(alone))
-            table.add("connections of a leader and a standby", str(both))
+    report, address = session.report, session.broker.address
+    async with Source("18", address) as source:
+        report.version("Postgres 18", source.release)
+        await _disk(session, source)
+        await source.execute("CREATE DATABASE relay")
+        dsn = psycopg.conninfo.make_conninfo(source.dsn, dbname="relay")
+        await init(dsn, address, slot="sizes")
+        alone, both = await asyncio.to_thread(_connections, source.dsn, dsn, address)
+    with report.table(Table(title="Connections", head=("of", "number"))) as table:
+        table.add("a leader", str(alone))
+        table.add("a leader and a standby", str(both))
+
+
+async def _disk(session: Session, source: Source) -> None:
+    count = session.options.events // 5
+    measured = []
+    for size in _PAYLOAD_BYTES:
+        events = Events.about(count * PAYLOAD_BYTES // max(size, PAYLOAD_BYTES), 1)
+        await source.execute("TRUNCATE public.outbox")
+        sizes = await _bytes_per_event(source, replace(events, payload_bytes=size))
+        measured.append(sizes)
+    note = (
+        f"{count:,} events, or fewer if they exceed 1 KB, one per transaction, with"
+        " random ids. A checkpoint precedes each VACUUM and the DELETE."
+    )
+    head = "payload", *(f"{size:,}" for size in _PAYLOAD_BYTES)
+    table = Table(title="Bytes per event", head=head, notes=[note])
+    with session.report.table(table):
+        for what in measured[0]:
+            table.add(what, *(f"{sizes[what]:,.0f}" for sizes in measured))
 
 
 async def _bytes_per_event(source: Source, events: Events) -> dict[str, float]:
@@ -57,7 +73,7 @@ async def _bytes_per_event(source: Source, events: Events) -> dict[str, float]:
         end = await source.execute("SELECT pg_current_wal_insert_lsn()::text")
         return await source.wal_between(begin, end)
 
-    few = Events.about(_AFTER_CHECKPOINT, 1)
+    few = replace(events, count=_AFTER_CHECKPOINT)
     written = await wal_of(*events.statements())
     stored = await source.execute("SELECT pg_total_relation_size('public.outbox')")
     vacuumed = await wal_of("VACUUM public.outbox")

@@ -17,12 +17,15 @@ def test_checklist_has_the_measured_sizes(tmp_path):
     command = [sys.executable, "-m", "bench", "--only", "sizes", "--events", "50000"]
     subprocess.run([*command, "--folder", tmp_path], cwd=ROOT, check=True, timeout=360)
 
-    (table,) = json.loads((tmp_path / "report.json").read_text())["tables"]
-    stored, inserted, *_, alone, both = (
-        int(size.replace(",", "")) for _, size in table["rows"]
+    disk, connections = json.loads((tmp_path / "report.json").read_text())["tables"]
+    payloads, stored, inserted, *_ = (
+        [int(size.replace(",", "")) for size in row[1:]]
+        for row in (disk["head"], *disk["rows"])
     )
     page = (ROOT / "docs" / "production.md").read_text("utf-8")
-    shown = [float(size) * 1000 for size in re.findall(r"\| ([\d.]+) KB \|", page)]
-    # The page rounds to two digits, and its table had ten times as many rows.
-    assert [stored, inserted] == pytest.approx(shown, abs=100)
+    rules = re.findall(r"\| ([\d.]+) . payload \+ (\d+) bytes \|", page)
+    for sizes, (factor, overhead) in zip((stored, inserted), rules, strict=True):
+        for payload, size in zip(payloads, sizes, strict=True):
+            assert size <= float(factor) * payload + int(overhead) <= 1.5 * size
+    (_, alone), (_, both) = connections["rows"]
     assert f"{alone} for a leader, or {both} with a standby" in page
