@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from cdc.sinks.kafka.client.quota import WINDOW_S
 from tests.ordinary.database import wait
 from tests.servers.kafka_quota import set_producer_quota
 
@@ -43,6 +44,13 @@ def logged(relays):
     return {line.get("event") for relay in relays for line in relay.log}
 
 
+async def falls_below_the_quota(shop):
+    """A broker can throttle again until the backlog has left its moving average."""
+    await shop.delivers()
+    (end,) = await shop.database.sql(f"SELECT (now() + interval '{WINDOW_S} s')::text")
+    await shop.database.until(f"SELECT now() > '{end}'")
+
+
 async def test_batch_job_and_deployment_under_a_quota(shop, topic):
     leader = await shop.leader()
 
@@ -52,6 +60,7 @@ async def test_batch_job_and_deployment_under_a_quota(shop, topic):
         assert (await leader.get("/readyz"))[0] == 200
         assert await leader.stop() == 0
         await shop.start_relay(leader.port)
+        await falls_below_the_quota(shop)
 
     assert not logged([leader, *shop.relays.values()]) & {"retrying", "broker_silent"}
 
@@ -71,5 +80,6 @@ async def test_recovery_under_a_quota(shop, topic):
             return "broker_throttles" in logged(shop.relays.values())
 
         await wait(is_throttled, "the recovery reaches the quota")
+        await falls_below_the_quota(shop)
 
     assert not logged(shop.relays.values()) & {"retrying", "broker_silent"}
