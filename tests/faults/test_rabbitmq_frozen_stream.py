@@ -1,9 +1,9 @@
 """The node that leads a stream freezes, and delivery resumes on another."""
 
 import asyncio
+import itertools
 import logging
 import time
-from contextlib import suppress
 
 import pytest
 
@@ -72,9 +72,14 @@ async def test_stream_resumes_when_its_leader_is_frozen():
             limit.reschedule(asyncio.get_running_loop().time() + RESUME_LIMIT_S)
             await frozen.wait()
 
+        healthy = itertools.cycle(nodes[1:])
+
         async def read_all():
-            # This node may notice the frozen one later than the new leader did.
-            with suppress(SinkUnavailable):
-                return [await numbers(Streams(nodes[1].url), one, 4) for one in sinks]
+            # A node may notice the frozen one later than the new leader did.
+            streams = Streams(next(healthy).url)
+            try:
+                return [await numbers(streams, one, 4) for one in sinks]
+            except SinkUnavailable as exc:
+                raise AssertionError(exc) from exc
 
         assert await eventually(read_all, RESUME_LIMIT_S) == [[1, 2, 3, 4]] * len(sinks)
