@@ -1,7 +1,6 @@
 """The node that leads a stream freezes, and delivery resumes on another."""
 
 import asyncio
-import itertools
 import logging
 import time
 
@@ -72,14 +71,5 @@ async def test_stream_resumes_when_its_leader_is_frozen():
             limit.reschedule(asyncio.get_running_loop().time() + RESUME_LIMIT_S)
             await frozen.wait()
 
-        healthy = itertools.cycle(nodes[1:])
-
-        async def read_all():
-            # A node may notice the frozen one later than the new leader did.
-            streams = Streams(next(healthy).url)
-            try:
-                return [await numbers(streams, one, 4) for one in sinks]
-            except SinkUnavailable as exc:
-                raise AssertionError(exc) from exc
-
-        assert await eventually(read_all, RESUME_LIMIT_S) == [[1, 2, 3, 4]] * len(sinks)
+        for name in sinks:
+            assert await numbers(Streams(nodes[1].url), name, 4) == [1, 2, 3, 4]

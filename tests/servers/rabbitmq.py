@@ -183,10 +183,12 @@ class Streams:
 
             reader.on_frame = take
             await reader.ask(channel, commands.Basic.Qos(prefetch_count=_MOST_UNREAD))
+            # While a node is frozen, subscribing can outlast the time limit of `ask`.
+            # The marker's arrival confirms the subscription instead.
             consume = commands.Basic.Consume(
-                queue=name, arguments={"x-stream-offset": "first"}
+                queue=name, nowait=True, arguments={"x-stream-offset": "first"}
             )
-            await reader.ask(channel, consume)
+            reader.send(channel, consume)
             reader.send(channel, commands.Basic.Publish(routing_key=name))
             properties = commands.Basic.Properties(message_id=mark)
             reader.write(frame.marshal(ContentHeader(0, 0, properties), channel))
