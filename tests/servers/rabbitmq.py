@@ -183,6 +183,8 @@ class Streams:
 
             reader.on_frame = take
             await reader.ask(channel, commands.Basic.Qos(prefetch_count=_MOST_UNREAD))
+            # Without confirms, a change of the stream's leader can lose the marker.
+            await reader.ask(channel, commands.Confirm.Select())
             # While a node is frozen, subscribing can outlast the time limit of `ask`.
             # The marker's arrival confirms the subscription instead.
             consume = commands.Basic.Consume(
