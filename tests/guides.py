@@ -19,11 +19,23 @@ def blocks(page, language):
     return re.findall(rf"(?s)```{language}\n(.*?)```", (ROOT / page).read_text("utf-8"))
 
 
+def first_consumer(ending_with=None):
+    """Return the inbox guide's first program.
+
+    ``ending_with`` is a part of another ``with`` block on that page, to use instead.
+    """
+    first, *others = blocks("docs/inbox.md", "python")
+    if ending_with is None:
+        return first
+    (ending,) = (
+        block for block in others if block.startswith("with") and ending_with in block
+    )
+    return first[: first.index("with pool")] + ending
+
+
 def concurrent_consumer():
     """Return the inbox guide's first program, with the ending for slow handlers."""
-    first, *others = blocks("docs/inbox.md", "python")
-    (ending,) = (block for block in others if "concurrency=" in block)
-    return first[: first.index("with pool")] + ending
+    return first_consumer(ending_with="concurrency=")
 
 
 def is_shown(printed, shown):

@@ -29,6 +29,7 @@ def main() -> None:
             "bootstrap.servers": os.environ["KAFKA"],
             "group.id": "billing",
             "enable.auto.commit": False,  # would commit unprocessed records
+            "enable.auto.offset.store": False,  # so would a bare commit()
             "auto.offset.reset": "earliest",  # "latest" skips earlier events
         }
     )

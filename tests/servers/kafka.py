@@ -33,6 +33,7 @@ _OPERATIONS = ("Read", "Write", "Create", "Delete", "Alter", "Describe")
 _TOOLS = {
     "acls": "org.apache.kafka.tools.AclCommand",
     "configs": "org.apache.kafka.tools.ConfigCommand",
+    "consumer-groups": "org.apache.kafka.tools.consumer.group.ConsumerGroupCommand",
     "reassign-partitions": "org.apache.kafka.tools.reassign.ReassignPartitionsCommand",
     "topics": "org.apache.kafka.tools.TopicCommand",
 }
