@@ -54,6 +54,7 @@ WITH requested AS (
 )
 SELECT count(*) FROM requested
 """
+# Returning a column of the inbox, or naming a conflict target, would need SELECT on it.
 _DISCARD: Final = f"""
 WITH discarded AS (
     DELETE FROM {{failed}} AS f
@@ -61,6 +62,11 @@ WITH discarded AS (
     RETURNING consumer, event_id
 ), remembered AS (
     INSERT INTO {{taken}} (consumer, event_id) TABLE discarded ON CONFLICT DO NOTHING
+    RETURNING true
+), marked AS (
+    INSERT INTO {{taken}} (consumer, event_id)
+    SELECT consumer, '{states.DISCARDED}' || event_id FROM discarded, remembered
+    ON CONFLICT DO NOTHING
 )
 SELECT event_id FROM discarded
 """
@@ -132,7 +138,7 @@ def request_retry(tables: Tables, consumer: str, event_id: str | None) -> Steps[
 
 
 def discard(tables: Tables, consumer: str, event_id: str) -> Steps[bool]:
-    """Delete a stored message and store its id; return whether there was one."""
+    """Delete a stored message and record its discard; return whether there was one."""
     sql = _DISCARD.format(**tables._asdict())
     return bool((yield Query(sql, (consumer, event_id))))
 

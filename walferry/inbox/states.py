@@ -20,6 +20,9 @@ from typing import Final, NamedTuple
 
 Headers = tuple[tuple[str, bytes | None], ...]
 
+DISCARDED: Final = "walferry-discarded-"
+"""A discarded event's id is stored like an applied one, and again with this prefix."""
+
 # The row's creation time, as each retry moves failed_at. Version 0.1.0 did not write
 # it, and could acknowledge a message without setting is_parked; such a row is parked.
 _STORED_AT: Final = "walferry.stored_at"

@@ -169,6 +169,23 @@ def test_commands_list_and_discard(database, db, capsys, monkeypatch, driver):
     assert command("retry", "billing")[0] == 0
 
 
+def test_discard_is_recorded_by_a_role_that_cannot_read_the_ids(database, db):
+    role = f"{database.database}_operator"
+    INBOX.process_many(db, [event("a1"), event("b1")], raising(PermanentError))
+    db.execute(
+        f"CREATE ROLE {role} LOGIN; GRANT INSERT ON walferry_inbox TO {role};"
+        f" GRANT SELECT, DELETE ON walferry_inbox_failed TO {role};"
+        " INSERT INTO walferry_inbox VALUES ('billing', 'b1')"  # by another instance
+    )
+    dsn = psycopg.conninfo.make_conninfo(database.dsn, user=role)
+
+    for name in "a1", "b1":
+        assert program.main(["inbox", "discard", "billing", name, "--dsn", dsn]) == 0
+
+    ids = db.execute("SELECT event_id FROM walferry_inbox ORDER BY 1").fetchall()
+    assert ids == [("a1",), ("b1",), ("walferry-discarded-a1",)]
+
+
 def test_command_without_arguments_points_to_the_other_commands(capsys):
     assert program.main([]) == 2
 
