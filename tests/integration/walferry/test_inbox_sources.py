@@ -24,6 +24,7 @@ from tests.services.kafka_consumers import apply
 from tests.services.queues import Rabbit, Redis, Sqs
 from tests.waiting import eventually
 from walferry import Inbox, Message, UsageError
+from walferry.__main__ import main
 
 # ruff: noqa: F811 - fixtures
 pytestmark = pytest.mark.postgres
@@ -58,6 +59,10 @@ async def store(shop, queue, count):
     shop.inbox = Inbox("billing", attempts=1000)
     async with shop.running(queue, failing):
         await eventually(lambda: shop.database.value(f"SELECT ({STORED}) = {count}"))
+
+
+def command(shop, *words):
+    return asyncio.to_thread(main, ["inbox", *words, "--dsn", shop.database.dsn])
 
 
 def failing_once():
@@ -227,11 +232,17 @@ async def test_status_keeps_a_failed_source_until_it_runs_again(shop, redis_url,
 
 
 @pytest.mark.redis
-async def test_status_says_why_a_source_is_paused(shop, redis_url, topic):
+async def test_source_is_paused_until_its_failing_events_are_discarded(
+    shop, redis_url, topic
+):
     queue, shop.inbox = Redis(redis_url, topic), Inbox("billing", attempts=1000)
-    queue.send(*(f"k{n}-1" for n in range(60)))
+    names = [f"k{n}-1" for n in range(50)]
+    queue.send(*names)
 
     async with shop.running(queue, failing):
         await eventually(lambda: shop.inbox.status().state == "paused", 60)
+        assert "fail" in shop.inbox.status().reason
 
-        assert shop.inbox.status().reason
+        for name in names:
+            assert await command(shop, "discard", "billing", name) == 0
+        await eventually(lambda: shop.inbox.status().state == "consuming")

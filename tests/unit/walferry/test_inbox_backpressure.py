@@ -100,3 +100,12 @@ def test_queue_gets_past_a_failing_import_but_not_through_an_outage(failures, pa
         pressure.note("products", "retrying", now=100)
 
     assert pressure.paused(100) == paused
+
+
+def test_pause_ends_once_the_failed_events_are_gone():
+    pressure = after(["retrying"] * 50)
+
+    pressure.note_none_stored(since=99)  # they failed during that scan
+    assert pressure.paused(101) == {"orders"}
+    pressure.note_none_stored(since=101)
+    assert (pressure.paused(101), pressure.reasons()) == (set(), {})
