@@ -1,4 +1,4 @@
-"""Test helpers that inspect the events a service has emitted or scheduled."""
+"""Test helpers that inspect emitted events, and build messages for handlers."""
 
 from __future__ import annotations
 
@@ -6,13 +6,16 @@ import json
 import sys
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from enum import Enum
 from typing import TYPE_CHECKING, Any, Final, TypeVar
-from uuid import UUID
+from uuid import UUID, uuid4
 
 from walferry import delayed, sqlite
 from walferry.close_guard import run_after_pending_rows, unwatch
 from walferry.connections import Query, is_sqlite
+from walferry.event import BINARY, json_text
 from walferry.event_ids import Moment, note_use
+from walferry.inbox.message import Message, with_ordering_key
 from walferry.outbox import TABLE, has_bytea_payload, quoted
 from walferry.task_results import names_of
 from walferry.tasks.amqp import PREBUILT_HEADER
@@ -166,6 +169,39 @@ def make_due(
     which is not committed.
     """
     return _inspect(connection, _move(name, table, since))
+
+
+def make_message(event_type: str, payload: object, key: object = None) -> Message:
+    """Build a message with a new id, to test a handler without a broker.
+
+    Pass it to the handler, or to :meth:`~walferry.Inbox.process`. Passing the same
+    message twice is a redelivery.
+
+    Args:
+        event_type: what happened, such as ``OrderPlaced``.
+        payload: as for :func:`~walferry.emit`. Bytes are passed on unchanged.
+        key: the entity's id. An inbox keeps messages with the same key in order.
+
+    Raises:
+        UsageError: the payload is not JSON-serializable.
+
+    """
+    if not isinstance(payload, BINARY):
+        payload = json_text(payload, "the payload")
+    message = Message(
+        key=_as_bytes(key),
+        value=_as_bytes(payload),
+        headers=(("id", _as_bytes(uuid4())), ("type", _as_bytes(event_type))),
+    )
+    return with_ordering_key(message, message.key)
+
+
+def _as_bytes(value: object) -> bytes | None:
+    if value is None:
+        return None
+    if isinstance(value, BINARY):
+        return bytes(value)
+    return str(value.value if isinstance(value, Enum) else value).encode()
 
 
 def _inspect(connection: Any, steps: Steps[Any]) -> Any:
