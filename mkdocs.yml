@@ -111,6 +111,7 @@ nav:
       - Avro and CloudEvents: formats.md
       - Health and metrics: metrics.md
       - Benchmarks: benchmarks.md
+      - What is tested: tested.md
       - Glossary: glossary.md
       - Advanced:
           - Python API for sinks: api-sinks.md
@@ -119,4 +120,4 @@ nav:
       - Releases:
           - Changelog: changelog.md
           - Upgrading walferry: upgrading.md
-          - Upgrading from before 0.4.0: upgrading-from-early-releases.md
+          - Upgrading from before 0.8.0: upgrading-from-early-releases.md
