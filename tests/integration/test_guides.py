@@ -57,7 +57,7 @@ async def test_first_event_is_published_traced_and_consumed(to_kafka, topics, to
     relay, source = to_kafka, to_kafka.source
     init, check, run, trace = blocks("docs/getting-started.md", "console")
     (first,) = blocks("docs/getting-started.md", "sql")
-    _, produce, _, _ = blocks("docs/outbox-table.md", "sql")
+    _, produce, *_ = blocks("docs/outbox-table.md", "sql")
     (status,) = blocks("docs/operation.md", "console")
     await source.execute(ORDERS)
 
@@ -93,7 +93,7 @@ async def test_documented_table_is_the_one_that_walferry_creates(source_of):
 
 async def test_producer_needs_only_insert_and_consumer_detects_a_duplicate(source_of):
     source = await source_of()
-    table, produce, inbox, take = blocks("docs/outbox-table.md", "sql")
+    table, produce, inbox, take, _ = blocks("docs/outbox-table.md", "sql")
     await source.execute(f"{table} {inbox} {ORDERS}")
     await source.execute("GRANT ALL ON orders TO PUBLIC")
     await source.execute("GRANT INSERT ON outbox TO PUBLIC")

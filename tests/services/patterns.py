@@ -4,11 +4,13 @@ import asyncio
 import os
 import re
 import sys
+import textwrap
 import uuid
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 
-from tests.guides import blocks
+from docs.lists import ROOT
+from tests.guides import blocks, first_consumer
 from tests.relays.harness import Relay
 from tests.servers.postgres import connect
 from tests.waiting import eventually
@@ -29,22 +31,9 @@ SELECT count(*) FROM pg_stat_activity
 WHERE datname = current_database() AND wait_event_type = 'Lock'
 """
 
-# What the pages leave to docs/inbox.md.
-_SET_UP = """
-import os
-
-from confluent_kafka import Consumer
-from psycopg_pool import ConnectionPool
-
-settings = {
-    "bootstrap.servers": os.environ["KAFKA"],
-    "group.id": os.environ["GROUP"],
-    "enable.auto.commit": False,
-    "auto.offset.reset": "earliest",
-}
-consumer = Consumer(settings)
-pool = ConnectionPool(os.environ["DATABASE_URL"], reconnect_timeout=10, open=True)
-"""
+_START_FROM = re.compile(
+    r'Set `("group\.id": "\w+")`, and replace the two lines in its `with` block'
+)
 # Keeps the first instance from consuming the whole backlog before the second joins.
 _SHARE = """
 def pause(consumer, partitions):
@@ -88,6 +77,14 @@ class KafkaRelay(Relay):
         }
 
 
+def consumer_of(page):
+    """Return a pattern's consumer, built from the first one as its page instructs."""
+    (group,) = _START_FROM.findall((ROOT / page).read_text("utf-8"))
+    (body,) = (block for block in blocks(page, "python") if ".run(consumer" in block)
+    first = re.sub(r'"group\.id": "\w+"', group, first_consumer())
+    return "".join(first.splitlines(keepends=True)[:-2]) + textwrap.indent(body, "    ")
+
+
 class Programs:
     """A page's Python blocks, saved under ``names``, with one test's topics and groups.
 
@@ -100,8 +97,10 @@ class Programs:
         self._folder = folder
         self.environment = {"KAFKA": relay.servers, "DATABASE_URL": relay.source.dsn}
         for name, block in zip(names, blocks(page, "python"), strict=True):
-            text = block.replace("outbox.event", relay.prefix)
-            subscribe = _SET_UP + _SHARE.format(topics=r"\1")
+            text = consumer_of(page) if ".run(consumer" in block else block
+            text = text.replace("outbox.event", relay.prefix)
+            text = text.replace('"group.id": ', '"group.id": os.environ["GROUP"] + ')
+            subscribe = textwrap.indent(_SHARE.format(topics=r"\1"), "    ")
             text = re.sub(r"consumer\.subscribe\((.*)\)", subscribe, text)
             (folder / name).write_text(text, "utf-8")
 
@@ -114,7 +113,7 @@ class Programs:
     async def running(self, name, **variables):
         """Run a program during the block, and then kill it.
 
-        A consumer gets a new group, and so receives all events again.
+        A consumer's group gets a new prefix, so that it receives all events again.
         """
         process = await self._start(name, **{"GROUP": uuid.uuid4().hex} | variables)
         try:
@@ -152,6 +151,22 @@ class Programs:
             env=os.environ | self.environment | variables,
             stdout=stdout,
         )
+
+
+@asynccontextmanager
+async def running(program, database, **variables):
+    """Run a program during the block, and then stop it cleanly."""
+    process = await asyncio.create_subprocess_exec(
+        *(sys.executable, "-c", program),
+        env=os.environ | {"DATABASE_URL": database.dsn} | variables,
+    )
+    try:
+        yield process
+    finally:
+        if process.returncode is None:
+            process.terminate()
+        code = await asyncio.wait_for(process.wait(), 60)
+    assert code == 0
 
 
 async def publish_backlog(relay, write, topics, aggregate):

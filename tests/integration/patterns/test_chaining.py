@@ -12,7 +12,7 @@ from walferry import emit_many
 pytestmark = [pytest.mark.postgres, pytest.mark.kafka]
 
 PAGE = "docs/chaining.md"
-INVOICES = "SELECT count(*) FROM invoice"
+INVOICES = "SELECT count(*) FROM issued_invoice"
 
 
 async def place(shop, orders):
@@ -54,7 +54,9 @@ async def test_crashes_and_redeliveries_repeat_nothing(
             await returns(database, "SELECT count(*) FROM walferry_inbox_failed", 1)
         records = await topics.read(f"{topic}.invoice", 26)
 
-    invoices = await database.fetch("SELECT * FROM invoice ORDER BY order_id, total")
+    invoices = await database.fetch(
+        "SELECT * FROM issued_invoice ORDER BY order_id, total"
+    )
     assert sorted(row["total"] for row in invoices) == [*range(21), *range(25, 30)]
     assert await database.value("SELECT count(*) FROM outbox") == 26
     records.sort(key=lambda record: record.key)
@@ -83,7 +85,7 @@ async def test_two_instances_bill_a_backlog_in_order(service, topics, topic, tmp
         await returns(database, INVOICES, 180)
         records = await topics.read(f"{topic}.invoice", 180)
 
-    invoices = await database.fetch("SELECT * FROM invoice")
+    invoices = await database.fetch("SELECT * FROM issued_invoice")
     total_of = {row["number"]: row["total"] for row in invoices}
     for key in range(12):
         values = [one.value for one in records if one.key.decode() == f"o{key}"]

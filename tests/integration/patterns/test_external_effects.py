@@ -99,6 +99,8 @@ async def settled(database):
     rows = await database.fetch(
         "SELECT * FROM outbox WHERE type = 'PaymentSettled' ORDER BY aggregateid"
     )
+    keys = await database.value("SELECT jsonb_object_agg(order_id, key) FROM payment")
+    assert {row["aggregateid"]: row["payload"]["payment"] for row in rows} == keys
     return [(row["aggregateid"], row["payload"]["state"]) for row in rows]
 
 

@@ -94,6 +94,19 @@ async def test_wrong_missing_and_surplus_rows_are_corrected(running):
     assert await programs.run("reconcile.py") == []
 
 
+async def test_new_consumer_is_filled_from_existing_rows(running):
+    shop, reports, programs = running
+    await shop.execute("INSERT INTO orders SELECT n, n FROM generate_series(1, 20) n")
+    connection = await shop.open()
+    async with connection.transaction():
+        await add_item(connection, "1")  # the only event that the broker still has
+    await caught_up(shop, reports)
+
+    assert len(await programs.run("reconcile.py")) == 20
+
+    await assert_equal(shop, reports)
+
+
 async def caught_up_once(shop, reports):
     events = await shop.value("SELECT count(*) FROM outbox")
     await returns(

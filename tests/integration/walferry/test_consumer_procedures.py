@@ -1,10 +1,7 @@
 """The manual's steps for replacing and for restoring a consumer give exact results."""
 
 import asyncio
-import os
 import shlex
-import sys
-from contextlib import asynccontextmanager
 from datetime import UTC, datetime
 
 import pytest
@@ -14,7 +11,7 @@ from redis import Redis
 from tests.guides import blocks, first_consumer
 from tests.servers.kafka import run_as_printed
 from tests.servers.redis import redis_server
-from tests.services.patterns import returns
+from tests.services.patterns import returns, running
 
 pytestmark = pytest.mark.postgres
 
@@ -33,22 +30,6 @@ NOW_MS = int(datetime.now(UTC).timestamp() * 1000)
 
 def placed_at_ms(order):
     return NOW_MS + (order - 10) * HOUR_MS
-
-
-@asynccontextmanager
-async def running(program, database, **variables):
-    """Run a program during the block, and then stop it cleanly."""
-    process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-c", program),
-        env=os.environ | {"DATABASE_URL": database.dsn} | variables,
-    )
-    try:
-        yield process
-    finally:
-        if process.returncode is None:
-            process.terminate()
-        code = await asyncio.wait_for(process.wait(), 60)
-    assert code == 0
 
 
 @pytest.fixture

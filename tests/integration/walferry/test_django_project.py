@@ -62,7 +62,7 @@ def test_suite_passes_with_djangos_runner(database, tmp_path, vendor, has_migrat
 def test_documented_tests_pass_with_pytest_django(database, tmp_path, vendor):
     page = (ROOT / "docs" / "testing.md").read_text("utf-8")
     blocks = re.findall(r"(?ms)^```python\n(.*?)^```", page)
-    examples = [block for block in blocks if "def test_" in block]
+    examples = [block for block in blocks if "place_order(" in block]
     if vendor == "postgres":
         (tmp_path / "conftest.py").write_text(blocks[-2])
     example = "".join(examples if vendor == "postgres" else examples[:1])

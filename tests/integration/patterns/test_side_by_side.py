@@ -1,0 +1,49 @@
+"""The manual's consumers can run side by side, with the settings that it gives them."""
+
+import re
+from contextlib import AsyncExitStack
+
+import pytest
+
+from tests.guides import blocks, first_consumer
+from tests.services.patterns import consumer_of, returns, running
+from walferry import emit_many
+
+PAGES = [
+    f"docs/{name}.md"
+    for name in ("chaining", "external-effects", "reconciling", "whole-transactions")
+]
+COUNTS = """
+SELECT ARRAY[(SELECT count(*) FROM invoice), (SELECT count(*) FROM issued_invoice),
+    (SELECT count(*) FROM payment), (SELECT count(*) FROM order_total),
+    (SELECT count(*) FROM balance)]
+"""
+
+
+@pytest.mark.postgres
+@pytest.mark.kafka
+async def test_each_consumer_gets_every_event(service, topic):
+    relay = await service("order", "invoice", "ledger")
+    database = relay.source
+    await database.execute("CREATE TABLE invoice (total int)")
+    for page in PAGES:
+        await database.execute(blocks(page, "sql")[0])
+    events = [
+        event
+        for key in range(30)
+        for event in (
+            ("order", key, "OrderPlaced", {"total": 12}),
+            ("order", key, "PaymentRequested", {"cents": 1200}),
+            ("order", key, "ItemAdded", {"price": 12}),
+            ("ledger", 1, "Transferred", {"payer": "0", "payee": f"{key}", "cents": 1}),
+        )
+    ]
+    await emit_many(await database.open(), events, autocommit=True)
+
+    async with relay.process(), AsyncExitStack() as stack:
+        for program in [first_consumer(), *map(consumer_of, PAGES)]:
+            ours = re.sub(r'(?<="group\.id": ")|outbox\.event', topic, program)
+            await stack.enter_async_context(
+                running(ours, database, KAFKA=relay.servers)
+            )
+        await returns(database, COUNTS, [30] * 5)
