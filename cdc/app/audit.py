@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from cdc.app.status import probe_of
+from cdc.audit.consumer.comparison import compare
 from cdc.audit.ledger import open_ledger
 from cdc.audit.problems import losses_of
 from cdc.audit.reconcile import Reconciliation
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
+    from cdc.audit.consumer.report import ConsumerReport, ConsumerRequest
     from cdc.position import Position
     from cdc.settings import Settings
     from cdc.table.snapshot.bounds import Since
@@ -79,6 +81,17 @@ async def audit_outbox(
     if request.state and state and not (report.violations or report.in_doubt):
         save_state(request.state, state)
     return report
+
+
+async def audit_consumer(
+    settings: Settings, request: ConsumerRequest
+) -> ConsumerReport:
+    """Check that a consumer has recorded the outbox rows, for ``cdc audit --inbox``."""
+    config, sink = relay_of(settings), sink_of(settings)
+    async with remedies_of(sink):
+        position = _auditable(await probe_of(settings).position(sink.positions))
+        outcomes = await load_outcomes(sink, config.name, position)
+        return await compare(config, outcomes, sink.record_reader, request)
 
 
 def _auditable(position: Position | None) -> Position:

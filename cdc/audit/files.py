@@ -50,11 +50,13 @@ def replace_file(path: Path, content: bytes) -> None:
         raise SettingsError(f"cannot write {path}: {exc.strerror}") from exc
 
 
-def replay_command(ids: Iterator[str], table: str | None) -> str | None:
+def replay_command(
+    ids: Iterator[str], table: str | None, *, is_confirmed: bool = True
+) -> str | None:
     """Return a ``cdc replay`` command that publishes the events with these ids.
 
     A long list of ids is written to a file, which the command reads. Returns None if
-    ``ids`` is empty.
+    ``ids`` is empty. Unless ``is_confirmed``, the command asks before it publishes.
     """
     inline = list(islice(ids, _INLINE_IDS + 1))
     if not inline:
@@ -65,7 +67,7 @@ def replay_command(ids: Iterator[str], table: str | None) -> str | None:
         words += ["--ids-from", str(path)]
     for event_id in inline:
         words += ["--id", event_id]
-    return shell_command(*words, "--yes")
+    return shell_command(*words, *["--yes"] * is_confirmed)
 
 
 def _write_ids(ids: Iterator[str]) -> tuple[Path, list[str]]:

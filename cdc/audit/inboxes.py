@@ -16,21 +16,37 @@ if TYPE_CHECKING:
 
     from slots.postgres import Connection
 
-_SCHEMAS: Final = """
+SCHEMAS: Final = """
 SELECT schemaname FROM pg_catalog.pg_tables
  WHERE tablename = 'walferry_inbox'
    AND pg_catalog.has_schema_privilege(schemaname, 'USAGE')
  ORDER BY 1
 """
+# Whether the row t of the table of ids stands for a discard. An id that is newer than
+# its marker was pruned and then applied.
+IS_DISCARDED: Final = sql.SQL("""
+(SELECT marker.taken_at >= t.taken_at FROM {taken} AS marker
+  WHERE marker.consumer = t.consumer AND marker.event_id = {prefix} || t.event_id)
+""")
 # The primary key starts with the consumer, so step from one consumer to the next
-# instead of scanning all ids. Later rows take precedence.
-_STATES: Final = sql.SQL("""
+# instead of scanning all ids.
+_WITH_CONSUMERS: Final = sql.SQL("""
 WITH RECURSIVE consumers(name) AS (
     SELECT min(consumer) FROM {taken}
      UNION ALL
     SELECT (SELECT min(consumer) FROM {taken} WHERE consumer > name)
       FROM consumers WHERE name IS NOT NULL
 )
+""")
+_CONSUMERS: Final = sql.SQL("""
+{with_consumers}
+SELECT name FROM consumers WHERE name IS NOT NULL
+ UNION SELECT DISTINCT consumer FROM {failed}
+ UNION SELECT consumer FROM {offsets}
+""")
+# Later rows take precedence.
+_STATES: Final = sql.SQL("""
+{with_consumers}
 SELECT 0, name, 'not_recorded', NULL::timestamptz, NULL::text
   FROM (SELECT name FROM consumers UNION SELECT consumer FROM {offsets}) AS known
  WHERE name IS NOT NULL
@@ -41,10 +57,15 @@ SELECT 1, consumer, 'applied', NULL, NULL
        AS record(topic, partition, place) USING (topic, partition)
  WHERE last_offset >= place
  UNION ALL
-SELECT 3, consumer, 'applied', taken_at, NULL FROM {taken}
+SELECT 2, consumer, 'discarded', taken_at, NULL FROM {taken}
+ WHERE consumer = ANY (ARRAY(SELECT name FROM consumers)) AND event_id = {marker}
+ UNION ALL
+SELECT 4, consumer, CASE WHEN {is_discarded} THEN 'discarded' ELSE 'applied' END,
+       taken_at, NULL
+  FROM {taken} AS t
  WHERE consumer = ANY (ARRAY(SELECT name FROM consumers)) AND event_id = {id}
  UNION ALL
-SELECT CASE WHEN {is_parked} THEN 4 ELSE 2 END, consumer,
+SELECT CASE WHEN {is_parked} THEN 5 ELSE 3 END, consumer,
        CASE WHEN {is_parked} THEN 'parked' ELSE 'failed' END, failed_at, error
   FROM {failed} AS f WHERE event_id = {id}
  ORDER BY 2, 1
@@ -55,7 +76,7 @@ SELECT CASE WHEN {is_parked} THEN 4 ELSE 2 END, consumer,
 class ConsumerState:
     """What one consumer has done with an event.
 
-    ``state`` is applied, parked, failed (to be retried) or not_recorded.
+    ``state`` is applied, discarded, parked, failed (to be retried) or not_recorded.
     """
 
     database: str
@@ -63,6 +84,22 @@ class ConsumerState:
     state: str
     at: datetime | None
     error: str | None
+
+
+def tables_in(schema: str) -> dict[str, sql.Identifier]:
+    """Return the names of a schema's inbox tables, by their placeholders in a query."""
+    return {
+        "taken": sql.Identifier(schema, "walferry_inbox"),
+        "failed": sql.Identifier(schema, "walferry_inbox_failed"),
+        "offsets": sql.Identifier(schema, "walferry_inbox_offsets"),
+    }
+
+
+async def consumers_in(connection: Connection, schema: str) -> list[str]:
+    """Return the consumers that have recorded anything in a schema's inbox tables."""
+    tables = tables_in(schema)
+    query = _CONSUMERS.format(**tables, with_consumers=_WITH_CONSUMERS.format(**tables))
+    return [name for (name,) in await connection.rows(query)]
 
 
 async def consumer_states(
@@ -74,7 +111,7 @@ async def consumer_states(
     offset. ``places`` gives the topic, partition and offset of each copy of the event
     in the broker.
     """
-    schemas = await connection.rows(_SCHEMAS)
+    schemas = await connection.rows(SCHEMAS)
     if not schemas:
         raise RequirementMissing(
             f"{connection.address} has no accessible table walferry_inbox",
@@ -82,10 +119,12 @@ async def consumer_states(
         )
     found = {}
     for (schema,) in schemas:
+        tables = tables_in(schema)
         query = _STATES.format(
-            taken=sql.Identifier(schema, "walferry_inbox"),
-            failed=sql.Identifier(schema, "walferry_inbox_failed"),
-            offsets=sql.Identifier(schema, "walferry_inbox_offsets"),
+            **tables,
+            with_consumers=_WITH_CONSUMERS.format(**tables),
+            is_discarded=IS_DISCARDED.format(**tables, prefix=states.DISCARDED),
+            marker=states.DISCARDED + event_id,
             is_parked=sql.SQL(states.is_parked("f")),
             id=event_id,
             topics=[place[0] for place in places],

@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import TYPE_CHECKING, Annotated
 from urllib.parse import quote
 
 import typer
 
+from cdc.cli.audit_consumer import GRACE, SINCE, ConsumerOptions, run_consumer_audit
+from cdc.cli.audit_output import STDOUT, print_report, send_alarms, write_metrics
 from cdc.cli.output import print_json, step_progress
 from cdc.cli.startup import (
     Json,
     configure_logging,
     load_settings_and_warn,
-    print_warning,
     run_to_end,
     tune_garbage_collector,
 )
@@ -22,13 +23,11 @@ from cdc.errors import ExitCode, SettingsError
 from slots.program import echo
 
 if TYPE_CHECKING:
-    from cdc.audit.report import Report
+    from cdc.app.audit import AuditRequest
     from cdc.settings import Settings
     from cdc.table.snapshot.bounds import Since
 
 commands = typer.Typer()
-
-_STDOUT: Final = Path("-")
 
 
 @commands.command(
@@ -98,16 +97,70 @@ def audit(
             help="With --shadow: do not compare this header. Can be repeated.",
         ),
     ] = None,
+    inbox: Annotated[
+        str | None,
+        typer.Option(
+            metavar="DSN",
+            help="Audit a consumer in this database instead of the sink. --since is"
+            f" then a time, by default {SINCE}.",
+        ),
+    ] = None,
+    consumer: Annotated[
+        str | None, typer.Option(metavar="NAME", help="With --inbox: the inbox's name.")
+    ] = None,
+    types: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--type",
+            metavar="TYPE",
+            help="With --inbox: only this type. Can be repeated.",
+        ),
+    ] = None,
+    topics: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--topic",
+            metavar="TOPIC",
+            help="With --inbox: only this topic. Can be repeated.",
+        ),
+    ] = None,
+    grace: Annotated[
+        str | None,
+        typer.Option(
+            metavar="TIME",
+            help=f"With --inbox: how far the consumer may lag. Default: {GRACE}.",
+        ),
+    ] = None,
+    id_prefix: Annotated[
+        str | None,
+        typer.Option(
+            metavar="TEXT", help="With --inbox: what id_of= puts before each id."
+        ),
+    ] = None,
     as_json: Json = False,
 ) -> None:
     """Find missing, duplicated, different and reordered events.
 
-    Compares the outbox with the sink's contents. Read-only; the relay may keep running.
+    Compares the outbox with the sink or an inbox. Read-only; the relay may run.
     """
-    from cdc.app.audit import AuditRequest, audit_outbox
+    from cdc.app.audit import AuditRequest
     from cdc.audit.files import require_writable
     from cdc.wiring import relay_name
 
+    consumer_request = ConsumerOptions(
+        inbox=inbox,
+        consumer=consumer,
+        types=types,
+        topics=topics,
+        grace=grace,
+        id_prefix=id_prefix,
+    ).request(since, limit)
+    if consumer_request and (incremental or state or strict or shadow):
+        raise SettingsError(
+            "--inbox cannot be combined with --incremental, --state, --strict or"
+            " --shadow",
+            hint="use --since to compare fewer rows",
+        )
     has_other_options = bool(incremental or state or metrics or notify or strict)
     _check_mode(
         shadow=shadow,
@@ -117,7 +170,7 @@ def audit(
     if shadow:
         _shadow(parse_since(since), ignored_headers or [], limit, as_json=as_json)
         return
-    prints_metrics = metrics == _STDOUT
+    prints_metrics = metrics == STDOUT
     if prints_metrics and as_json:
         raise SettingsError(
             "--metrics - and --json both need stdout", hint="choose one"
@@ -130,16 +183,40 @@ def audit(
         require_writable(state, "--state")
     if metrics and not prints_metrics:
         require_writable(metrics, "--metrics")
+    configure_logging(settings, only_errors=True)
+    tune_garbage_collector()
+    notifies = bool(notify or metrics)
+    if consumer_request:
+        run_consumer_audit(
+            settings, consumer_request, metrics, notifies=notifies, as_json=as_json
+        )
+        return
     request = AuditRequest(
         since=parse_since(since), state=state, is_strict=strict, limit=limit
     )
-    configure_logging(settings, only_errors=True)
-    tune_garbage_collector()
+    _audit_sink(settings, request, metrics, notifies=notifies, as_json=as_json)
+
+
+def _audit_sink(
+    settings: Settings,
+    request: AuditRequest,
+    metrics: Path | None,
+    *,
+    notifies: bool,
+    as_json: bool,
+) -> None:
+    from cdc.app.audit import audit_outbox
+    from cdc.audit.consumer.metrics import consumers_results
+
     with step_progress() as on_progress:
         report = run_to_end(audit_outbox(settings, request, on_progress))
-    _print_report(report, metrics, as_json=as_json)
-    if notify or metrics:
-        _notify(settings, report)
+    print_report(report, metrics, as_json=as_json)
+    others = consumers_results(None if metrics == STDOUT else metrics)
+    write_metrics(metrics, report.metrics() + others)
+    if notifies:
+        from cdc.app.alerting.audit import notify_of_audit
+
+        send_alarms(notify_of_audit(settings, report))
     if report.violations:
         raise typer.Exit(int(ExitCode.FINDINGS))
 
@@ -150,13 +227,6 @@ def _check_destination(settings: Settings, *, is_needed: bool) -> None:
             "--notify has no destination",
             hint="set CDC_ALARMS__NOTIFY to a webhook URL",
         )
-
-
-def _notify(settings: Settings, report: Report) -> None:
-    from cdc.app.alerting.audit import notify_of_audit
-
-    if not run_to_end(notify_of_audit(settings, report)):
-        print_warning("the result was not delivered; `cdc test-alarm` shows why")
 
 
 def _check_mode(*, shadow: bool, has_other_options: bool, ignores: bool) -> None:
@@ -196,16 +266,3 @@ def _shadow(
         echo(*report.lines())
     if report.result != "equal":
         raise typer.Exit(int(ExitCode.FINDINGS))
-
-
-def _print_report(report: Report, metrics: Path | None, *, as_json: bool) -> None:
-    from cdc.audit.files import replace_file
-
-    if as_json:
-        print_json(report.document())
-    else:
-        echo(*report.lines(), err=metrics == _STDOUT)
-    if metrics == _STDOUT:
-        echo(*report.metrics().decode().splitlines())
-    elif metrics:
-        replace_file(metrics, report.metrics())

@@ -23,6 +23,8 @@ _SHORTEST_DETAILS: Final = 40
 HEADLINES: Final[Mapping[str, str]] = {
     **{kind: kind.record.headline for kind in Kind},
     "audit_findings": "the audit of {slot} has found problems",
+    "consumer_audit_findings": "a consumer of {slot} has missed events",
+    "consumer_audit_failed": "a consumer of {slot} cannot be audited",
     "test": "this is a test of walferry's alarms",
 }
 """The problem behind each alarm, in a few words. They also become a subject line."""

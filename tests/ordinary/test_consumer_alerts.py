@@ -60,7 +60,7 @@ class Service:
 
     def start(self, port):
         (registration,) = blocks("docs/alerting.md", "python")
-        registration = registration.replace("9100", f"{port}, {LOOPBACK!r}")
+        registration = registration.replace("8001", f"{port}, {LOOPBACK!r}")
         text = PROGRAM.format(registration=registration)
         argv = [sys.executable, "-c", text, self._dsn, self.redis.url]
         program = Program(argv, log=self._folder / f"{port}.log", cwd=self._folder)

@@ -1,21 +1,29 @@
-"""Raises and clears the alarm for the findings of a scheduled ``cdc audit``."""
+"""Raises and clears the alarms of a scheduled ``cdc audit``."""
 
 from __future__ import annotations
 
+from dataclasses import replace
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
-from cdc.wiring import target_of
+from cdc.wiring import relay_name, target_of
 from slots.errors import runbook
 from slots.notify.notice import Notice
 from slots.notify.notifier import LAST_ALARM_GRACE_S, Notifier, origin_of
 from slots.postgres import address
+from slots.redaction import redacted
 from slots.state import Level
 from slots.text import counted
 
 if TYPE_CHECKING:
+    from collections.abc import Collection
+
+    from cdc.audit.consumer.report import ConsumerRequest
     from cdc.audit.report import Report
+    from cdc.errors import CdcError
     from cdc.settings import Settings
+    from slots.errors import SlotError
+    from slots.notify.notice import Key
 
 
 async def notify_of_audit(settings: Settings, report: Report) -> bool:
@@ -35,13 +43,58 @@ async def notify_of_audit(settings: Settings, report: Report) -> bool:
         remedy="`cdc audit` lists them, with the command that publishes missing events",
         runbook=runbook("walferryauditfindings"),
     )
-    origin = origin_of(f"audit {report.relay}", server)
+    return await _send(
+        settings,
+        origin_of(f"audit {report.relay}", server),
+        [notice] if report.violations else [],
+        [] if report.blind_spots else [notice.key],
+    )
+
+
+async def notify_of_consumer(
+    settings: Settings,
+    request: ConsumerRequest,
+    missed: int,
+    error: CdcError | SlotError | None,
+) -> bool:
+    """Send the result of a consumer's audit; return whether every destination has it.
+
+    An audit with an ``error`` raises a warning, and clears nothing.
+    """
+    relay, consumer = relay_name(settings), request.consumer
+    findings = Notice(
+        kind="consumer_audit_findings",
+        level=Level.CRITICAL,
+        since=datetime.now(UTC),
+        # The all-clear has no details, so only this can name the consumer.
+        server=f"consumer {consumer} at {address(request.inbox)}",
+        slot_name=settings.slot.name,
+        detail=f"{consumer} has not recorded {counted(missed, 'delivered event')}",
+        remedy="run the audit's command to list them",
+        runbook=runbook("walferryconsumerauditfindings"),
+    )
+    failure = replace(
+        findings,
+        kind="consumer_audit_failed",
+        level=Level.WARNING,
+        detail=redacted(str(error)),
+        remedy=redacted(error.hint) if error else "",
+        runbook=runbook("walferryconsumerauditstale"),
+    )
+    return await _send(
+        settings,
+        origin_of(f"audit {relay} of {consumer!r}", address(target_of(settings))),
+        [findings] * bool(missed) + [failure] * bool(error),
+        [] if error else [findings.key, failure.key],
+    )
+
+
+async def _send(
+    settings: Settings, origin: str, raised: Collection[Notice], judged: Collection[Key]
+) -> bool:
     async with Notifier(
         settings.alarms.notify, origin, page_after_s=0, skips_repeats=True
     ) as notifier:
-        notifier.show(
-            [notice] if report.violations else [],
-            [] if report.blind_spots else [notice.key],
-        )
+        notifier.show(raised, judged)
         await notifier.flush(LAST_ALARM_GRACE_S)
     return not notifier.unsent()

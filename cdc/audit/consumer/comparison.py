@@ -1,0 +1,128 @@
+"""Looks up each outbox row in a consumer's inbox. Reads no record from the sink.
+
+The order of reading prevents false findings beside a running relay and consumer: the
+position, the relay's parked events, the outbox rows, and last the inbox.
+"""
+
+from __future__ import annotations
+
+from contextlib import aclosing
+from tempfile import TemporaryFile
+from typing import TYPE_CHECKING
+
+from cdc.audit.consumer.inbox import open_inbox
+from cdc.audit.consumer.replay import MissedEvents
+from cdc.audit.consumer.report import ConsumerReport
+from cdc.audit.consumer.scope import Route, Scope
+from cdc.audit.consumer.verdicts import Effect, Entry, judge
+from cdc.audit.rows import RowReader
+from cdc.audit.verdicts import Dating
+from cdc.errors import RequirementMissing
+from cdc.table.snapshot.bounds import Bounds
+from cdc.table.snapshot.reader import open_snapshot
+from slots.postgres import connect
+from slots.state.parameters import set_parameter
+from walferry.tasks.amqp import PREBUILT_HEADER
+
+if TYPE_CHECKING:
+    from cdc.audit.consumer.report import ConsumerRequest
+    from cdc.audit.rows import TableRow
+    from cdc.outbox import Event
+    from cdc.parking.outcomes import Outcomes
+    from cdc.relay.config import RelayConfig
+    from cdc.sinks import RecordReader
+    from cdc.table.snapshot.query import OutboxTable, Selection
+
+
+async def compare(
+    config: RelayConfig,
+    outcomes: Outcomes,
+    reader: RecordReader | None,
+    request: ConsumerRequest,
+) -> ConsumerReport:
+    """Audit a consumer. ``reader`` is asked only which topics are compacted."""
+    scope = Scope(request.types, request.topics)
+    report = ConsumerReport(relay=config.name, request=request, scope=scope)
+    with TemporaryFile() as file:
+        missed = MissedEvents(file)
+        await _read_rows(config, outcomes, report, missed)
+        report.replay, report.not_replayed = await missed.replay(
+            reader, has_ids=scope.has_ids
+        )
+    return report
+
+
+async def _read_rows(
+    config: RelayConfig,
+    outcomes: Outcomes,
+    report: ConsumerReport,
+    missed: MissedEvents,
+) -> None:
+    request = report.request
+    since_ms, grace_ms = request.since.at_ms or 0, request.grace_ms
+    async with await connect(request.inbox) as consumers_database:
+        inbox = await open_inbox(
+            consumers_database, request.consumer, since_ms - grace_ms
+        )
+        async with (
+            await connect(config.target) as connection,
+            open_snapshot(connection, None) as snapshot,
+        ):
+            # The grace after the oldest id allows for the clocks of two servers.
+            oldest_ms = snapshot.at_ms if inbox.oldest_ms is None else inbox.oldest_ms
+            first_ms = max(since_ms, oldest_ms + grace_ms)
+            window = range(first_ms, snapshot.at_ms - grace_ms)
+            bounds = Bounds(since=request.since)
+            selection = await snapshot.select(config.source, config.mapping, bounds)
+            reader = RowReader(connection, selection, config.mapping, outcomes)
+            for table in selection.tables:
+                _require_times(table, selection)
+                name = str(table.name) if len(selection.tables) > 1 else None
+                async with aclosing(reader.read(table)) as chunks:
+                    async for rows in chunks:
+                        ids = [request.id_prefix + row.event_id for row in rows]
+                        entries = await inbox.entries(ids)
+                        for row, entry in zip(rows, entries, strict=True):
+                            effect = _add(report, row, entry, window)
+                            if effect is Effect.NOT_RECORDED and row.event:
+                                missed.add(name, row.event.topic, row.event_id)
+
+
+def _add(
+    report: ConsumerReport, row: TableRow, entry: Entry | None, window: range
+) -> Effect | None:
+    """Count a row, and return its verdict; None if it is not selected."""
+    # A row that cannot be mapped has no known type or topic, so it may be selected.
+    if row.event is not None:
+        route = _route_of(row.event)
+        is_recorded = entry is not None and entry is not Entry.MARKER
+        if route is None or not report.scope.select(route, is_recorded=is_recorded):
+            return None
+    time_ms = None if row.dating == Dating.REWRITE else row.time_ms
+    effect = judge(entry, row.if_absent, time_ms, window)
+    report.add(effect, row.event_id)
+    return effect
+
+
+def _route_of(event: Event) -> Route | None:
+    """Return an event's type and topic; None for a task, which no inbox records."""
+    headers = dict(reversed(event.headers))
+    if PREBUILT_HEADER in headers:
+        return None
+    return Route((headers.get("type") or b"").decode(errors="replace"), event.topic)
+
+
+def _require_times(table: OutboxTable, selection: Selection) -> None:
+    """Refuse a table whose rows have no known age: late would look like missed."""
+    if table.time_column is None and not selection.tracks_commits:
+        raise RequirementMissing(
+            f"{table.name} does not record when a row was written",
+            hint=f"add a timestamptz column {selection.time_column} with the default"
+            " now(), or: "
+            + set_parameter("track_commit_timestamp", "on", needs_restart=True),
+        )
+    if table.zones.ambiguity:
+        raise RequirementMissing(
+            f"the time zone of {table.name}.{table.time_column} is unknown",
+            hint=table.zones.ambiguity,
+        )

@@ -1,0 +1,141 @@
+"""Finds one consumer's inbox, and looks up many event ids in it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+import orjson
+from psycopg import sql
+
+from cdc.audit.consumer.verdicts import Entry
+from cdc.audit.inboxes import IS_DISCARDED, SCHEMAS, consumers_in, tables_in
+from cdc.errors import RequirementMissing
+from slots.errors import PermissionDenied
+from slots.postgres import SCAN_LIMIT_S, statement_limit
+from walferry.inbox import states
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from slots.postgres import Connection
+
+# Any id from before the audited rows will do, so only a young inbox is scanned whole.
+_REACH: Final = sql.SQL("""
+WITH ids AS NOT MATERIALIZED (
+    SELECT taken_at FROM {taken}
+     WHERE consumer = {consumer} AND NOT pg_catalog.starts_with(event_id, {prefix})
+)
+SELECT (pg_catalog.date_part('epoch', COALESCE(
+           (SELECT taken_at FROM ids
+             WHERE taken_at < pg_catalog.to_timestamp({before_s}) LIMIT 1),
+           (SELECT min(taken_at) FROM ids))) * 1000)::int8,
+       EXISTS (SELECT FROM {offsets} WHERE consumer = {consumer})
+""")
+# One statement, so that an event that a retry applies meanwhile is in either table.
+_ENTRIES: Final = sql.SQL("""
+SELECT COALESCE(
+    (SELECT CASE WHEN {is_discarded} THEN 'discarded' ELSE 'applied' END
+       FROM {taken} AS t WHERE consumer = {consumer} AND event_id = given.id),
+    (SELECT 'stored' FROM {failed} AS f
+      WHERE consumer = {consumer} AND event_id = given.id AND {is_stored}),
+    (SELECT 'marker' FROM {taken}
+      WHERE consumer = {consumer} AND event_id = {prefix} || given.id))
+  FROM pg_catalog.json_array_elements_text({ids}::json) WITH ORDINALITY AS given(id, n)
+ ORDER BY n
+""")
+_BY_NAME: Final = {entry.value: entry for entry in Entry}
+
+
+@dataclass(frozen=True, slots=True)
+class ConsumerInbox:
+    """One consumer's rows in the inbox tables.
+
+    Attributes:
+        oldest_ms: when its oldest id was recorded, or one that is old enough for the
+            audit. None if it has only failed so far.
+
+    """
+
+    connection: Connection
+    schema: str
+    consumer: str
+    oldest_ms: int | None
+
+    async def entries(self, ids: Sequence[str]) -> list[Entry | None]:
+        """Return what the inbox has under each id."""
+        tables = tables_in(self.schema)
+        query = _ENTRIES.format(
+            **tables,
+            is_discarded=IS_DISCARDED.format(**tables, prefix=states.DISCARDED),
+            is_stored=sql.SQL(states.is_stored("f")),
+            prefix=states.DISCARDED,
+            consumer=self.consumer,
+            ids=orjson.dumps(ids).decode(),
+        )
+        return [_BY_NAME.get(name) for (name,) in await self.connection.rows(query)]
+
+
+async def open_inbox(
+    connection: Connection, consumer: str, before_ms: int
+) -> ConsumerInbox:
+    """Find a consumer's inbox; the audit needs no id from before ``before_ms``.
+
+    Raises:
+        RequirementMissing: the consumer is unknown, or cannot be audited.
+
+    """
+    schema = await _schema_of(connection, consumer)
+    query = _REACH.format(
+        **tables_in(schema),
+        consumer=consumer,
+        prefix=states.DISCARDED,
+        before_s=before_ms / 1000,
+    )
+    async with statement_limit(connection, SCAN_LIMIT_S):
+        [(oldest_ms, has_offsets)] = await connection.rows(query)
+    # It may have ids too, from before a change of class, but they say nothing now.
+    if has_offsets:
+        raise RequirementMissing(
+            f"{consumer!r} is an OffsetInbox, which records no ids to audit",
+            hint="if it has since become an Inbox, delete its rows from"
+            " walferry_inbox_offsets",
+        )
+    return ConsumerInbox(connection, schema, consumer, oldest_ms)
+
+
+async def _schema_of(connection: Connection, consumer: str) -> str:
+    known: dict[str, list[str]] = {}
+    denied = []
+    for (schema,) in await connection.rows(SCHEMAS):
+        try:
+            known[schema] = await consumers_in(connection, schema)
+        except PermissionDenied:  # it may be another service's
+            denied.append(schema)
+    found = [schema for schema, names in known.items() if consumer in names]
+    if len(found) == 1:
+        return found[0]
+    if found:
+        raise RequirementMissing(
+            f"{consumer!r} has an inbox in several schemas: {', '.join(found)}",
+            hint="connect with a role that may read only one of them",
+        )
+    if denied:
+        tables = sql.SQL(", ").join(tables_in(denied[0]).values())
+        role = sql.Identifier(connection.info.user)
+        raise RequirementMissing(
+            f"{connection.address} may not read the inbox in schema {denied[0]}",
+            hint=sql.SQL("GRANT SELECT ON {} TO {};").format(tables, role).as_string(),
+        )
+    if not known:
+        raise RequirementMissing(
+            f"{connection.address} has no accessible table walferry_inbox",
+            hint="give --inbox the DSN of a consumer's database",
+        )
+    names = ", ".join(sorted({name for some in known.values() for name in some}))
+    raise RequirementMissing(
+        f"{connection.address} has recorded no event of a consumer {consumer!r}",
+        hint=f"give --consumer one of: {names}"
+        if names
+        else "check --inbox, and that the consumer is running",
+    )

@@ -1,0 +1,171 @@
+"""The request and the result of a consumer's audit, as JSON and text."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Final
+
+from cdc.audit.consumer.verdicts import LISTED, Effect
+from cdc.audit.report import SCHEMA_VERSION
+from cdc.errors import RequirementMissing
+from slots.text import counted
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterator, Sequence
+
+    from cdc.audit.consumer.scope import Scope
+    from cdc.audit.problems import Problem
+    from cdc.table.snapshot.bounds import Since
+    from slots.postgres import Target
+
+_MEANINGS: Final = {
+    Effect.APPLIED: "the inbox has its id",
+    Effect.NOT_RECORDED: "the consumer has missed it, or is more than --grace behind",
+    Effect.STORED: "retrying or parked; see `walferry inbox parked --all`",
+    Effect.DISCARDED: "discarded from the inbox by an operator",
+    Effect.UNDELIVERED: "the relay has not delivered it; see `cdc trace ID`",
+    Effect.RECENT: "younger than --grace",
+    Effect.UNPROVEN: "not judged: it may never have been published",
+    Effect.INHERITED: "not judged: from before this relay took over",
+    Effect.UNKNOWN: "not judged: before the inbox's oldest id plus --grace, or undated",
+}
+_CAUTIONS: Final = (
+    "It reaches every consumer of the topic, and old values arrive last.",
+    "It stops an OffsetInbox. A restored consumer should rewind instead.",
+    (
+        "If ids are pruned sooner than --since, or the consumer took on this type or"
+        " topic later, move --since and do not replay."
+    ),
+)
+_NAMES_SHOWN: Final = 10
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ConsumerRequest:
+    """The options of ``cdc audit --inbox``. ``since`` is a time."""
+
+    inbox: Target
+    consumer: str
+    types: Collection[str]
+    topics: Collection[str]
+    id_prefix: str
+    since: Since
+    grace_ms: int
+    limit: int
+
+
+@dataclass(slots=True, kw_only=True)
+class ConsumerReport:
+    """Counts the rows of each verdict, and lists the first of those without an effect.
+
+    Attributes:
+        replay: the commands that publish the missed events again.
+        not_replayed: why those commands leave out some or all of the missed events.
+
+    """
+
+    relay: str
+    request: ConsumerRequest
+    scope: Scope
+    counts: Counter[Effect] = field(default_factory=Counter)
+    ids: dict[Effect, list[str]] = field(
+        default_factory=lambda: {effect: [] for effect in LISTED}
+    )
+    replay: list[str] = field(default_factory=list)
+    not_replayed: list[Problem] = field(default_factory=list)
+
+    def add(self, effect: Effect, event_id: str) -> None:
+        self.counts[effect] += 1
+        if effect in self.ids and self.counts[effect] <= self.request.limit:
+            self.ids[effect].append(event_id)
+
+    @property
+    def violations(self) -> int:
+        """The number of delivered events that the consumer has not recorded in time."""
+        return self.counts[Effect.NOT_RECORDED]
+
+    @property
+    def error(self) -> RequirementMissing | None:
+        """The error for a type or topic that looks misspelt."""
+        names = [name for name in self.scope.unmatched() if name.is_misspelt]
+        if not names:
+            return None
+        others = _some(self.scope.others())
+        return RequirementMissing(
+            f"no row matches {_some(names)}, but the outbox has {others}",
+            hint="correct the name; if such events are merely rare, name all that the"
+            " consumer handles, or pass an earlier --since",
+        )
+
+    @property
+    def result(self) -> str:
+        """``findings``, ``inconclusive``, ``incomplete`` or ``clean``."""
+        if self.violations:
+            return "findings"
+        if self.error:
+            return "inconclusive"
+        has_doubts = self.counts.keys() - {Effect.APPLIED, Effect.RECENT}
+        if has_doubts or any(self.scope.unmatched()) or not self.counts[Effect.APPLIED]:
+            return "incomplete"
+        return "clean"
+
+    def document(self) -> dict[str, Any]:
+        """Return the output of ``--json``."""
+        return {
+            "schema_version": SCHEMA_VERSION,
+            "relay": self.relay,
+            "consumer": self.request.consumer,
+            "scope": f"since {self.request.since}",
+            "result": self.result,
+            "rows": self.counts.total(),
+            "counts": {effect.value: self.counts[effect] for effect in Effect},
+            "violations": self.violations,
+            "ids": {effect.value: ids for effect, ids in self.ids.items()},
+            "replay": self.replay,
+            "replay_cautions": _CAUTIONS if self.replay else (),
+            "not_replayed": self.not_replayed,
+            "warnings": list(self._warnings()),
+        }
+
+    def lines(self) -> Iterator[str]:
+        """Yield the text output."""
+        for warning in self._warnings():
+            yield from (f"Warning: {warning}", "")
+        yield (
+            f"Audit of consumer {self.request.consumer} against {self.relay},"
+            f" since {self.request.since}: {counted(self.counts.total(), 'row')}"
+        )
+        yield ""
+        for effect in filter(self.counts.get, Effect):
+            yield from self._section(effect)
+        for problem in self.not_replayed:
+            yield from ("", f"No replay: {problem.reason}", f"  -> {problem.remedy}")
+        if self.replay:
+            yield from ("", "Once the consumer has caught up, this replays them:")
+            yield from (f"  {command}" for command in self.replay)
+            yield from _CAUTIONS
+        result = "FAILED" if self.violations else self.result
+        counts = ", ".join(
+            f"{self.counts[effect]:,} {effect.replace('_', ' ')}"
+            for effect in filter(self.counts.get, Effect)
+        )
+        yield from ("", f"Result: {result}; {counts or 'there were no rows to audit'}")
+
+    def _warnings(self) -> Iterator[str]:
+        if unmatched := list(self.scope.unmatched()):
+            yield f"no row matches {_some(unmatched)}"
+        if unaudited := self.scope.unaudited():
+            yield f"recorded, but not audited: {_some(unaudited)}"
+
+    def _section(self, effect: Effect) -> Iterator[str]:
+        count, listed = self.counts[effect], self.ids.get(effect, [])
+        yield f"  {effect.replace('_', ' '):<13}{count:>11,}  {_MEANINGS[effect]}"
+        yield from (f"    {event_id}" for event_id in listed)
+        if effect in LISTED and count > len(listed):
+            yield f"    ... and {count - len(listed):,} more; see --limit"
+
+
+def _some(names: Sequence[object]) -> str:
+    shown = ", ".join(map(str, names[:_NAMES_SHOWN]))
+    return shown + ", ..." * (len(names) > _NAMES_SHOWN)

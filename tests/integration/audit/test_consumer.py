@@ -1,0 +1,305 @@
+"""``cdc audit --inbox`` names the events that a consumer has missed, and no others."""
+
+import asyncio
+import re
+import shlex
+from datetime import timedelta
+
+import psycopg
+import pytest
+from psycopg.conninfo import make_conninfo
+
+from tests.guides import blocks, is_shown
+from tests.integration.audit.billing import REQUIREMENT, Consumer, write
+from tests.integration.audit.stage import (
+    FINDINGS,
+    ask,
+    counted,
+    deliver,
+    run_as_printed,
+)
+from tests.relays.to_file import FileRelay
+from tests.servers.pgbouncer import pgbouncer
+from tests.servers.postgres import OUTBOX
+from walferry import Inbox
+from walferry.inbox.states import DISCARDED
+from walferry.tasks.amqp import PREBUILT_HEADER
+
+pytestmark = pytest.mark.postgres
+
+USAGE = 2
+
+
+@pytest.fixture
+async def billing(shop):
+    return await Consumer(shop).begin()
+
+
+async def test_each_row_gets_its_verdict_and_only_a_missed_one_fails(shop, billing):
+    source = shop.source
+    applied, missed, stored, discarded, task = await write(source, 5)
+    await write(source, age="8 days")
+    await write(source, kind="Viewed")
+    _, young = await write(source, 2, age="14 minutes")
+    await billing.apply(applied)
+    await Consumer(shop, "shipping").apply(missed)
+    billing.park(stored)
+    billing.park(young)
+    await billing.discard(discarded)
+    mark = "UPDATE outbox SET headers = jsonb_build_object(%s::text, '1') WHERE id = %s"
+    await source.execute(mark, PREBUILT_HEADER, task)
+    await deliver(shop)
+    waiting = await write(source)
+
+    report = await billing.audit("--type", "Placed", code=FINDINGS)
+    await billing.apply(missed)
+    repaired = await billing.audit("--type", "Placed")
+
+    assert report["ids"] == {
+        "not_recorded": [missed],
+        "stored": [stored],
+        "discarded": [discarded],
+        "undelivered": waiting,
+    }
+    assert counted(report) == dict.fromkeys(report["ids"], 1) | {
+        "applied": 1,
+        "recent": 2,
+    }
+    assert (repaired["result"], repaired["replay"]) == ("incomplete", [])
+
+
+async def test_manuals_example_prints_a_replay_that_publishes_the_event(shop, billing):
+    command = blocks("docs/audit.md", "sh")[-1]
+    (shown,) = blocks("docs/audit.md", "text")
+    *applied, missed = await write(shop.source, 3, kind="OrderPlaced")
+    await billing.apply(*applied)
+    await deliver(shop)
+
+    arguments = shlex.split(command)[1:]
+    arguments[arguments.index("--inbox") + 1] = shop.source.dsn
+    _, printed, _ = await shop.cdc(*arguments)
+    await run_as_printed(shop, re.search(r"cdc replay .*", printed)[0])
+    await billing.apply(*shop.ids()[3:])
+
+    assert is_shown(printed, shown), printed
+    assert shop.ids()[3:] == [missed]
+    assert (await ask(shop, *arguments))["result"] == "clean"
+
+
+async def test_long_list_is_cut_short_but_replayed_whole(shop, billing, tmp_path):
+    applied, *missed = await write(shop.source, 151)
+    await billing.apply(applied)
+    await deliver(shop)
+
+    report = await billing.audit("--limit", "2", code=FINDINGS, TMPDIR=str(tmp_path))
+    await run_as_printed(shop, *report["replay"])
+
+    assert (report["violations"], len(report["ids"]["not_recorded"])) == (150, 2)
+    assert sorted(shop.ids()[151:]) == sorted(missed)
+
+
+async def test_rows_before_the_oldest_id_plus_a_grace_are_not_judged(shop):
+    billing = await Consumer(shop).begin(ago="3 hours")
+    await billing.apply(DISCARDED + "a pruned id", ago="30 days")
+    await write(shop.source, age="4 hours")
+    await write(shop.source, age="170 minutes")
+    missed = await write(shop.source, age="160 minutes")
+    await deliver(shop)
+
+    report = await billing.audit(code=FINDINGS)
+
+    assert counted(report) == {"unknown": 2, "not_recorded": 1}
+    assert report["ids"]["not_recorded"] == missed
+
+
+async def test_unproven_rows_are_not_judged(source_of, tmp_path):
+    shop = FileRelay(source=await source_of("18", "pgoutput"), path=tmp_path / "events")
+    await shop.source.execute(OUTBOX)
+    await write(shop.source, 2)
+    await run_as_printed(shop, "cdc init --yes")
+    billing = await Consumer(shop).begin()
+    await deliver(shop)
+
+    assert counted(await billing.audit()) == {"unproven": 2}
+
+
+async def test_no_replay_is_printed_while_the_ids_may_have_another_form(shop, billing):
+    applied, missed, marked = await write(shop.source, 3)
+    await billing.apply(f"orders:{applied}", f"orders:{marked}", DISCARDED + marked)
+    await deliver(shop)
+
+    without = await billing.audit(code=FINDINGS)
+    report = await billing.audit("--id-prefix", "orders:", code=FINDINGS)
+
+    assert (without["replay"], len(without["not_replayed"])) == ([], 1)
+    assert report["replay"] == [f"cdc replay --id {missed}"]
+
+
+async def test_discard_shows_in_trace_and_audit_until_it_is_applied(shop, billing):
+    (event_id,) = await write(shop.source)
+    await deliver(shop)
+
+    async def state():
+        trace = await ask(shop, "trace", event_id, "--inbox", shop.source.dsn)
+        (consumer,) = trace["events"][0]["consumers"]
+        assert counted(await billing.audit()) == {consumer["state"]: 1}
+        return consumer["state"]
+
+    await billing.discard(event_id)
+    assert await state() == "discarded"
+    await billing.forget(event_id)  # a prune reaches the marker later
+    assert await state() == "discarded"
+    await billing.apply(event_id)
+    assert await state() == "applied"
+
+
+async def test_consumer_that_has_only_failed_is_audited(shop):
+    await shop.source.execute(Inbox.create_table())
+    billing = Consumer(shop)
+    stored, _ = await write(shop.source, 2)
+    billing.park(stored)
+    await deliver(shop)
+
+    assert counted(await billing.audit()) == {"stored": 1, "unknown": 1}
+
+
+async def test_misspelt_names_are_errors_and_a_rare_type_is_not(shop, billing):
+    await billing.apply(*await write(shop.source))
+    await deliver(shop)
+
+    async def error(consumer, *options):
+        code, _, err = await shop.cdc(*consumer.command, *options)
+        assert code == REQUIREMENT, err
+        return err
+
+    assert "billing" in await error(Consumer(shop, "biling"))
+    assert "Placed" in await error(billing, "--type", "OrderPlaced")
+    assert "outbox.event.order" in await error(billing, "--topic", "order")
+    rare = await billing.audit("--type", "Placed", "--type", "Refunded")
+    assert (rare["result"], len(rare["warnings"])) == ("incomplete", 1)
+
+
+async def test_offset_inbox_is_refused_although_it_has_an_id(shop, billing):
+    await shop.source.execute(
+        "INSERT INTO walferry_inbox_offsets VALUES ('billing', 'order', 0, 0, 7, 'x')"
+    )
+    await write(shop.source)
+    await deliver(shop)
+
+    assert "OffsetInbox" in await shop.output(*billing.command, code=REQUIREMENT)
+
+
+async def test_printed_grant_suffices_beside_another_services_schema(shop):
+    source, role = shop.source, f"auditor_{shop.source.database}"
+    await source.execute(
+        f"CREATE ROLE {role} LOGIN PASSWORD '{role}'; CREATE SCHEMA \"Billing\";"
+        f' GRANT USAGE ON SCHEMA "Billing" TO {role};'
+        f" {Inbox.create_table()}; {Inbox.create_table(schema='Billing')}"
+    )
+    (applied,) = await write(source)
+    await source.execute(
+        """INSERT INTO "Billing".walferry_inbox VALUES ('billing', %s)""", applied
+    )
+    await deliver(shop)
+    dsn = make_conninfo(source.dsn, user=role, password=role)
+    command = "audit", "--inbox", dsn, "--consumer", "billing"
+
+    refusal = await shop.output(*command, code=REQUIREMENT)
+    await source.execute(re.search("GRANT .*", refusal)[0])
+
+    assert (await ask(shop, *command))["result"] == "clean"
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        "--consumer billing",
+        "--type Placed",
+        "--inbox '' --consumer billing",
+        "--inbox x --consumer billing --since 0/16B3748",
+        "--inbox x --consumer billing --since 10m",
+        "--inbox x --consumer billing --grace soon",
+        "--inbox x --consumer billing --incremental",
+    ],
+)
+async def test_options_that_cannot_work_are_refused(shop, options):
+    await shop.output("audit", *shlex.split(options), code=USAGE)
+
+
+async def test_polling_and_a_transaction_pooler(source_of, tmp_path):
+    shop = FileRelay(source=await source_of("15"), path=tmp_path / "events")
+    async with pgbouncer(shop.source.dsn) as dsn:
+        shop.overrides = {"CDC_SOURCE": "polling", "CDC_POSTGRES__DSN": dsn}
+        await run_as_printed(shop, "cdc init --yes")
+        billing = await Consumer(shop).begin()
+        applied, missed = await write(shop.source, 2)
+        await billing.apply(applied)
+        await deliver(shop)
+        waiting = await write(shop.source)
+
+        command = "audit", "--inbox", dsn, "--consumer", "billing"
+        report = await ask(shop, *command, code=FINDINGS)
+
+    assert report["ids"]["not_recorded"] == [missed]
+    assert report["ids"]["undelivered"] == waiting
+
+
+async def test_delayed_event_counts_from_when_it_is_due(shop, billing):
+    shop.overrides["CDC_OUTBOX__DELAYED"] = "true"
+    await run_as_printed(shop, "cdc init --yes")
+    due, _ = await shop.source.fetch(
+        "INSERT INTO outbox_delayed"
+        " (aggregatetype, aggregateid, type, due_name, due_at)"
+        " SELECT 'order', days, 'Overdue', days, now() + days * interval '1 day'"
+        " FROM unnest('{-1, 1}'::int[]) AS days RETURNING id::text"
+    )
+    async with shop.process():
+        await shop.has(due["id"])
+    await deliver(shop)
+
+    assert counted(await billing.audit()) == {"recent": 1}
+    report = await billing.audit("--grace", "0s", code=FINDINGS)
+    assert (report["rows"], report["ids"]["not_recorded"]) == (1, [due["id"]])
+
+
+async def test_each_shard_audits_its_own_rows(shop, billing, tmp_path):
+    source, shards = shop.source, {}
+    for key in "k1", "k2":
+        name = f"{source.slot}_{key}"
+        await source.execute(
+            f"CREATE PUBLICATION {name} FOR TABLE outbox WHERE (aggregateid = '{key}')"
+            " WITH (publish = 'insert', publish_via_partition_root = true)"
+        )
+        overrides = {"CDC_SLOT__NAME": name, "CDC_SLOT__PUBLICATION": name}
+        shards[key] = FileRelay(
+            source=source, path=tmp_path / key, name=key, overrides=overrides
+        )
+        await run_as_printed(shards[key], "cdc init --yes")
+    await billing.apply(*await write(source, 2))
+    missed = await write(source, 2)
+
+    for shard, event_id in zip(shards.values(), missed, strict=True):
+        await deliver(shard)
+        report = await Consumer(shard).audit(code=FINDINGS)
+        assert (report["rows"], report["ids"]["not_recorded"]) == (2, [event_id])
+
+
+async def test_running_prune_causes_no_finding(shop, billing):
+    source = shop.source
+    missed, *applied = await write(source, 2000, age="1 day")
+    await billing.apply(*applied, ago="1 day")
+    await billing.apply("oldest that is kept", ago="60 hours")
+    old = await write(source, 500, age="4 days")
+    await deliver(shop)
+    audit = asyncio.create_task(billing.audit("--since", "2d", code=FINDINGS))
+
+    def prune():
+        with psycopg.connect(source.dsn, autocommit=True) as connection:
+            return Inbox("billing").prune(connection, keep=timedelta(days=3))
+
+    while not audit.done():
+        await billing.apply(*old, ago="4 days")
+        assert await asyncio.to_thread(prune) >= len(old)
+
+    assert counted(audit.result()) == {"applied": 1999, "not_recorded": 1}
+    assert audit.result()["ids"]["not_recorded"] == [missed]

@@ -1,0 +1,81 @@
+"""A consumer's audit with Kafka and HTTP. ``tests/histories`` has every broker."""
+
+import asyncio
+
+import psycopg
+import pytest
+
+from tests.integration.audit.billing import Consumer, write
+from tests.integration.audit.stage import FINDINGS, counted, run_as_printed
+from tests.integration.audit.test_kafka import KafkaRelay
+from tests.relays.harness import Relay
+from tests.servers.receiver import Receiver
+from tests.waiting import eventually
+from walferry import Inbox
+from walferry.webhook import read_request
+
+pytestmark = pytest.mark.postgres
+
+SECRET = "whsec_" + "A" * 44
+
+
+@pytest.mark.kafka
+async def test_replay_leaves_out_a_compacted_topic(source_of, kafka, topic, topics):
+    source = await source_of("18", "pgoutput")
+    shop = KafkaRelay(source=source, servers=kafka.bootstrap_servers, prefix=topic)
+    await topics.create(f"{topic}.order")
+    await topics.configure(
+        await topics.create(f"{topic}.price"), cleanup_policy="compact"
+    )
+    await run_as_printed(shop, "cdc init --yes")
+    billing = await Consumer(shop).begin()
+    applied, order = await write(source, 2)
+    await write(source, aggregate="price")
+    await billing.apply(applied)
+
+    async with shop.process() as relay:
+        await relay.streaming()
+        await shop.caught_up()
+        report = await billing.audit(code=FINDINGS)
+
+    assert (report["violations"], report["replay"]) == (2, [f"cdc replay --id {order}"])
+    (problem,) = report["not_replayed"]
+    assert f"{topic}.price" in problem["reason"]
+
+
+async def test_event_that_a_receiver_drops_is_found_and_replayed(source_of):
+    source, dropped = await source_of("18", "pgoutput"), []
+
+    def take(message):
+        with psycopg.connect(source.dsn) as connection:
+            Inbox("billing").take(connection, message)
+
+    async def respond(seen):
+        message = read_request(seen.headers, seen.body, secrets=SECRET)
+        if dropped:
+            await asyncio.to_thread(take, message)
+        else:
+            dropped.append(message.id)
+
+    async def has_found_it():
+        report = await billing.audit(code=FINDINGS)
+        return counted(report) == {"applied": 2, "not_recorded": 1} and report
+
+    async with Receiver().listening() as receiver:
+        receiver.respond = respond
+        overrides = {
+            "CDC_SINK": "http",
+            "CDC_HTTP_SINK__URL": receiver.url,
+            "CDC_HTTP_SINK__SIGNING_SECRETS": SECRET,
+            "CDC_STATUS_INTERVAL_S": "0.2",
+        }
+        shop = Relay(source=source, overrides=overrides)
+        await run_as_printed(shop, "cdc init --yes")
+        billing = await Consumer(shop).begin()
+        await write(source, 3)
+        async with shop.process():
+            report = await eventually(has_found_it, 60)
+        await run_as_printed(shop, *report["replay"])
+
+    assert report["ids"]["not_recorded"] == dropped
+    assert (await billing.audit())["result"] == "clean"

@@ -1,0 +1,61 @@
+"""Which rows ``--type`` and ``--topic`` select, and when one is misspelt."""
+
+import pytest
+
+from cdc.audit.consumer.scope import Route, Scope
+
+PLACED, VIEWED = Route("OrderPlaced", "orders"), Route("OrderViewed", "views")
+
+
+def misspelt(scope):
+    return {str(name): name.is_misspelt for name in scope.unmatched()}
+
+
+@pytest.mark.parametrize(
+    ("types", "topics", "selected"),
+    [
+        ([], [], [True, True]),
+        (["OrderPlaced"], [], [True, False]),
+        ([], ["views"], [False, True]),
+        (["OrderPlaced"], ["views"], [False, False]),
+    ],
+)
+def test_row_must_match_both_options(types, topics, selected):
+    scope = Scope(types, topics)
+
+    found = [scope.select(route, is_recorded=True) for route in (PLACED, VIEWED)]
+
+    assert found == selected
+    assert scope.has_ids == any(selected)
+
+
+def test_name_without_rows_is_rare_until_the_consumer_records_other_events():
+    scope = Scope(["OrderPlaced", "Refunded"], [])
+    scope.select(PLACED, is_recorded=True)
+    scope.select(VIEWED, is_recorded=False)
+    assert misspelt(scope) == {"--type Refunded": False}
+
+    scope.select(Route("", "refunds"), is_recorded=True)
+
+    assert misspelt(scope) == {"--type Refunded": True}
+    assert [*map(str, scope.others())] == ["no type in refunds", "OrderViewed in views"]
+
+
+@pytest.mark.parametrize(
+    ("name", "is_typo"),
+    [
+        ("orderplaced", True),
+        ("OrderPlcaed", True),
+        ("OrderPlace", True),
+        ("OrderPlacedd", True),
+        ("OrderPlased", True),
+        ("OrderPaid", False),
+        ("OrderPlacedV2", False),
+    ],
+)
+def test_typo_is_noticed_even_if_the_consumer_has_missed_everything(name, is_typo):
+    scope = Scope([name], [])
+
+    scope.select(PLACED, is_recorded=False)
+
+    assert misspelt(scope) == {f"--type {name}": is_typo}
