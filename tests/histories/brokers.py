@@ -4,6 +4,7 @@ import asyncio
 import json
 from contextlib import AsyncExitStack, asynccontextmanager, closing, nullcontext
 
+from pamqp.commands import Queue
 from redis.asyncio import Redis as RedisClient
 
 from cdc.demo.queues import create_queue
@@ -26,11 +27,15 @@ TIMEOUT_S = 4
 """How long each broker but Redis waits for a consumer that has taken a message."""
 
 _MAX_RECEIVES = 3
+_PARTITIONS = 4
+_HIGH_WATERMARK = -1
 _PATIENCE_S = 120
 
 
 class Broker(AsyncExitStack):
     """One history's way from a relay to the consumers, with a queue for each source.
+
+    Its ``purge(queue)`` removes all that a queue holds.
 
     Args:
         shared: holds what ``new_server()`` has returned.
@@ -92,11 +97,16 @@ class Kafka(Broker):
         self.address = self._server.bootstrap_servers
         async with Topics(self.address, "none to delete") as topics:
             for topic in self.queues:
-                await topics.create(topic, partitions=4)
+                await topics.create(topic, partitions=_PARTITIONS)
         self.relay_settings = {
             "CDC_KAFKA__BOOTSTRAP_SERVERS": self.address,
             "CDC_KAFKA__CREATE_TOPICS": "true",
         }
+
+    async def purge(self, queue):
+        async with Topics(self.address, "none to delete") as topics:
+            for partition in range(_PARTITIONS):
+                await topics.delete_records(queue, partition, _HIGH_WATERMARK)
 
 
 class _PunctualRabbitmq(LocalRabbitmq):
@@ -133,6 +143,11 @@ class Rabbitmq(Broker):
         # A frozen consumer keeps the queue until its heartbeats are missed, because it
         # never confirms that consumer_timeout has closed its channel.
         self.address = f"amqp://guest:guest@{consumers_hosts}/?heartbeat={TIMEOUT_S}"
+
+    async def purge(self, queue):
+        url = self.relay_settings["CDC_RABBITMQ__URL"]
+        async with Queues(url, self._sources[0]) as queues:
+            await queues.ask(Queue.Purge(queue=queue))
 
 
 class RabbitmqCluster(Rabbitmq):
@@ -183,6 +198,9 @@ class Redis(Broker):
 
     async def restart(self, *, is_crash):
         await asyncio.to_thread(_restart, self._server, is_crash=is_crash)
+
+    async def purge(self, queue):
+        await _ask(self._server, "XTRIM", queue, "MAXLEN", 0)
 
     async def add_replica(self):
         self._replica = await self._start_server()
@@ -258,6 +276,10 @@ class Sqs(Broker):
                 for source in self._sources
             ]
         return [one["QueueUrl"] for one in created]
+
+    async def purge(self, queue):
+        with closing(self._server.client("sqs")) as sqs:
+            await asyncio.to_thread(sqs.purge_queue, QueueUrl=queue)
 
     def disrupted(self):
         return nullcontext()

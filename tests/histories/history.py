@@ -104,6 +104,12 @@ class Traffic:
         key = f"slow {len(self._made)}"
         return [self._event(key, "Placed", sleep_s=seconds), self._event(key, "Paid")]
 
+    def unrelated(self, count):
+        """Return events of the first source, each with a new key."""
+        keys = [f"unrelated {len(self._made) + number}" for number in range(count)]
+        self._source_of |= dict.fromkeys(keys, 0)
+        return [self._event(key, "Placed") for key in keys]
+
     def hot(self, count, **payload):
         kinds = self._chance.choices(HANDLED_TYPES, k=count)
         return [self._event(_HOT_KEY, kind, **payload) for kind in kinds]

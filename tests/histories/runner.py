@@ -2,7 +2,8 @@
 
 Each fault meets busy consumers, and a few keys whose events fail. Afterwards all other
 keys must catch up; only then is the failure fixed. The events that fail throughout are
-fixed at the very end, which shows that they were kept.
+fixed at the very end, which shows that they were kept. Last, the broker loses an event,
+and `cdc audit --inbox` must agree with the checker.
 """
 
 import asyncio
@@ -28,9 +29,10 @@ from uuid import uuid4
 
 from psycopg.sql import SQL
 
+from cdc.errors import ExitCode
 from tests.histories import consumer as program
 from tests.histories.brokers import TIMEOUT_S
-from tests.histories.checker import Effect, missing, violations
+from tests.histories.checker import HANDLED_TYPES, Effect, missing, violations
 from tests.histories.history import BUG, Traffic
 from tests.relays.harness import Relay
 from tests.relays.process import UNCLEAN
@@ -153,7 +155,10 @@ class Run(AsyncExitStack):
         await asyncio.gather(*(one.stop() for one in self._current.values()))
         await self._missing(self._sent)  # a late duplicate would show now
         query = "SELECT process, count(*) FROM effect GROUP BY process ORDER BY process"
-        return {row["process"]: row["count"] for row in await self._shop.fetch(query)}
+        applied = await self._shop.fetch(query)
+        await self._lose_an_event()
+        await self._audit()
+        return {row["process"]: row["count"] for row in applied}
 
     async def kill(self):
         victim = await self._busy()
@@ -250,6 +255,44 @@ class Run(AsyncExitStack):
             await self._catch_up()
             await self._start(storing)
 
+    async def _lose_an_event(self):
+        """Remove an event from the broker, and let a consumer apply the next one."""
+        self._note("losing an event")
+        lost, later = self._traffic.unrelated(2)
+        await self._send([lost])
+        written = await self._orders.value("SELECT pg_current_wal_lsn()::text")
+        is_published = "SELECT confirmed_flush_lsn >= %s FROM pg_replication_slots"
+        await eventually(lambda: self._orders.value(is_published, written), _PATIENCE_S)
+        await self._broker.purge(self._broker.queues[lost.source])
+        await self._send([later])
+        await self._start(1)
+        is_applied = "SELECT count(*) FROM effect WHERE id = %s"
+        await eventually(lambda: self._shop.value(is_applied, later.id), _PATIENCE_S)
+        await self._current[1].stop()
+        if [effect.id for effect in await self._missing(self._sent)] != [lost.id]:
+            raise Failure(f"the checker does not miss just {lost.id}")
+
+    async def _audit(self):
+        self._note("auditing")
+        command = ["audit", "--inbox", self._shop.dsn, "--consumer", program.INBOX]
+        command += ["--grace", "0s", "--json"]
+        command += [f"--type={name}" for name in HANDLED_TYPES]
+
+        async def audit():
+            code, out, err = await self._commands.cdc(*command)
+            if code not in (0, ExitCode.FINDINGS):
+                raise Failure(f"the audit has failed: {err}")
+            report = json.loads(out)
+            # The relay's stored position shows a delivery only after a moment.
+            return not report["counts"]["undelivered"] and report
+
+        report = await eventually(audit, _PATIENCE_S)
+        absent = [effect.id for effect in await self._missing(self._sent)]
+        counts = {name: count for name, count in report["counts"].items() if count}
+        expected = {"applied": len(self._effects), "not_recorded": len(absent)}
+        if counts != expected or report["ids"]["not_recorded"] != absent:
+            raise Failure(f"the checker has {expected}, {absent}; the audit: {report}")
+
     async def _set_up(self):
         await self.enter_async_context(self._shared.used())
         self._orders, self._shop = await self._database(), await self._database()
@@ -258,7 +301,8 @@ class Run(AsyncExitStack):
         await self._broker.set_up()
         settings = {"CDC_NAME": self._name, "CDC_SINK": self._broker.name}
         settings |= {"CDC_BACKOFF__MAX_S": "1", **self._broker.relay_settings}
-        relay = Relay(source=self._orders, overrides=settings)
+        settings["CDC_STATUS_INTERVAL_S"] = "1"
+        relay = self._commands = Relay(source=self._orders, overrides=settings)
         await relay.succeeds("init", "--yes")
         self._relay = await self.enter_async_context(relay.process(with_http=False))
         log = self._logs / "relay.log"
