@@ -12,27 +12,11 @@ from cdc.errors import SinkUnavailable
 from cdc.outbox import Event, batch_of
 from cdc.sinks import Sender
 from cdc.sinks.http.response import error_of
+from tests.simulation.clock import run_on_virtual_time
 from tests.simulation.scenario import HANGS, UNREACHABLE
 
 NETWORK_S = 0.002
 _LIMIT_S = 20_000
-
-
-class _VirtualLoop(asyncio.BaseEventLoop):
-    """Skips to the next timer. Unlike ``virtual_time``, it repeats a run exactly."""
-
-    def __init__(self):
-        super().__init__()
-        self._selector, self._now = self, 0.0
-
-    def time(self):
-        return self._now
-
-    def select(self, timeout):
-        self._now += timeout + 1e-7
-
-    def _process_events(self, _events):
-        pass
 
 
 class Run(Sender):
@@ -179,10 +163,4 @@ def simulate(scenario, **settings):
                 await run.drain()
         return run
 
-    state, loop = random.getstate(), _VirtualLoop()
-    random.seed(scenario.seed)  # for the sender's jitter
-    try:
-        return loop.run_until_complete(main())
-    finally:
-        loop.close()
-        random.setstate(state)
+    return run_on_virtual_time(main(), scenario.seed)

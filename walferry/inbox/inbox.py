@@ -21,6 +21,7 @@ from walferry.inbox.processing import Outcome, Processor
 from walferry.inbox.pruning import KEEP, Pruning, prune
 from walferry.inbox.repeating import Retries
 from walferry.inbox.status import Status, Totals
+from walferry.inbox.stored import StoredMessages
 from walferry.transactions import complete, run_committed
 
 if TYPE_CHECKING:
@@ -177,7 +178,9 @@ class Inbox:
             stores_failures=True,
         )
         options = Options(batch_size, concurrency, retry_delay_s, pruning, stop)
-        loop = Loop(receiver, processor, options)
+        loop = Loop(
+            receiver, processor, StoredMessages(processor, retry_delay_s), options
+        )
         with _ADDING_LOOP:
             known = [*self._failed_loops, *self._loops]
             self._failed_loops = [

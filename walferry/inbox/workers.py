@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import threading
+import time
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from contextvars import Context, copy_context
 from functools import partial
 from math import inf
 from queue import Empty, SimpleQueue
-from time import monotonic
 from typing import Any, Final, TypeAlias
 
 from walferry.inbox.pools import ThreadConnections
@@ -57,7 +57,7 @@ class Tasks(Workers):
     """Gives each piece of work a task."""
 
     async def start(self, work: Work) -> None:
-        self.running[asyncio.create_task(work, name=_NAME)] = monotonic()
+        self.running[asyncio.create_task(work, name=_NAME)] = time.monotonic()
 
     async def collect(self, wait_s: float) -> None:
         if wait_s > 0 and self.running:
@@ -90,7 +90,7 @@ class Threads(Workers):
         self._done = SimpleQueue[tuple[Work, Report]]()
 
     async def start(self, work: Work) -> None:
-        self.running[work] = monotonic()
+        self.running[work] = time.monotonic()
         self._to_do.put((work, copy_context()))
         if len(self.running) > len(self._threads):
             # A daemon, so that a second Ctrl-C ends the process while a handler hangs.

@@ -3,7 +3,7 @@
 import pytest
 
 from walferry.inbox.backpressure import MAX_WAITING, PATIENCE_S, Backpressure
-from walferry.inbox.retrying import time_to_park_s
+from walferry.inbox.stored import time_to_park_s
 
 
 def after(results, source_of=str):

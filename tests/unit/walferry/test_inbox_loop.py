@@ -1,0 +1,38 @@
+"""The loop of ``Inbox.run()`` keeps its promises about time, in a simulation."""
+
+import pytest
+
+from tests.simulation.consumer.rules import violations
+from tests.simulation.consumer.run import simulate
+from tests.simulation.consumer.scenario import Scenario, scenario_of
+
+KNOWN = {
+    "every worker is busy": Scenario(concurrency=2, events=8, work_s=60),
+    "one tenant is down": Scenario(per_s=2, stall_s=90),
+    "the only worker stalls": Scenario(concurrency=1, events=20, stall_s=90),
+    "slow retries": Scenario(events=600, parked=40, retry_s=10),
+    "one slow key": Scenario(concurrency=2, events=1200, keys=1, work_s=0.3),
+    "outage": Scenario(outage_s=80, failing=0.1, rebalances=2),
+}
+
+
+@pytest.mark.parametrize("name", KNOWN)
+def test_known_scenario(name):
+    assert violations(simulate(KNOWN[name])) == []
+
+
+@pytest.mark.parametrize("seed", range(25))
+def test_seeded_scenario(seed):
+    assert violations(simulate(scenario_of(seed))) == []
+
+
+def test_passing_stall_is_no_outage_while_other_keys_go_on():
+    run = simulate(Scenario(events=1000, keys=200, per_s=20, stall_s=40))
+
+    assert {state for at, state, _ in run.samples if at > 2} == {"consuming"}
+
+
+def test_seed_repeats_its_run_exactly():
+    first, second = (simulate(KNOWN["outage"]) for _ in range(2))
+
+    assert first.database.tries == second.database.tries

@@ -1,0 +1,182 @@
+"""The queries by which a consumer looks after its stored messages, and finds the due.
+
+Apart from the tries at messages and from pruning, this is all the database work of
+``Inbox.run()``.
+"""
+
+# ruff: noqa: S608 - statements are composed from constants
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from walferry.connections import Query
+from walferry.inbox import failures, operating, states
+from walferry.transactions import committed
+
+if TYPE_CHECKING:
+    from collections.abc import Collection
+
+    from walferry.connections import Rows, Steps
+    from walferry.inbox.failures import ParkedMessage
+    from walferry.inbox.message import Arrival
+    from walferry.inbox.processing import Processor
+    from walferry.inbox.status import Stored
+
+# After each failure of a message that has attempts left; the last one repeats. They are
+# short at first, because an event often fails only until another one is applied.
+_PAUSES_S: Final = (2.0, 4.0, 4.0, 4.0, 10.0)
+_MAX_PAUSE_S: Final = 300.0
+_IS_RETRYING: Final = states.is_retrying("f")
+# A parked message's pause begins at 2 s and doubles with each failure. A row whose
+# event another consumer has applied is due too, which removes it.
+_IS_DUE: Final = f"""CASE
+    WHEN attempts = 0 OR {states.is_requested("f")} THEN true
+    WHEN {states.is_permanent("f")} THEN (
+        SELECT true FROM {{taken}} WHERE consumer = $1 AND event_id = f.event_id
+    )
+    ELSE failed_at <= pg_catalog.now() - interval '1 s' * CASE
+        WHEN {_IS_RETRYING}
+        THEN (CAST($2 AS float8[]))[least(attempts, {len(_PAUSES_S)})]
+        ELSE least(
+            2 ^ least(greatest(attempts - CAST($3 AS int) + 1, 1), 30),
+            CAST($4 AS float8)
+        )
+    END
+END"""
+
+
+def _is_in_scope(topics: str, own_mark: str, any_mark: str) -> str:
+    """Return the condition of a :class:`Scope`, given the names of its parameters."""
+    return f"""(
+        CAST({topics} AS text[]) IS NULL OR topic = ANY (CAST({topics} AS text[]))
+        OR {states.has_mark("f", own_mark)} OR NOT {states.has_mark("f", any_mark)}
+    )"""
+
+
+# The due messages that wait for no other. Those with attempts left go first.
+_LIST_DUE: Final = f"""
+SELECT event_id FROM (
+    SELECT event_id, ordered_by, attempts, failed_at, number,
+        {_IS_RETRYING} AS is_retrying,
+        {_IS_DUE} AND {_is_in_scope("$7", "$8", "$9")} AS is_due,
+        lag({_IS_RETRYING} OR CAST($5 AS boolean))
+            OVER (PARTITION BY ordered_by ORDER BY number) AS is_behind
+    FROM {{failed}} AS f WHERE consumer = $1 AND {states.is_stored("f")}
+) AS stored
+WHERE is_due AND (ordered_by IS NULL OR is_behind IS NOT TRUE)
+ORDER BY NOT is_retrying, is_retrying AND attempts = 0, failed_at, number LIMIT $6
+"""
+_CLAIMED: Final = f"number, {_IS_RETRYING}, {failures.MESSAGE_COLUMNS}"
+# Restarting the pause keeps the other instances from using up another attempt. Losing
+# that in a crash is harmless, so its commit need not wait for the disk.
+_CLAIM: Final = f"""
+UPDATE {{failed}} AS f SET failed_at = pg_catalog.now()
+WHERE ctid = (
+    SELECT ctid FROM {{failed}} AS f WHERE {failures.is_event("$5")} AND {_IS_DUE}
+    ORDER BY event_id FOR UPDATE SKIP LOCKED
+)
+RETURNING {_CLAIMED}, set_config('synchronous_commit', 'off', true)
+"""
+_FIND_NEXT: Final = f"""
+SELECT {_CLAIMED}, NULL FROM (
+    SELECT * FROM {{failed}} AS f
+    WHERE consumer = $1 AND ordered_by = $2 AND number > $3 AND {states.is_stored("f")}
+    ORDER BY number LIMIT 1
+) AS f WHERE attempts = 0 AND {_is_in_scope("$4", "$5", "$6")}
+"""
+
+
+def _pauses_s(delay_s: float | None) -> list[float]:
+    """Return the pauses after a message's first failures; the last one repeats."""
+    return [pause_s if delay_s is None else float(delay_s) for pause_s in _PAUSES_S]
+
+
+def time_to_park_s(attempts: int, delay_s: float | None) -> float:
+    """Return how long a message that always fails takes to use up its attempts."""
+    pauses, count = _pauses_s(delay_s), max(attempts - 1, 0)
+    return sum(pauses[:count]) + pauses[-1] * max(count - len(pauses), 0)
+
+
+class Scope(NamedTuple):
+    """The stored messages that a consumer has the handlers for.
+
+    Attributes:
+        topics: includes those of these topics; None for all.
+        queue: also includes those from this queue, and those that name no queue.
+
+    """
+
+    topics: Collection[str] | None = None
+    queue: str | None = None
+
+    def parameters(self) -> tuple[object, ...]:
+        marks = (None, None) if self.queue is None else states.queue_marks(self.queue)
+        return None if self.topics is None else list(self.topics), *marks
+
+
+class Row(NamedTuple):
+    """A stored message, its place among the others, and if it has attempts left."""
+
+    number: int
+    is_retrying: bool
+    message: ParkedMessage
+
+
+class StoredMessages:
+    """Each coroutine is one transaction, and may run in any thread."""
+
+    def __init__(self, processor: Processor, delay_s: float | None = None) -> None:
+        self._processor = processor
+        self._pauses_s = _pauses_s(delay_s)
+        self._max_pause_s = _MAX_PAUSE_S
+        self._scope = Scope()
+
+    def select(self, scope: Scope, max_pause_s: float) -> None:
+        """Say which messages count as due from now on."""
+        self._scope, self._max_pause_s = scope, min(max_pause_s, _MAX_PAUSE_S)
+
+    async def survey(self) -> Stored:
+        processor = self._processor
+        return await committed(processor.database, operating.survey(processor.store))
+
+    async def count_waiting(self, patience_s: float) -> dict[str, int]:
+        counting = operating.count_waiting(self._processor.store, patience_s)
+        return await committed(self._processor.database, counting)
+
+    async def list_due(self, limit: int) -> list[str]:
+        """Return the due ids. This reads all of the consumer's stored messages."""
+        by_key, scope = self._processor.store.by_key, self._scope.parameters()
+        rows = await self._run(_LIST_DUE, *self._due(), by_key, limit, *scope)
+        return [event_id for (event_id,) in rows]
+
+    async def claim(self, event_id: str) -> Row | None:
+        """Return a message that is still due, unless another instance is trying it."""
+        return _first(await self._run(_CLAIM, *self._due(), event_id))
+
+    async def find_next(self, applied: Row) -> Row | None:
+        """Return the message that has waited behind this one."""
+        place = applied.message.ordered_by, applied.number
+        return _first(await self._run(_FIND_NEXT, *place, *self._scope.parameters()))
+
+    async def count_failure(self, arrival: Arrival, error: Exception) -> None:
+        """Count an error against a message, even a transient one."""
+        count = self._processor.failure_count(arrival, failures.describe(error))
+        await committed(self._processor.database, count)
+
+    def _due(self) -> tuple[object, ...]:
+        return self._pauses_s, self._processor.attempts, self._max_pause_s
+
+    async def _run(self, sql: str, *values: object) -> Rows:
+        store = self._processor.store
+        query = Query(store.sql(sql), (store.consumer, *values))
+        return await committed(self._processor.database, _rows(query))
+
+
+def _rows(query: Query) -> Steps[Rows]:
+    return (yield query)
+
+
+def _first(rows: Rows) -> Row | None:
+    for number, is_retrying, *message, _ in rows:
+        return Row(number, is_retrying, failures.from_row(*message))
+    return None
