@@ -49,7 +49,7 @@ class Broker(Receiver):
             self._revoke(held)
             self.backlog.extendleft(map(replace, reversed(held)))
         await asyncio.sleep(_REQUEST_S)
-        if self.paused or not limit:
+        if self._paused or not limit:
             await asyncio.sleep(timeout_s)
             return
         if timeout_s and not self.backlog:
