@@ -10,6 +10,7 @@ import logging
 import time
 from contextlib import nullcontext
 from dataclasses import dataclass
+from traceback import walk_tb
 from typing import TYPE_CHECKING, Any, Final, Literal
 
 from walferry.connections import Query, is_sqlite
@@ -181,7 +182,7 @@ class Processor:
         if arrival.defect:
             raise PermanentError(arrival.defect)
         async with transaction(self.database) as connection:
-            if not await ask(connection, take_one(self.store, arrival)):
+            if not await _take(connection, self.store, arrival):
                 is_duplicate = await ask(connection, is_taken(self.store, arrival))
                 return "duplicate" if is_duplicate else "waiting"
             if await self._has_other_taken_id(connection, arrival):
@@ -215,6 +216,16 @@ class Processor:
                 return "duplicate"
         _log.error("consumer %r parked event %r", *names)
         return "parked"
+
+
+def has_failed_to_take(error: Exception) -> bool:
+    """Return whether a try has ended before its handler, as in the wait for its key."""
+    frames = (frame for frame, _ in walk_tb(error.__traceback__))
+    return any(frame.f_code is _take.__code__ for frame in frames)
+
+
+async def _take(connection: Any, store: Store, arrival: Arrival) -> bool:
+    return await ask(connection, take_one(store, arrival))
 
 
 def _ping() -> Steps[None]:

@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import time
-from collections import deque
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections import defaultdict, deque
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from walferry.inbox import failures
 from walferry.inbox.message import Arrival
+from walferry.inbox.processing import has_failed_to_take
 from walferry.inbox.stored import Row, StoredMessages
 from walferry.transactions import committed
 
 if TYPE_CHECKING:
-    from collections.abc import Coroutine
+    from collections.abc import Sequence
 
     from walferry.inbox.failures import ParkedMessage
     from walferry.inbox.processing import Processor
@@ -21,7 +22,7 @@ _AFTER_TRANSIENT_S: Final = 4.0
 
 
 class _Stall(NamedTuple):
-    """A transient error of a message with attempts left, which is not stored."""
+    """A transient error that is not counted, and therefore not stored."""
 
     error: str
     until: float
@@ -35,43 +36,62 @@ class Retried(NamedTuple):
     stall: _Stall | None = None
 
 
+class Turn(NamedTuple):
+    """A retry that may start: of a due id, or of an applied message's successor."""
+
+    key: object
+    due: str | Row
+
+
 class DueMessages:
     """A queue of the messages whose pause is over, and of those behind them.
 
-    Its coroutines change nothing here, so they may run in any thread.
+    It hands out one turn per key at a time, as a second would only wait for the first.
+    Call :meth:`start`, :meth:`retry` and :meth:`note`, and :meth:`end` in any case.
+    Only :meth:`retry` may run in another thread.
+
+    Attributes:
+        running: the keys whose turn has not ended.
+
     """
 
     def __init__(self, processor: Processor, stored: StoredMessages) -> None:
         self._processor = processor
         self._stored = stored
-        # A due id, or an applied message whose successor is next.
-        self._queue = deque[str | Row]()
+        self._by_key = defaultdict[object, deque[str | Row]](deque)
+        self._ready = deque[object]()  # the keys of _by_key that are not running
         self._stalled: dict[str, _Stall] = {}
+        self.running: set[object] = set()
 
     def __bool__(self) -> bool:
-        return bool(self._queue)
+        return bool(self._ready)
 
     @property
     def error(self) -> str | None:
-        """The transient error that holds up a message with attempts left, if any."""
+        """The transient error that holds up a message, if any."""
         return next((stall.error for stall in self._stalled.copy().values()), None)
 
-    def replace(self, ids: list[str]) -> None:
-        now, listed = time.monotonic(), set(ids)
-        paused = {one for one, stall in self._stalled.items() if stall.until > now}
+    def replace(self, due: Sequence[tuple[str, str | None]]) -> None:
+        """Take the due ids, each with its ordering key, from a new scan."""
+        now, listed = time.monotonic(), {event_id for event_id, _ in due}
+        paused = {name for name, stall in self._stalled.items() if stall.until > now}
         for event_id in self._stalled.keys() - paused - listed:
             del self._stalled[event_id]
-        self._queue = deque(one for one in ids if one not in paused)
+        self._by_key.clear()
+        for event_id, key in due:
+            if event_id not in paused:
+                self._by_key[(event_id,) if key is None else key].append(event_id)
+        self._ready = deque(key for key in self._by_key if key not in self.running)
 
     def clear(self) -> None:
-        self._queue.clear()
+        self.replace([])
         self._stalled.clear()
 
-    def retry_next(self) -> Coroutine[Any, Any, Retried]:
-        """Try one message, unless another instance has; pass the result to note()."""
-        return self._retry(self._queue.popleft())
+    def start(self) -> Turn:
+        self.running.add(key := self._ready.popleft())
+        return Turn(key, self._by_key[key].popleft())
 
-    def note(self, retried: Retried) -> ParkedMessage | None:
+    def note(self, turn: Turn, retried: Retried) -> ParkedMessage | None:
         """Take in a try; return its message if that was applied."""
         event_id, applied, stall = retried
         if event_id is not None:
@@ -79,14 +99,23 @@ class DueMessages:
             if stall:
                 self._stalled[event_id] = stall
         if applied and applied.message.ordered_by is not None:
-            self._queue.appendleft(applied)
+            self._by_key[turn.key].appendleft(applied)
         return applied.message if applied else None
 
-    async def _retry(self, due: str | Row) -> Retried:
-        processor, stored = self._processor, self._stored
-        row = await (
-            stored.claim(due) if isinstance(due, str) else stored.find_next(due)
-        )
+    def end(self, turn: Turn) -> None:
+        self.running.remove(key := turn.key)
+        if not (rest := self._by_key[key]):
+            del self._by_key[key]
+        elif isinstance(rest[0], Row):  # a key that is on the move goes on
+            self._ready.appendleft(key)
+        else:
+            self._ready.append(key)
+
+    async def retry(self, turn: Turn) -> Retried:
+        """Try one message, unless another instance has."""
+        processor, stored, due = self._processor, self._stored, turn.due
+        lookup = stored.claim(due) if isinstance(due, str) else stored.find_next(due)
+        row = await lookup
         if not row:
             return Retried()
         arrival = Arrival(event_id := row.message.event_id, row.message)
@@ -94,7 +123,7 @@ class DueMessages:
             result = await processor.attempt(arrival)
         except Exception as error:  # noqa: BLE001 - raised again, unless it is transient
             await processor.tolerate(error, event_id)
-            if row.is_retrying:
+            if row.is_retrying or has_failed_to_take(error):
                 until = time.monotonic() + _AFTER_TRANSIENT_S
                 return Retried(event_id, stall=_Stall(repr(error), until))
             # The message is parked already, so counting this only lengthens its pause.
@@ -115,7 +144,9 @@ async def retry_due(processor: Processor) -> int:
     try:
         due.replace(await stored.list_due(1000))
         while due:
-            applied += bool(due.note(await due.retry_next()))
+            turn = due.start()
+            applied += bool(due.note(turn, await due.retry(turn)))
+            due.end(turn)
     except Exception as error:  # noqa: BLE001 - raised again, unless it is transient
         await processor.tolerate(error)
     return applied

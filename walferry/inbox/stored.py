@@ -55,7 +55,7 @@ def _is_in_scope(topics: str, own_mark: str, any_mark: str) -> str:
 
 # The due messages that wait for no other. Those with attempts left go first.
 _LIST_DUE: Final = f"""
-SELECT event_id FROM (
+SELECT event_id, ordered_by FROM (
     SELECT event_id, ordered_by, attempts, failed_at, number,
         {_IS_RETRYING} AS is_retrying,
         {_IS_DUE} AND {_is_in_scope("$7", "$8", "$9")} AS is_due,
@@ -143,11 +143,11 @@ class StoredMessages:
         counting = operating.count_waiting(self._processor.store, patience_s)
         return await committed(self._processor.database, counting)
 
-    async def list_due(self, limit: int) -> list[str]:
-        """Return the due ids. This reads all of the consumer's stored messages."""
+    async def list_due(self, limit: int) -> list[tuple[str, str | None]]:
+        """Return the due ids with their keys. This reads all stored messages."""
         by_key, scope = self._processor.store.by_key, self._scope.parameters()
         rows = await self._run(_LIST_DUE, *self._due(), by_key, limit, *scope)
-        return [event_id for (event_id,) in rows]
+        return [(event_id, key) for event_id, key in rows]
 
     async def claim(self, event_id: str) -> Row | None:
         """Return a message that is still due, unless another instance is trying it."""

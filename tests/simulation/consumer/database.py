@@ -107,7 +107,7 @@ class Database:
         for name, row in self.rows.items():
             key = row.message.ordered_by
             if key not in held and self._due_at[name] <= time.monotonic():
-                due.append(name)
+                due.append((name, key))
             if row.is_retrying:
                 held.add(key)
         return due[:limit]

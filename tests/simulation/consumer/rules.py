@@ -1,5 +1,6 @@
 """The loop's promises. Each rule yields how a finished run has broken it."""
 
+from collections import defaultdict
 from itertools import pairwise
 
 from tests.simulation.consumer.run import STALLED
@@ -25,6 +26,14 @@ def keys_keep_their_order(run):
         if at < last_at.get(message.key, 0):
             yield f"{message.id} overtook an event of its key"
         last_at[message.key] = at
+
+
+def key_has_one_handler_at_a_time(run):
+    free_at = defaultdict(float)
+    for this in run.database.tries:
+        if this.began < free_at[this.key]:
+            yield f"{this.event_id} ran beside another event of its key"
+        free_at[this.key] = this.ended
 
 
 def commit_precedes_acknowledgement(run):
@@ -92,6 +101,7 @@ def retries_leave_workers_for_new_messages(run):
 RULES = (
     everything_is_applied,
     keys_keep_their_order,
+    key_has_one_handler_at_a_time,
     commit_precedes_acknowledgement,
     backlog_stays_in_the_broker,
     broker_is_kept_alive,
