@@ -148,6 +148,19 @@ def _parser() -> argparse.ArgumentParser:
     retry = commands.add_parser("retry", help=about, description=about)
     retry.add_argument("consumer", help="the inbox's name")
     retry.add_argument("id", nargs="?", help="the event's id (default: all events)")
+    retry.add_argument(
+        "--from",
+        dest="old",
+        metavar="OLD",
+        type=_queue_name,
+        help="move this queue's stored events to --queue; with an id, those of its key",
+    )
+    retry.add_argument(
+        "--queue",
+        metavar="NEW",
+        type=_queue_name,
+        help="the queue whose consumer has their handlers now",
+    )
     retry.set_defaults(run=_retry)
 
     discard = commands.add_parser("discard", help="delete a parked event for good")
@@ -218,7 +231,34 @@ def _require_consumer(options: argparse.Namespace) -> None:
         )
 
 
+def _queue_name(text: str) -> str:
+    """Accept an SQS queue's URL too, because that is what ``SqsQueue`` takes."""
+    if text.startswith(("https://", "http://")):
+        text = text.rstrip("/").rpartition("/")[2]
+    if not text:
+        raise argparse.ArgumentTypeError("needs a queue's name")
+    return text
+
+
+def _move(options: argparse.Namespace) -> tuple[int, str]:
+    old, new, tables = options.old, options.queue, in_schema(options.schema)
+    listing = "'walferry inbox parked --all' shows each event's queue"
+    if not (old and new):
+        raise UsageError(f"to move events, pass both --from OLD --queue NEW: {listing}")
+    steps = operating.move(tables, options.consumer, options.id, old=old, new=new)
+    if count := _query(options.dsn, steps):
+        return 0, f"{count} will be retried by a running consumer of {new!r}"
+    _require_consumer(options)
+    event = "" if options.id is None else f" {options.id!r}"
+    raise UsageError(
+        f"consumer {options.consumer!r} has stored no event{event} of the queue"
+        f" {old!r}: {listing}"
+    )
+
+
 def _retry(options: argparse.Namespace) -> tuple[int, str]:
+    if options.old or options.queue:
+        return _move(options)
     tables = in_schema(options.schema)
     steps = operating.request_retry(tables, options.consumer, options.id)
     if count := _query(options.dsn, steps):
@@ -238,6 +278,8 @@ def _line(event: ParkedEvent) -> str:
     if event.attempts:
         cause = f"attempt {event.attempts}: {event.error}"
     line = f"{event.consumer} {event.event_id}  {event.topic}  {age}  {cause}"
+    if event.queue:  # last, so that scripts find the other columns where they were
+        line += f"  (queue {event.queue})"
     return "".join(one if one.isprintable() else repr(one)[1:-1] for one in line)
 
 

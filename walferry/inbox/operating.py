@@ -3,7 +3,8 @@
 # ruff: noqa: S608 - statements are composed from constants
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, NamedTuple
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from walferry.connections import Query
 from walferry.inbox import states
@@ -19,8 +20,12 @@ SELECT count(*) FILTER (WHERE {states.is_parked("f")}),
     count(*) FILTER (WHERE {states.is_retrying("f")})
 FROM {{failed}} AS f WHERE {_OF_CONSUMER}
 """
+_DESCRIPTION: Final = f"""
+consumer, topic, event_id, attempts, error, {states.age_s("oldest")},
+CAST(headers AS text)
+"""
 _OLDEST: Final = f"""
-SELECT consumer, topic, event_id, attempts, error, {states.age_s("oldest")} FROM (
+SELECT {_DESCRIPTION} FROM (
     SELECT * FROM {{failed}} AS f WHERE {_OF_CONSUMER} AND (
         {states.is_parked("f")} OR CAST($3 AS boolean) AND {states.is_stored("f")}
     )
@@ -28,7 +33,7 @@ SELECT consumer, topic, event_id, attempts, error, {states.age_s("oldest")} FROM
 ) AS oldest ORDER BY number
 """
 _FIRST: Final = f"""
-SELECT consumer, topic, event_id, attempts, error, {states.age_s("oldest")} FROM (
+SELECT {_DESCRIPTION} FROM (
     SELECT * FROM {{failed}} AS f WHERE consumer = $1 AND {states.is_stored("f")}
     ORDER BY number LIMIT 1
 ) AS oldest
@@ -45,14 +50,30 @@ SELECT topic, count(*) FROM (
 ) AS stored
 WHERE attempts = 0 AND is_moving GROUP BY topic
 """
+_IS_TO_RETRY: Final = f"""
+(CAST($2 AS text) IS NULL OR event_id = $2) AND attempts > 0 AND {states.is_parked("f")}
+"""
 _REQUEST_RETRY: Final = f"""
 WITH requested AS (
     UPDATE {{failed}} AS f SET error = {states.requested_error("f")}
-    WHERE consumer = $1 AND (CAST($2 AS text) IS NULL OR event_id = $2)
-        AND attempts > 0 AND {states.is_parked("f")}
+    WHERE consumer = $1 AND {_IS_TO_RETRY}
     RETURNING true
 )
 SELECT count(*) FROM requested
+"""
+_MOVE: Final = f"""
+WITH moved AS (
+    UPDATE {{failed}} AS f SET
+        headers = {states.with_other_mark("f", "$3", "$4")},
+        error = CASE WHEN {_IS_TO_RETRY} THEN {states.requested_error("f")}
+            ELSE error END
+    WHERE consumer = $1 AND {states.is_stored("f")} AND {states.has_mark("f", "$3")}
+        AND (CAST($2 AS text) IS NULL OR event_id = $2 OR ordered_by = (
+            SELECT ordered_by FROM {{failed}} WHERE consumer = $1 AND event_id = $2
+        ))
+    RETURNING true
+)
+SELECT count(*) FROM moved
 """
 # Returning a column of the inbox, or naming a conflict target, would need SELECT on it.
 _DISCARD: Final = f"""
@@ -108,7 +129,7 @@ def summarize(
     if parked or (retrying and with_retrying):
         values = consumer, limit, with_retrying
         rows = yield Query(_OLDEST.format(**tables._asdict()), values)
-    return Summary(parked, retrying, [ParkedEvent(*row) for row in rows])
+    return Summary(parked, retrying, [*map(_described, rows)])
 
 
 def survey(store: Store) -> Steps[Stored]:
@@ -117,8 +138,12 @@ def survey(store: Store) -> Steps[Stored]:
     rows = []
     if parked or retrying:
         rows = yield Query(store.sql(_FIRST), (store.consumer,))
-    first = ParkedEvent(*rows[0]) if rows else None
+    first = _described(rows[0]) if rows else None
     return Stored(parked, retrying, next(iter(oldest), None), first)
+
+
+def _described(row: tuple[Any, ...]) -> ParkedEvent:
+    return replace(ParkedEvent(*row[:-1]), queue=states.load_queue(row[-1]))
 
 
 def count_waiting(store: Store, patience_s: float) -> Steps[dict[str, int]]:
@@ -134,6 +159,20 @@ def request_retry(tables: Tables, consumer: str, event_id: str | None) -> Steps[
     """Make one or all parked messages that have failed due; return how many."""
     sql = _REQUEST_RETRY.format(**tables._asdict())
     [(count,)] = yield Query(sql, (consumer, event_id))
+    return int(count)
+
+
+def move(
+    tables: Tables, consumer: str, event_id: str | None, *, old: str, new: str
+) -> Steps[int]:
+    """Give one queue's stored messages to another, and return how many there were.
+
+    With an id, only those of that event's key move. The same messages become due as
+    with :func:`request_retry`.
+    """
+    marks = (states.queue_marks(queue)[0] for queue in (old, new))
+    sql = _MOVE.format(**tables._asdict())
+    [(count,)] = yield Query(sql, (consumer, event_id, *marks))
     return int(count)
 
 

@@ -16,7 +16,7 @@ takes a ``row`` returns an SQL expression on the table of that name or alias.
 from __future__ import annotations
 
 import json
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 Headers = tuple[tuple[str, bytes | None], ...]
 
@@ -69,15 +69,9 @@ def dump_headers(
 
 def load_headers(stored: str) -> tuple[Headers, Origin]:
     """Return the headers as the broker delivered them, and the message's origin."""
-    pairs, origin = json.loads(stored), Origin()
-    # Our notes begin with the last time. Earlier releases did not escape our names.
-    times = [
-        number
-        for number, (name, text) in enumerate(pairs)
-        if name == _STORED_AT and (text or "").isdecimal()
-    ]
-    count = max(times, default=len(pairs))
-    for name, text in pairs[count:]:
+    pairs, notes = _split(stored)
+    origin = Origin()
+    for name, text in notes:
         if name == _STORED_AT and text.startswith("["):
             origin = Origin(*json.loads(text))
     headers = tuple(
@@ -85,10 +79,31 @@ def load_headers(stored: str) -> tuple[Headers, Origin]:
             name.removeprefix(_ESCAPED),
             None if text is None else text.encode("utf-8", "surrogateescape"),
         )
-        for name, text in pairs[:count]
-        if times or (name, text) != _AWAITS_REDELIVERY
+        for name, text in pairs
+        if notes or (name, text) != _AWAITS_REDELIVERY
     )
     return headers, origin
+
+
+def load_queue(stored: str) -> str | None:
+    """Return the queue or stream that a message belongs to, if its row names one."""
+    for name, text in _split(stored)[1]:
+        if name == _STORED_AT and text.startswith("{"):
+            return str(json.loads(text)["queue"]) or None
+    return None
+
+
+def _split(stored: str) -> tuple[list[Any], list[Any]]:
+    """Return the message's own headers, and our notes."""
+    pairs = json.loads(stored)
+    # Our notes begin with the last time. Earlier releases did not escape our names.
+    times = [
+        number
+        for number, (name, text) in enumerate(pairs)
+        if name == _STORED_AT and (text or "").isdecimal()
+    ]
+    count = max(times, default=len(pairs))
+    return pairs[:count], pairs[count:]
 
 
 def queue_marks(queue: str) -> tuple[str, str]:
@@ -104,6 +119,18 @@ def _queue_note(queue: str) -> tuple[str, str]:
 def has_mark(row: str, parameter: str) -> str:
     """Return whether the row's headers contain a text from :func:`queue_marks`."""
     return f"(strpos({_headers(row)}, CAST({parameter} AS text)) > 0)"
+
+
+def with_other_mark(row: str, old: str, new: str) -> str:
+    """Return the row's headers, with one queue's mark replaced by another's."""
+    marks = f"CAST({old} AS text), CAST({new} AS text)"
+    return f"CAST(replace({_headers(row)}, {marks}) AS json)"
+
+
+def type_as_json(row: str) -> str:
+    """Return the message's type, as ``json.dumps()`` writes a text or None."""
+    pattern = '[[]"type", (".*?")[]]'
+    return f"coalesce(substring({_headers(row)}, '{pattern}'), 'null')"
 
 
 def as_permanent(error: str) -> str:

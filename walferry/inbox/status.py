@@ -43,6 +43,8 @@ class ParkedEvent:
         attempts: how often it has failed; 0 if it only waits for an earlier message.
         error: the last error.
         age_s: the time since it first failed, or began to wait.
+        queue: the queue or stream whose readers retry it; None for Kafka, and for a
+            message that was not stored by ``run()`` of 0.9.0 or later.
 
     """
 
@@ -52,6 +54,7 @@ class ParkedEvent:
     attempts: int
     error: str | None
     age_s: float
+    queue: str | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

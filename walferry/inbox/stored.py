@@ -7,6 +7,7 @@ Apart from the tries at messages and from pruning, this is all the database work
 # ruff: noqa: S608 - statements are composed from constants
 from __future__ import annotations
 
+import json
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from walferry.connections import Query
@@ -45,11 +46,15 @@ _IS_DUE: Final = f"""CASE
 END"""
 
 
-def _is_in_scope(topics: str, own_mark: str, any_mark: str) -> str:
-    """Return the condition of a :class:`Scope`, given the names of its parameters."""
+def _is_in_scope(first: int) -> str:
+    """Return the condition of a :class:`Scope`, given its first parameter's number."""
+    topics, own, any_queue, seen, types = (f"${first + n}" for n in range(5))
     return f"""(
         CAST({topics} AS text[]) IS NULL OR topic = ANY (CAST({topics} AS text[]))
-        OR {states.has_mark("f", own_mark)} OR NOT {states.has_mark("f", any_mark)}
+        OR {states.has_mark("f", own)} OR NOT {states.has_mark("f", any_queue)}
+        OR (topic, {states.type_as_json("f")}) IN (
+            SELECT * FROM unnest(CAST({seen} AS text[]), CAST({types} AS text[]))
+        )
     )"""
 
 
@@ -58,7 +63,7 @@ _LIST_DUE: Final = f"""
 SELECT event_id, ordered_by FROM (
     SELECT event_id, ordered_by, attempts, failed_at, number,
         {_IS_RETRYING} AS is_retrying,
-        {_IS_DUE} AND {_is_in_scope("$7", "$8", "$9")} AS is_due,
+        {_IS_DUE} AND {_is_in_scope(7)} AS is_due,
         lag({_IS_RETRYING} OR CAST($5 AS boolean))
             OVER (PARTITION BY ordered_by ORDER BY number) AS is_behind
     FROM {{failed}} AS f WHERE consumer = $1 AND {states.is_stored("f")}
@@ -82,7 +87,7 @@ SELECT {_CLAIMED}, NULL FROM (
     SELECT * FROM {{failed}} AS f
     WHERE consumer = $1 AND ordered_by = $2 AND number > $3 AND {states.is_stored("f")}
     ORDER BY number LIMIT 1
-) AS f WHERE attempts = 0 AND {_is_in_scope("$4", "$5", "$6")}
+) AS f WHERE attempts = 0 AND {_is_in_scope(4)}
 """
 
 
@@ -102,16 +107,26 @@ class Scope(NamedTuple):
 
     Attributes:
         topics: includes those of these topics; None for all.
-        queue: also includes those from this queue, and those that name no queue.
+        queue: also includes those of this queue or stream.
+        received: for a queue that may have any topic, the pairs of topic and type that
+            it has delivered. Includes such messages, and those that name no queue.
 
     """
 
     topics: Collection[str] | None = None
-    queue: str | None = None
+    queue: str = ""
+    received: Collection[tuple[str, str | None]] | None = None
 
     def parameters(self) -> tuple[object, ...]:
-        marks = (None, None) if self.queue is None else states.queue_marks(self.queue)
-        return None if self.topics is None else list(self.topics), *marks
+        own, any_queue = states.queue_marks(self.queue)
+        received = [pair for pair in self.received or () if pair[0]]
+        return (
+            None if self.topics is None else list(self.topics),
+            own if self.queue else None,
+            None if self.received is None else any_queue,
+            [topic for topic, _ in received],
+            [json.dumps(name) for _, name in received],
+        )
 
 
 class Row(NamedTuple):

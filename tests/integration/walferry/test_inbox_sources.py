@@ -28,7 +28,7 @@ from walferry.__main__ import main
 
 # ruff: noqa: F811 - fixtures
 pytestmark = pytest.mark.postgres
-RELEASE = next(Path(__file__).parents[2].glob("released/0.8.0-*/library.tar.gz"))
+RELEASED = Path(__file__).parents[2] / "released"
 STORED = "SELECT count(*) FROM walferry_inbox_failed"
 RETRY_ALL = """
 import json, sys, psycopg, walferry
@@ -38,6 +38,35 @@ with psycopg.connect(sys.argv[1], autocommit=True) as db:
     walferry.Inbox("billing").retry_due(db, lambda _, one: seen.append(one.id))
 print(json.dumps([walferry.__file__, seen]))
 """
+
+
+# As the release's run() stores the events of a queue.
+STORE_AS_0_9 = """
+import json, sys, psycopg, walferry
+inbox = walferry.Inbox("billing", attempts=1)
+inbox._store = inbox._store._replace(queue=sys.argv[2])
+headers = ("id", b"a1"), ("type", b"Placed"), ("walferry.stored_at", b"17")
+with psycopg.connect(sys.argv[1], autocommit=True) as db:
+    inbox.failed(db, walferry.Message(topic="payment", headers=headers), KeyError())
+print(json.dumps([walferry.__file__, None]))
+"""
+
+
+async def with_release(version, folder, program, *arguments):
+    """Run a program on a released library, and return what it has reported."""
+    with tarfile.open(next(RELEASED.glob(f"{version}-*/library.tar.gz"))) as archive:
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)
+        archive.extractall(folder)  # noqa: S202 - our own archive
+    printed = await asyncio.to_thread(
+        subprocess.check_output,
+        [sys.executable, "-c", program, *arguments],
+        cwd=folder,
+        env=os.environ | {"PYTHONPATH": str(folder)},
+        timeout=120,
+    )
+    library, reported = json.loads(printed)
+    assert Path(library).is_relative_to(folder)
+    return reported
 
 
 def failing(_connection, _event):
@@ -78,7 +107,7 @@ def failing_once():
 
 
 @pytest.mark.rabbitmq
-async def test_stored_event_is_retried_by_its_queue_or_a_reader_of_its_topic(
+async def test_stored_event_is_retried_by_its_queue_or_a_reader_of_its_topic_and_type(
     shop, rabbitmq, topic
 ):
     payments, refunds = (Rabbit(rabbitmq.url, f"{topic}.{one}") for one in "pr")
@@ -97,17 +126,31 @@ async def test_stored_event_is_retried_by_its_queue_or_a_reader_of_its_topic(
 
 
 @pytest.mark.aws
-async def test_sqs_queue_leaves_the_stored_events_of_another_alone(shop, sqs, topic):
+@pytest.mark.parametrize(
+    "change",
+    [
+        "topic = 'payment'",
+        "headers = replace(headers::text, 'Placed', 'Paid')::json",
+        """headers = replace(headers::text, '"type"', '"kind"')::json""",
+    ],
+    ids=["topic", "type", "no type"],
+)
+async def test_sqs_queue_leaves_the_stored_events_of_another_alone(
+    shop, sqs, topic, change
+):
     payments, refunds = (Sqs(sqs, f"{topic}-{one}") for one in "pr")
     payments.send("a1")
     await store(shop, payments, 1)
-    await shop.database.execute("UPDATE walferry_inbox_failed SET topic = 'payment'")
+    await shop.database.execute(f"UPDATE walferry_inbox_failed SET {change}")
+    attempts = "SELECT array_agg(attempts) FROM walferry_inbox_failed"
+    before = await shop.database.value(attempts)
 
     refunds.send("c1")
     async with shop.running(refunds, failing_once(), retry_delay_s=0.1):
         await shop.effects(1)
 
     assert await shop.effects(1) == ["c1"]
+    assert await shop.database.value(attempts) == before
 
 
 @pytest.mark.rabbitmq
@@ -118,20 +161,58 @@ async def test_release_0_8_retries_the_rows_that_name_their_queue(
     publish(queue, "a1", "payment", {"walferry.stored_at": "[1, 2, 3, 4]"})
     publish(queue, "a2", "payment")
     await store(shop, queue, 2)
-    with tarfile.open(RELEASE) as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)
-        archive.extractall(tmp_path)  # noqa: S202 - our own archive
 
-    printed = await asyncio.to_thread(
-        subprocess.check_output,
-        [sys.executable, "-c", RETRY_ALL, shop.database.dsn],
-        cwd=tmp_path,
-        env=os.environ | {"PYTHONPATH": str(tmp_path)},
-        timeout=120,
+    retried = await with_release("0.8.0", tmp_path, RETRY_ALL, shop.database.dsn)
+
+    assert retried == ["a1", "a2"]
+
+
+@pytest.mark.redis
+async def test_row_of_release_0_9_moves_to_another_stream_with_its_headers(
+    shop, redis_url, topic, tmp_path
+):
+    await with_release("0.9.0", tmp_path, STORE_AS_0_9, shop.database.dsn, "old")
+    seen = []
+
+    def handler(connection, event):
+        seen.append(event.header("walferry.stored_at"))
+        return apply(connection, event)
+
+    assert await command(shop, "retry", "billing", "--from=old", "--queue", topic) == 0
+    async with shop.running(Redis(redis_url, topic), handler):
+        assert (await shop.effects(1), seen) == (["a1"], ["17"])
+
+
+@pytest.mark.rabbitmq
+async def test_replaced_queue_s_events_move_by_key_or_all_at_once(
+    shop, rabbitmq, topic, capsys
+):
+    old, other = Rabbit(rabbitmq.url, f'{topic} "é"]'), Rabbit(rabbitmq.url, topic)
+    new = Rabbit(rabbitmq.url, f"{topic}.v2")
+    publish(other, "x1", "other")
+    await store(shop, other, 1)
+    for name in "a1", "a2", "b1", "b2", "c1":
+        publish(old, name, "rare")
+    await store(shop, old, 6)
+    await shop.database.execute(
+        "UPDATE walferry_inbox_failed SET is_parked = true, error = CASE"
+        " WHEN attempts > 0 THEN 'PermanentError: no' END WHERE event_id NOT LIKE 'c%'"
     )
+    await command(shop, "parked", "--all")
+    lines = capsys.readouterr().out.splitlines()
+    assert [old.name in line for line in lines[:6]] == [False, *[True] * 5]
+    retry, to_new = ("retry", "billing"), ("--queue", new.name)
+    for words in to_new, ("--from", old.name), ("--from", "typo", *to_new):
+        assert await command(shop, *retry, *words) == 2
 
-    library, retried = json.loads(printed)
-    assert (Path(library).is_relative_to(tmp_path), retried) == (True, ["a1", "a2"])
+    async with shop.running(new):
+        assert await command(shop, *retry, "b1", "--from", old.name, *to_new) == 0
+        assert await shop.effects(2) == ["b1", "b2"]
+        assert await command(shop, *retry, "--from", old.name, *to_new) == 0
+        assert sorted(await shop.effects(5)) == ["a1", "a2", "b1", "b2", "c1"]
+
+    left = "SELECT array_agg(event_id || ' ' || error) FROM walferry_inbox_failed"
+    assert await shop.database.value(left) == ["x1 PermanentError: no"]
 
 
 @pytest.mark.rabbitmq

@@ -5,7 +5,13 @@ import json
 from hypothesis import given
 from hypothesis import strategies as st
 
-from walferry.inbox.states import Origin, dump_headers, load_headers, queue_marks
+from walferry.inbox.states import (
+    Origin,
+    dump_headers,
+    load_headers,
+    load_queue,
+    queue_marks,
+)
 
 OURS = ["walferry.stored_at", "walferry.awaits_redelivery", "walferry.escaped.x"]
 IMITATIONS = [b"true", b"17", b"[", b"[1, 2, 3, 4]", b'{"queue": "refunds"}', None]
@@ -23,6 +29,7 @@ def test_headers_and_origin_come_back_whole(headers, queue, awaits):
     stored = dump_headers(headers, ORIGIN, 5, queue=queue, awaits_redelivery=awaits)
 
     assert load_headers(stored) == (headers, ORIGIN)
+    assert load_queue(stored) == (queue or None)
     other, any_queue = queue_marks("refunds")
     assert (other in stored, any_queue in stored) == (False, queue is not None)
     assert (queue_marks("payments")[0] in stored) == (queue == "payments")
