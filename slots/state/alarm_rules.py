@@ -328,8 +328,10 @@ def _states(found: Diagnosis, limits: Limits) -> Iterator[Finding]:
         text, remedy = inactivity(found.reading, slot, trend)
         yield Finding(Kind.INACTIVE, Level.WARNING, text, remedy)
     server = found.reading.server
-    # A slot that was created on a standby cannot be a failover slot.
-    if slot.active and slot.is_walferry and slot.failover and server.is_in_recovery:
+    # A slot that was created on a standby cannot be a failover slot. Only Postgres's
+    # own worker can hold a synchronized copy, as it does while it creates one.
+    is_left_behind = server.is_in_recovery and slot.failover and not slot.synced
+    if slot.active and slot.is_walferry and is_left_behind:
         yield Finding(
             Kind.RETAINED,
             Level.WARNING,

@@ -67,6 +67,13 @@ def test_relay_on_a_demoted_primary_is_reported(
     assert (Kind.RETAINED in findings) is (is_standby and failover)
 
 
+def test_copy_that_a_standby_begins_to_synchronize_is_not_reported() -> None:
+    """Postgres's own worker holds the copy until it has caught up."""
+    copy = slot(active=True, is_walferry=True, failover=True, synced=True)
+
+    assert found(copy, look=reading(copy, is_in_recovery=True)) == {}
+
+
 def test_healthy_slot_has_no_findings() -> None:
     assert found(slot()) == {}
     assert diagnose(reading(slot()), slot(), Trend(), Limits()).level is Level.OK
