@@ -25,6 +25,7 @@ from cdc.cli.startup import (
     run_to_end,
     tune_garbage_collector,
 )
+from cdc.cli.time_options import age_to_time
 from cdc.cli.unattended import ask_or_warn
 from cdc.errors import ExitCode, SettingsError
 from slots.program import echo
@@ -96,8 +97,8 @@ def replay(
     if ids_from is not None:
         ids = [*(ids or ()), *_read_ids(ids_from)]
     request = ReplayRequest(
-        since=since,
-        until=until,
+        since=age_to_time(since),
+        until=age_to_time(until, "--until"),
         key=key,
         ids=ids,
         table=table,

@@ -1,4 +1,4 @@
-"""Parses the options ``--timeout`` and ``--since`` of the read-only commands."""
+"""Parses the options ``--timeout`` and ``--since``."""
 
 from __future__ import annotations
 
@@ -27,19 +27,23 @@ def timeout_seconds(text: str) -> float:
 
 
 def parse_since(text: str | None) -> Since | None:
-    """Parse ``--since``: a time, an age such as ``6h``, an event id or an LSN.
+    """Parse ``--since``: a time, an age such as ``6h``, an event id or an LSN."""
+    from cdc.table.snapshot.bounds import parse_since
+
+    bound = age_to_time(text)
+    return None if bound is None else parse_since(bound)
+
+
+def age_to_time(text: str | None, option: str = "--since") -> str | None:
+    """Replace an age such as ``6h`` by the time that it means; return others as is.
 
     An age needs its unit, because a bare number is an event id.
     """
     import re
     from datetime import UTC, datetime, timedelta
 
-    from cdc.table.snapshot.bounds import Since, parse_since
-
-    if text is None:
-        return None
+    if text is None or not re.fullmatch(r"\s*[\d.]{1,9} ?(s|m|min|h|d)\s*", text):
+        return text
     now = datetime.now(UTC)
-    if re.fullmatch(r"\s*[\d.]{1,9} ?(s|m|min|h|d)\s*", text):
-        age_s = min(parse_time(text, "--since"), now.timestamp())
-        return Since(now - timedelta(seconds=age_s))
-    return parse_since(text)
+    age_s = min(parse_time(text, option), now.timestamp())
+    return (now - timedelta(seconds=age_s)).isoformat()
