@@ -18,6 +18,8 @@ from cdc.relay_states import OPERATOR, State
 from slots.lsn import ZERO, Lsn
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from cdc.fallbacks import Fallback
     from cdc.position.window import SentBatch, Window
 
@@ -90,6 +92,7 @@ class RuntimeState:
             yet read from the slot.
         unread_until: the end of the WAL when ``oldest_unread_at_s`` was measured. Once
             the stream has reached this LSN, ``oldest_unread_at_s`` is out of date.
+        is_stream_silent: returns whether the walsender has stopped answering.
 
     """
 
@@ -109,6 +112,7 @@ class RuntimeState:
         self.last_ack_at_s = 0.0  # Unix time
         self.oldest_unread_at_s: float | None = None  # Unix time
         self.unread_until: Lsn = ZERO
+        self.is_stream_silent: Callable[[], bool] = lambda: False
         self._detached_oldest_at_s: float | None = None  # Unix time
         self._streaming_since = math.inf  # monotonic
         self._acknowledged_at = -math.inf  # monotonic

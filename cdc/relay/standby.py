@@ -24,6 +24,7 @@ from cdc.relay.lock import is_wanted, lock_holder
 from cdc.relay.ownership import NameTaken, unused_names
 from cdc.relay_states import State
 from cdc.sinks.stores.position_table import TablePositions
+from cdc.table.catalog.server import has_walsender
 from slots.errors import SlotBusy
 
 if TYPE_CHECKING:
@@ -33,6 +34,7 @@ if TYPE_CHECKING:
     from cdc.relay.leadership import TakeLock
     from cdc.relay.lock import LockHolder
     from cdc.sinks import PositionStore, Sink
+    from cdc.table.catalog.server import Walsender
     from slots.postgres import Connection
 
 _LEADER_POLL_S: Final = 1.0
@@ -161,10 +163,16 @@ class Standby:
 
     Some ``cdc`` commands also need the leader lock. If ``gives_way`` is true, the relay
     lets those commands go first.
+
+    Attributes:
+        own_walsender: the walsender of this process's last stream, which can outlive
+            its connection and keep the lock.
+
     """
 
     def __init__(self, config: RelayConfig, *, gives_way: bool = False) -> None:
         self.gives_way = gives_way
+        self.own_walsender: Walsender | None = None
         self._config = config
         self._leaders: Destination | None = None
         self._handover: Handover | None = None
@@ -205,6 +213,11 @@ class Standby:
             if holder is None:
                 continue
             self._free_since = None
+            if await self._is_own(holder, connection):
+                # Nobody delivers, so this relay must not pass for a healthy standby.
+                reason = f"Postgres has not ended this relay's former session, {holder}"
+                on_state(State.WAITING, reason)
+                continue
             if state is State.WAITING and holder.streams:
                 # A rolling update stops the old relays once the new ones are ready, so
                 # a relay that could not take over must not report ready.
@@ -227,6 +240,14 @@ class Standby:
         # Anything read before this point is stale: another relay was leading.
         for made in await positions.make():
             _log.warning("position_store_made", what=made)
+
+    async def _is_own(self, holder: LockHolder, connection: Connection) -> bool:
+        """Return whether the lock's holder is this process's former session."""
+        own, slot = self.own_walsender, self._config.source.slot
+        if own and own.pid == holder.pid and await has_walsender(connection, slot, own):
+            return True
+        self.own_walsender = None  # its pid may be used again
+        return False
 
     async def _take(
         self,

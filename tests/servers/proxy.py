@@ -156,12 +156,12 @@ class Proxy:
         for direction in directions or BOTH:
             self._lanes[direction].is_open.set()
 
-    def strand(self) -> None:
+    def strand(self, *directions: Direction) -> None:
         """Silently stop forwarding on all open connections, for good.
 
         New connections work as usual.
         """
-        self.stall()
+        self.stall(*directions)
         self._lanes = {direction: _Lane() for direction in Direction}
         self.resume()
 

@@ -95,13 +95,25 @@ class SlotWatch(Watch):
                 # Keep this time, in case the window is empty at the next scrape.
                 at_s: float | None = window.oldest.committed_at_s
                 await self._unread.close()
-            elif await self._search(window.position, even_active=True):
-                lacks_slot = self._unread.lacks_slot
-                at_s = behind_since_s if lacks_slot else self._unread.oldest_at_s
             else:
-                at_s = self._unread.oldest_at_s
+                at_s = await self._oldest_unsent_at_s(window.position, behind_since_s)
             runtime.oldest_unread_at_s, runtime.unread_until = at_s, until
         return view
+
+    async def _oldest_unsent_at_s(
+        self, position: Lsn, behind_since_s: float
+    ) -> float | None:
+        """Return the commit time of the oldest event that Postgres has yet to send."""
+        unread = self._unread
+        has_searched = await self._search(position, even_active=True)
+        if has_searched and unread.lacks_slot:
+            return behind_since_s
+        # The transaction that keeps a walsender silent holds up the search too.
+        if self._runtime.is_stream_silent() and not (
+            has_searched and unread.is_complete
+        ):
+            return unread.oldest_at_s or behind_since_s
+        return unread.oldest_at_s
 
     def _behind_since_s(self, view: View) -> float:
         """Estimate the Unix time of the oldest WAL that the relay has not yet reached.

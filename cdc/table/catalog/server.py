@@ -61,6 +61,13 @@ SELECT (SELECT active_pid FROM pg_catalog.pg_replication_slots
          WHERE slot_name::text = %s),
        pg_catalog.pg_postmaster_start_time()::text, pg_catalog.pg_is_in_recovery()
 """
+# A process on the CPU has no wait event. Nor has one that the role may not see, but
+# then backend_start is hidden too.
+_IS_WORKING: Final = """
+SELECT FROM pg_catalog.pg_stat_activity
+ WHERE pid = %s AND backend_start IS NOT NULL
+   AND COALESCE(wait_event_type, '') NOT IN ('Client', 'Activity')
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -140,3 +147,8 @@ async def has_walsender(
         # We reached a standby among the DSN's hosts, which cannot see that walsender.
         return None
     return Walsender(pid, server_started_at) == walsender
+
+
+async def is_working(connection: Connection, walsender: Walsender) -> bool:
+    """Return whether a walsender is seen to wait for neither its client nor new WAL."""
+    return bool(await connection.rows(_IS_WORKING, [walsender.pid]))

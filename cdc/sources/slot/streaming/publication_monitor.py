@@ -4,13 +4,14 @@ Postgres 15 and later send no notice when a table leaves the publication, and no
 sends one when it returns. Rows committed in between never arrive.
 
 The check reads only catalogs, because ``pg_publication_tables`` locks users' tables. It
-also notices a walsender that has died behind a proxy.
+also notices a walsender that has died behind a proxy, or is silent because it is busy.
 """
 
 from __future__ import annotations
 
 import asyncio
 import time
+from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
@@ -21,9 +22,9 @@ from cdc.relay.lock import is_wanted
 from cdc.sources.slot.queries.former_tables import require_same_tables
 from cdc.sources.slot.verification.requirements import still_covered
 from cdc.table.catalog.partition_trees import read_partition_trees
-from cdc.table.catalog.server import has_walsender
+from cdc.table.catalog.server import has_walsender, is_working
 from cdc.table.catalog.server_state import read_publication, sample
-from slots.errors import SlotError
+from slots.errors import PermissionDenied, SlotError
 from slots.postgres import connect
 
 if TYPE_CHECKING:
@@ -161,6 +162,11 @@ class PublicationMonitor:
             await connection.close()
             return
         async with connection.within(_ANSWER_LIMIT_S):
+            if stream.is_silent:
+                with suppress(PermissionDenied):  # the view may have been revoked
+                    stream.note_walsender(
+                        is_working=await is_working(connection, walsender)
+                    )
             await self._sample(connection)
             if await is_wanted(connection, self._checkpointer.position.name):
                 self.wanted.set()

@@ -204,12 +204,14 @@ class SlotSession(Session):
             self._parking.check_before_writing(lease.check)
             async with replication.within(QUERY_TIMEOUT_S):
                 walsender = await own_walsender(replication)
+                self._context.standby.own_walsender = walsender
                 await stream.start(source.slot, options, at=lease.start)
             lease.lock.follow(stream.check_held)
             position = await lease.begin(self._with_sink(position), info.tables)
             if lease.stored is not None and lease.stored.term == PREPARED:
                 self._warn_of_earlier_rows(parse_stored(lease.stored))
             self.stream = stream
+            self._runtime.is_stream_silent = lambda: stream.is_silent
             await self._publish(lease, position, info, former, stream, walsender)
 
     async def _publish(

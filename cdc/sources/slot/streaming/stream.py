@@ -11,7 +11,9 @@ These pitfalls shape the module:
 - Silence does not mean failure: a walsender may decode for half a minute without
   output, and sends no keepalives while it receives status updates. After some silence
   the status requests a reply. A dead connection is detected by TCP keepalive and, much
-  later, by ``silence_timeout_s``.
+  later, by ``silence_timeout_s``. That limit is suspended while the walsender is seen
+  working: it says nothing while it reads back a spilled transaction, and its successor
+  would have to start over.
 - A server that is shutting down keeps requesting replies until everything it sent is
   confirmed. We disconnect after ``shutdown_grace_s`` so that it can stop. While
   reading is paused those requests go unseen, so a shutdown is detected on a second
@@ -151,6 +153,7 @@ class ReplicationStream:
         self._status_interval_s = status_interval_s
         self._schedule = StatusSchedule(status_interval_s, now=time.monotonic())
         self._received_at = time.monotonic()
+        self._seen_working_at = -math.inf
         self._buffer = FrameBuffer(connection.pgconn, self._note_keepalive)
         self._arrived = asyncio.Event()
         self._pacing = ReadPacing(partial(tcp_buffer_bytes, self._descriptor))
@@ -181,6 +184,15 @@ class ReplicationStream:
     def confirmed(self) -> Lsn:
         """The highest confirmed LSN, which the next status update will report."""
         return self._confirmed
+
+    @property
+    def is_silent(self) -> bool:
+        """Whether the server has left our requests for a reply unanswered for long."""
+        return self._silent_s(time.monotonic()) > 2 * self._asks_after_s
+
+    @property
+    def _asks_after_s(self) -> float:
+        return self._silence_timeout_s / _REPLY_REQUESTS_PER_TIMEOUT
 
     def check_held(self) -> None:
         """Raise StreamLost if another relay may have acquired the slot by now.
@@ -292,6 +304,14 @@ class ReplicationStream:
             self._end_stream(
                 f"no answer from the server for {seconds:.0f} s, and {why}"
             )
+
+    def note_walsender(self, *, is_working: bool) -> None:
+        """Note whether the walsender is working, which would explain its silence.
+
+        Only the latest observation counts, and not for long: a walsender whose data is
+        lost on the way also works now and then.
+        """
+        self._seen_working_at = time.monotonic() if is_working else -math.inf
 
     def abandoned(self) -> None:
         """End the stream because its walsender no longer exists."""
@@ -470,7 +490,8 @@ class ReplicationStream:
                 "the server is shutting down and waits for this relay to disconnect"
             )
         silent_s = self._silent_s(now)
-        if silent_s > self._silence_timeout_s:
+        is_working = now - self._seen_working_at < UNREACHABLE_AFTER_S
+        if silent_s > self._silence_timeout_s and not is_working:
             raise StreamLost(f"no data from the server for {silent_s:.0f} s")
 
     def _silent_s(self, now: float) -> float:
@@ -483,7 +504,7 @@ class ReplicationStream:
             received=self._received,
             confirmed=self._confirmed,
             now_us=time.time_ns() // 1000,
-            asks=silent_s > self._silence_timeout_s / _REPLY_REQUESTS_PER_TIMEOUT,
+            asks=silent_s > self._asks_after_s,
         )
         self._pgconn.put_copy_data(status)
         if self._pgconn.flush() == 0 and self._held_slot is not None:
