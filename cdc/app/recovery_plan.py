@@ -27,6 +27,10 @@ _HAPPENED: Final = {
 }
 _COPIES: Final = (MismatchCause.CLUSTER, MismatchCause.DATABASE)
 _NOT_AS_LEFT: Final = "The database is not as the relay left it"
+_SLOT_KEPT: Final = (
+    "The slot is kept: the relay will publish its events, even if their rows were"
+    " deleted."
+)
 
 
 def plan_facts(plan: RecoveryPlan) -> dict[str, object]:
@@ -73,6 +77,7 @@ def plan_lines(plan: RecoveryPlan) -> list[str]:
         "Plan (running relays pause for it, and resume by themselves):",
         *(f"  {n}. {step.effect}" for n, step in enumerate(plan.steps, 1)),
         *([f"{events}."] if has_rows else []),
+        *([_SLOT_KEPT] if plan.assessment.keeps_slot else []),
         *_delayed(plan),
         *(f"May repeat: {events}." for events in _may_repeat(plan)),
         *unknown,

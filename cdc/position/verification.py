@@ -283,6 +283,9 @@ class SourceMismatch(OperatorNeeded):
     def _choices(self) -> dict[str, str]:
         steps = steps_for(self.diagnosis)
         choices = {"cdc recover": ", then ".join(step.effect for step in steps)}
+        if self.cause is MismatchCause.PUBLICATION:
+            # Whether it keeps the slot depends on the settings and on the table.
+            choices["cdc recover"] = "publish the missing events, and continue"
         if not self.is_same_history:
             choices |= _OWN_NAME
         elif self.gap_end is not None:

@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING
 
 from cdc.parking.store import ParkingLost
 from cdc.position.diagnosis import RecoveryDiagnosis
+from cdc.position.gaps import NO_END
+from cdc.position.record import UNCHANGED, Gap
 from cdc.recovery.progress import Progress
 from cdc.recovery.publisher import RowPublisher
 from cdc.recovery.triage import StreamState
@@ -41,6 +43,8 @@ class RecoveryAssessment:
         accept_at: the LSN at which ``cdc adopt --accept-gap`` would resume.
         lacks_published: whether this server may have lost rows that were already
             published, as after a restore.
+        keeps_slot: whether the slot is kept only because retention is on. Nothing
+            shows that the application deletes rows, but nothing can rule it out.
         queued: the number of events in a polling relay's backlog. The relay will
             publish these events without a recovery.
         unverified: why there is no evidence that the slot, which the plan keeps, can be
@@ -55,6 +59,7 @@ class RecoveryAssessment:
     missing: Bounds | None = None
     accept_at: Lsn | None = None
     lacks_published: bool = False
+    keeps_slot: bool = False
     queued: int = 0
     unverified: str = ""
 
@@ -78,13 +83,15 @@ async def count_missing(
 
 
 async def count_unproven(
-    config: RelayConfig, sink: Sink, position: Position
+    config: RelayConfig, sink: Sink, position: Position, *, below: int | None = None
 ) -> tuple[Progress, str]:
     """Count the outbox rows that the relay has moved past but may not have published.
 
     Returns the counts and an error message, which is normally empty. If the store of
     parked events has lost its contents, the message reports the loss, and the counts
     include the rows of the lost events.
+
+    ``below`` is the xid from which the caller has counted the rows already.
     """
     tables, lost = [table.oid for table in position.identity.tables], ""
     async with (
@@ -96,6 +103,14 @@ async def count_unproven(
         except ParkingLost as exc:
             position, lost = run.accounted(position), str(exc)
         gaps = await unpublished_in(connection, position, tables)
+    if below is not None:
+        gaps = {
+            partition: tuple(
+                Gap(gap.first, below, UNCHANGED) if gap.end == NO_END else gap
+                for gap in its_gaps
+            )
+            for partition, its_gaps in gaps.items()
+        }
     if not gaps and position.polling.receipts is None:
         return Progress(), lost
     bounds = Bounds(unproven=Unproven(gaps=gaps, position=position))

@@ -123,6 +123,24 @@ class RecoveryResult:
         return {"published": published, "queued": self.queued, "done": self.done}
 
 
+def _choice_needed(found: RecoveryAssessment, older_rows: int) -> OperatorNeeded:
+    """Return the refusal to publish older unproven rows along with the missed ones."""
+    rows = counted(older_rows, "older unproven row")
+    text = (
+        f"the publication has changed, and the recovery would also publish {rows}, such"
+        " as those from before the relay was set up. Nothing was changed; choose one:\n"
+        "to keep the slot, and publish the older rows too: cdc recover --all --yes\n"
+        "to keep the slot, and publish neither the older rows nor any that the"
+        " publication has omitted: cdc recover --skip-missing --yes"
+    )
+    if not found.lacks_published:  # otherwise a resnapshot has no starting point
+        text += (
+            "\nonly if the application never deletes outbox rows, to replace the slot"
+            " and leave out just the older rows: cdc resnapshot --yes"
+        )
+    return OperatorNeeded(text)
+
+
 class Recover:
     """Plans and performs one run of ``cdc recover``.
 
@@ -157,8 +175,13 @@ class Recover:
         missing, unproven, position = Progress(), Progress(), found.position
         if position is not None and found.missing is not None:
             missing = await count_missing(config, sink, position, found.missing)
+        if position is not None and found.keeps_slot:
+            horizon = position.coverage.horizon
+            unproven, _ = await count_unproven(config, sink, position, below=horizon)
+            if unproven.published and not (request.skips or "all" in request.bounds):
+                raise _choice_needed(found, unproven.published)
         # Without coverage, every row is unproven, and was just counted.
-        if position is not None and (position.coverage.covered or not found.reason):
+        elif position is not None and (position.coverage.covered or not found.reason):
             unproven, lost = await count_unproven(config, sink, position)
             diagnosis = replace(
                 found.diagnosis, has_unproven=bool(unproven.rows or lost)

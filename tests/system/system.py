@@ -192,6 +192,7 @@ class System(contextlib.AsyncExitStack):
         environment = self.environment | (changes or {})
         if words[0] in _OWNERS_COMMANDS:
             environment["CDC_POSTGRES__DSN"] = self.database.dsn
+        had_gap = self.has_open_gap or self.has_skipped_gap or self.history.unproven
         self.has_open_gap |= words[0] in ("adopt", "recover")
         process = await warm.start(self._program, words, environment)
         output = asyncio.ensure_future(process.communicate())
@@ -213,6 +214,9 @@ class System(contextlib.AsyncExitStack):
                 raise Undecided(text)
             if "no horizon is stored" in result.err:
                 raise Undecided(text)
+            # The caller then resnapshots, which is one of the printed choices.
+            if "older unproven row" in result.err and (had_gap or self._is_unverified):
+                raise Undecided(text)
             raise Violation(f"cdc {words[0]} failed", f"exit {result.code}: {text}")
         return result
 
@@ -224,12 +228,12 @@ class System(contextlib.AsyncExitStack):
 
     def may_doubt(self, message):
         """Without a usable time column a restart can look like a restored backup."""
+        return self._is_unverified and "no usable timestamp" in message
+
+    @property
+    def _is_unverified(self):
         is_undated = self.settings["table"] in {"local_time", "undated"}
-        return (
-            is_undated
-            and self.database.was_restarted
-            and "no usable timestamp" in message
-        )
+        return is_undated and self.database.was_restarted
 
     async def init(self, *, upgrade):
         await self.cdc("init")

@@ -74,11 +74,12 @@ async def deletes_rows(
 async def why_to_keep_slot(state: SlotState, known: Position) -> str:
     """Return why a readable slot may have events that the table lacks, if it may."""
     connection, config = state.connection, state.config
-    # The statistics count our own pruning too.
-    may_have_pruned = config.keep_s is not None and known.last_transaction is not None
+    if config.keep_s is not None:
+        # The statistics count our own pruning too, so they cannot rule that out.
+        return "with retention on, deletions by the application cannot be ruled out"
     tables = [table.oid for table in state.server.catalog.tables]
-    if await deletes_rows(connection, config, known) or (
-        not may_have_pruned and await had_deletes(connection, tables)
+    if await deletes_rows(connection, config, known) or await had_deletes(
+        connection, tables
     ):
         return "the application seems to delete its outbox rows"
     return await missing_proof(state, known)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from cdc.position import MismatchCause
+from cdc.position import MismatchCause, history_end
 from cdc.position.diagnosis import RecoveryDiagnosis, Step, steps_for
 from cdc.recovery.assessment import RecoveryAssessment
 from cdc.recovery.other_server import has_last_row
@@ -15,12 +15,13 @@ from cdc.sources.slot.recovery.resnapshot_plan import plan_resnapshot
 from cdc.sources.slot.verification.history_check import check_history
 from cdc.sources.slot.verification.requirements import require
 from cdc.sources.slot.verification.state import inspect
+from cdc.table.snapshot.bounds import Bounds
 from slots.lsn import Lsn
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from cdc.position import Position
+    from cdc.position import Position, SourceMismatch
     from cdc.relay.config import RelayConfig
     from cdc.sinks import PositionStore
     from cdc.sources.slot.recovery.slot_trial import SlotTrial
@@ -60,7 +61,11 @@ async def diagnose(
         steps = steps_for(found.diagnosis, skips=skips)
         if trial and server.slot_at is not None and Step.RESNAPSHOT not in steps:
             found = await _tried(state, found, trial)
-        if found.diagnosis.cause is None or found.diagnosis.slot_has_all:
+        if (
+            found.diagnosis.cause is None
+            or found.diagnosis.slot_has_all
+            or found.keeps_slot
+        ):
             return found
         plan = await plan_resnapshot(state, bounds)
     diagnosis = found.diagnosis
@@ -84,7 +89,7 @@ async def _tried(
     diagnosis = replace(
         found.diagnosis, cause=MismatchCause.UNREADABLE, slot_has_all=False
     )
-    return replace(found, diagnosis=diagnosis, reason=verdict.refusal)
+    return replace(found, diagnosis=diagnosis, reason=verdict.refusal, keeps_slot=False)
 
 
 async def _compared(state: SlotState, known: Position) -> RecoveryAssessment:
@@ -92,6 +97,8 @@ async def _compared(state: SlotState, known: Position) -> RecoveryAssessment:
     mismatch = await mismatch_of(state, known)
     if mismatch is None:
         return await _with_matching_slot(state, known)
+    if mismatch.cause is MismatchCause.PUBLICATION and config.keep_s is not None:
+        return await _keeping_slot(state, known, mismatch)
     diagnosis = mismatch.diagnosis
     is_intact = diagnosis.is_same_history or mismatch.cause is MismatchCause.CLUSTER
     # After a restore, a missing row was lost and not deleted.
@@ -106,6 +113,29 @@ async def _compared(state: SlotState, known: Position) -> RecoveryAssessment:
         accept_at=mismatch.resumes_at or known.end_lsn,
         lacks_published=not diagnosis.is_same_history
         and await has_last_row(connection, config, known) is not True,
+    )
+
+
+async def _keeping_slot(
+    state: SlotState, known: Position, mismatch: SourceMismatch
+) -> RecoveryAssessment:
+    """Assess a changed publication while retention is on.
+
+    Our pruning hides any deletions by the application, so assume that there are some.
+    """
+    position, doubt = await check_history(state, known)
+    if doubt:  # once the gap is accepted, no row counts as published
+        position = state.resumed(known).with_coverage(covered=())
+    return RecoveryAssessment(
+        diagnosis=replace(mismatch.diagnosis, deletes_rows=True),
+        reason=str(mismatch),
+        stored=known,
+        position=position,
+        missing=Bounds(horizon=position.coverage.horizon),
+        # After a crash the slot is behind, and would repeat acknowledged events.
+        accept_at=history_end(known, state.server),
+        lacks_published=bool(doubt),
+        keeps_slot=True,
     )
 
 
