@@ -5,6 +5,7 @@ import shlex
 
 import pytest
 
+from docs.lists import ROOT
 from tests.guides import blocks, is_shown
 from tests.relays.process import program
 from tests.relays.to_file import FileRelay
@@ -58,3 +59,45 @@ async def test_slot_that_fills_the_disk(source_of, private_postgres):
         assert all(word in printed for word in re.findall(r"[a-z_]{5,}", shown)), out
 
     assert await source.slot_row() is None
+
+
+@pytest.mark.parametrize(
+    ("kind", "version", "plugin"),
+    [("slot", "18", "pgoutput"), ("slot", "15", "wal2json"), ("polling", "18", "")],
+)
+async def test_rebuilding_the_table(source_of, tmp_path, kind, version, plugin):
+    page = (ROOT / "docs/lifecycle.md").read_text("utf-8")
+    steps = page.partition("## Rebuilding the table")[2].partition("> [!WARNING]")[0]
+    (swap,) = (sql for sql in blocks("docs/lifecycle.md", "sql") if sql in steps)
+    source = await source_of(version, plugin or "pgoutput")
+    shop = FileRelay(
+        source=source, path=tmp_path / "events", overrides={"CDC_SOURCE": kind}
+    )
+    await shop.succeeds("init", "--yes")
+    before = await shop.run_once()
+
+    await source.execute(swap)
+    for command in re.findall(r"Run `cdc (.*?)`", steps):
+        await shop.succeeds(*command.split())
+    after = await shop.run_once()
+
+    assert shop.ids() == [*before, *after]
+    assert await source.value("SELECT count(DISTINCT seq) FROM outbox") == 6
+
+
+async def test_replay_since_an_age(source_of, tmp_path):
+    shop = FileRelay(source=await source_of("18"), path=tmp_path / "events")
+    await shop.succeeds("init", "--yes")
+    ids = {hours: await shop.source.insert_event() for hours in (3, 1, 0)}
+    for hours, event_id in ids.items():
+        await shop.source.execute(
+            "UPDATE outbox SET created_at = now() - %s * interval '1h' WHERE id = %s",
+            hours,
+            event_id,
+        )
+
+    await shop.succeeds("replay", "--since", "2h", "--until", "30m", "--yes")
+    assert shop.ids() == [ids[1]]
+
+    await shop.succeeds("resnapshot", "--since", "30m", "--yes")
+    assert shop.ids() == [ids[1], ids[0]]
