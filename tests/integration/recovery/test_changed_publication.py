@@ -126,6 +126,26 @@ async def test_new_row_filter_needs_a_choice_only_for_rows_that_the_sink_lacks(s
     assert shop.ids() == [pending, *later]
 
 
+async def test_rename_loses_no_event_with_wal2json(source_of, tmp_path):
+    """The plugin has no publication, and selects rows by their table's name."""
+    source = await source_of("15", "wal2json")
+    shop = FileRelay(source=source, path=tmp_path / "events", overrides=RETENTION)
+    await shop.succeeds("init", "--yes")
+    await delivered(shop)
+    deleted = await deleted_event(source)
+    await source.execute("ALTER TABLE outbox RENAME TO events")
+    omitted = await source.value(
+        "INSERT INTO events (aggregatetype, aggregateid, type)"
+        " VALUES ('order', '1', 'Placed') RETURNING id::text"
+    )
+    await source.execute("ALTER TABLE events RENAME TO outbox")
+
+    await shop.succeeds("recover", "--yes")
+
+    later = await shop.run_once(1)
+    assert sorted(shop.ids()) == sorted([deleted, omitted, *later])
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("choice", [0, 1])
 async def test_slot_is_kept_after_a_restart_that_no_row_can_verify(
