@@ -7,7 +7,12 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from psycopg import sql
 
-from cdc.sources.polling.queries.transactions import STEP_ROWS, list_transactions
+from cdc.sources.polling.queries.transactions import (
+    STEP_ROWS,
+    list_transactions,
+    written_by,
+)
+from cdc.sources.polling.queries.values import Bind, literal
 from cdc.table.catalog.sequences import read_sequences
 from slots.errors import SlotError
 from slots.postgres.short_transactions import is_timeout
@@ -61,6 +66,9 @@ SELECT md5(concat(
            (SELECT sum(relfilenode::int8) FROM pg_class
              WHERE oid = ANY ({sequences}::oid[]))))
   FROM pg_attribute WHERE attrelid = ANY ({tables}::regclass[]) AND attnum > 0)"""
+_IS_TRACKED: Final = sql.SQL(
+    "current_setting('pg_stat_statements.max', true) IS NOT NULL"
+)
 _AFTER: Final = """
 SELECT txid::text::int8
   FROM (SELECT txid, sum(count(*)) OVER (ORDER BY max(seq), txid) AS upto
@@ -122,12 +130,14 @@ class Outbox:
         layout: a hash of the tables' column and sequence definitions, used to detect
             that a table was altered.
         sequences: the oids of the sequences that fill the tables' ``seq`` columns.
+        is_tracked: whether the server has loaded ``pg_stat_statements``.
 
     """
 
     tables: tuple[PolledTable, ...]
     layout: str
     sequences: tuple[int, ...] = ()
+    is_tracked: bool = False
 
     @property
     def oids(self) -> dict[TableName, int]:
@@ -159,8 +169,8 @@ async def describe(
     sequences = await read_sequences(connection, oids)
     # The digest comes first, so that a concurrent change invalidates it.
     names = [table.table_name for table in tables]
-    digest = sql.SQL("SELECT {}").format(_layout(names, sequences))
-    ((layout,),) = await connection.rows(digest)
+    digest = sql.SQL("SELECT {}, {}").format(_layout(names, sequences), _IS_TRACKED)
+    ((layout, is_tracked),) = await connection.rows(digest)
     columns: dict[int, list[tuple[str, int]]] = {table.oid or 0: [] for table in tables}
     for oid, name, type_oid in await connection.rows(_COLUMNS, [list(columns)]):
         columns[oid].append((name, type_oid))
@@ -174,7 +184,7 @@ async def describe(
         )
         for table, (oid, found) in zip(tables, columns.items(), strict=True)
     ]
-    return Outbox(tuple(described), layout, sequences)
+    return Outbox(tuple(described), layout, sequences, is_tracked)
 
 
 def identifier(table: TableName) -> sql.Identifier:
@@ -187,23 +197,26 @@ def oids_by_name(tables: Iterable[PolledTable]) -> dict[str, int]:
     return {str(table.name): table.oid for table in tables}
 
 
-def snapshot(visibility: Visibility) -> sql.Composed:
+def snapshot(visibility: Visibility) -> sql.Composable:
     """Return a snapshot as a literal."""
-    return sql.SQL("{}::pg_snapshot").format(str(visibility))
+    return literal(visibility, "pg_snapshot")
 
 
-def committed_between(prev: Visibility, now: sql.Composable) -> sql.Composed:
+def committed_between(
+    prev: Visibility, now: sql.Composable, bind: Bind = literal
+) -> sql.Composed:
     """Return an SQL condition for the rows committed between two snapshots.
 
     These rows are visible in ``now`` but not in ``prev``. The condition can use an
     index on ``txid``.
     """
     ids = sql.SQL("txid >= {} AND txid < pg_snapshot_xmax({})").format(
-        str(prev.xmax), now
+        bind(prev.xmax, "xid8"), now
     )
     if prev.running:
-        running = f"{{{','.join(map(str, prev.running))}}}"
-        ids += sql.SQL(" OR txid = ANY ({}::xid8[])").format(running)
+        ids += sql.SQL(" OR ") + written_by(prev.running, bind)
+    if bind is not literal:
+        now = sql.SQL("(SELECT {})").format(now)  # parsed once, not for each row
     return sql.SQL("({}) AND pg_visible_in_snapshot(txid, {})").format(ids, now)
 
 
@@ -242,13 +255,16 @@ def rows_where(conditions: Iterable[tuple[PolledTable, str]]) -> sql.Composable:
 
 
 def rows_between(
-    tables: Iterable[PolledTable], prev: Visibility, now: sql.Composable
+    tables: Iterable[PolledTable],
+    prev: Visibility,
+    now: sql.Composable,
+    bind: Bind = literal,
 ) -> sql.Composable:
     """Return a query for the rows committed between snapshots ``prev`` and ``now``.
 
     The query has the columns described in :func:`rows_where`.
     """
-    condition = committed_between(prev, now).as_string()
+    condition = committed_between(prev, now, bind).as_string()
     return rows_where((table, condition) for table in tables)
 
 

@@ -20,20 +20,23 @@ from cdc.sources.polling.queries.outbox import (
     ONE_QUERY_ROWS,
     rows_between,
     rows_where,
-    snapshot,
     union_all,
 )
 from cdc.sources.polling.queries.transactions import STEP_ROWS, written_by
 from slots.postgres.short_transactions import Steps
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Container, Sequence
 
     from cdc.sources.polling.queries.outbox import PolledTable
     from cdc.sources.polling.queries.poll import Poll
+    from cdc.sources.polling.queries.values import Bind
     from slots.postgres import Connection
 
 _LOWEST_SEQ: Final = -(1 << 63)
+
+_MOST_TABLES: Final = 1000
+"""Planning a query for more tables would take too much of its time limit."""
 
 _FIRST_ROWS: Final = sql.SQL(
     "(SELECT seq FROM {table} WHERE txid = {txid} AND seq >= {low}"
@@ -56,13 +59,28 @@ class Page(NamedTuple):
         rows: builds the page's SQL query for some or all of ``tables``.
         has_receipts: whether the rows' hashes are already stored. The relay stores a
             hash of each row as proof that it found the row.
+        is_tracked: see :func:`narrowed`.
 
     """
 
     span: Span
     tables: Sequence[PolledTable]
-    rows: Callable[[Sequence[PolledTable]], sql.Composable]
+    rows: Callable[[Sequence[PolledTable], Bind], sql.Composable]
     has_receipts: bool = False
+    is_tracked: bool = False
+
+
+def narrowed(
+    tables: Sequence[PolledTable], written: Container[int], *, is_tracked: bool
+) -> Sequence[PolledTable]:
+    """Leave out the tables whose oids are not in ``written``, to save planning time.
+
+    If ``pg_stat_statements`` tracks the query, each combination of tables would get an
+    entry there. The result is then either a single table or all of them.
+    """
+    some = [table for table in tables if table.oid in written]
+    needs_all = is_tracked and len(some) > 1 and len(tables) <= _MOST_TABLES
+    return tables if needs_all else some
 
 
 class _Slice(NamedTuple):
@@ -103,7 +121,10 @@ class Pages:
         poll: Poll,
         tables: Sequence[PolledTable],
         order: Order | None = None,
+        *,
+        is_tracked: bool = False,
     ) -> None:
+        self._is_tracked = is_tracked
         self.steps = Steps(STEP_ROWS)
         self.with_receipts: Span | None = None
         self._connection = connection
@@ -136,8 +157,14 @@ class Pages:
         """
         poll = self._poll
         if not self._is_divided:
-            rows = partial(rows_between, prev=poll.prev, now=snapshot(poll.now))
-            return Page(Span(0, poll.events), self._tables, rows)
+            return Page(
+                Span(0, poll.events),
+                self._tables,
+                lambda tables, bind: rows_between(
+                    tables, poll.prev, bind(poll.now, "pg_snapshot"), bind
+                ),
+                is_tracked=self._is_tracked,
+            )
         if not self._is_sorted:
             found, _ = await self._order.count(self._tables, poll.prev, poll.now)
             if found != poll.events:
@@ -203,11 +230,13 @@ class Pages:
         span = Span(start, end - start)
         return Page(
             span,
-            [table for table in self._tables if table.oid in txids],
-            lambda tables: rows_where(
-                (table, written_by(txids[table.oid]).as_string()) for table in tables
+            narrowed(self._tables, txids, is_tracked=self._is_tracked),
+            lambda tables, bind: rows_where(
+                (table, written_by(txids[table.oid], bind).as_string())
+                for table in tables
             ),
             has_receipts=span == self.with_receipts,
+            is_tracked=self._is_tracked,
         )
 
     async def _slice(self, transaction: Transaction, done: int) -> Page:
@@ -216,7 +245,7 @@ class Pages:
         ``done`` is the number of the transaction's rows that have already been read.
         """
         oids, txid = set(map(int, transaction.oids.split(","))), str(transaction.txid)
-        written = [table for table in self._tables if table.oid in oids]
+        written = narrowed(self._tables, oids, is_tracked=self._is_tracked)
         before, events, low, high = self._sliced
         while before + events <= done:
             before, low = before + events, high + 1
@@ -231,13 +260,15 @@ class Pages:
                 raise rows_changed(self._poll, self._poll.events + 1)
             self._sliced = _Slice(before, events, low, high)
         after = transaction.events - before - events
-        between = sql.SQL("txid = {} AND seq BETWEEN {} AND {}")
-        condition = between.format(txid, low, high).as_string()
-        return Page(
-            Span(self._start + before, events, before, after),
-            written,
-            lambda tables: rows_where((table, condition) for table in tables),
-        )
+
+        def rows(tables: Sequence[PolledTable], bind: Bind) -> sql.Composable:
+            condition = sql.SQL("txid = {} AND seq BETWEEN {} AND {}").format(
+                bind(txid, "xid8"), bind(low, "int8"), bind(high, "int8")
+            )
+            return rows_where((table, condition.as_string()) for table in tables)
+
+        span = Span(self._start + before, events, before, after)
+        return Page(span, written, rows, is_tracked=self._is_tracked)
 
     async def _measure(
         self, tables: Sequence[PolledTable], txid: str, low: int, size: int

@@ -15,6 +15,7 @@ from cdc.position.record import Receipts
 from cdc.sources.polling.queries.outbox import identifier, rows_where
 from cdc.sources.polling.queries.poll import Visibility
 from cdc.sources.polling.queries.transactions import list_transactions
+from cdc.sources.polling.queries.values import literal
 from cdc.table.published.receipts import BLOCK, NAME_PREFIX, predates, receipt
 from cdc.table.snapshot.query import Selection, selected_rows
 from slots.postgres.connection import configured
@@ -119,7 +120,7 @@ class ReceiptStore:
         and how many to expect. If the actual number differs, the fetch is going to
         fail, so this method stores nothing and returns False.
         """
-        rows = page.rows([_with_receipt(table) for table in page.tables])
+        rows = page.rows([_with_receipt(table) for table in page.tables], literal)
         is_whole = sql.SQL("(SELECT sum(events) FROM blocks) = {}").format(
             page.span.events
         )

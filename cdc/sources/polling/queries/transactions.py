@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from psycopg import sql
 
+from cdc.sources.polling.queries.values import Bind, literal
 from slots.postgres.connection import configured
 from slots.postgres.short_transactions import Steps
 
@@ -66,9 +67,10 @@ class Part(NamedTuple):
     table: int
 
 
-def written_by(txids: Iterable[int]) -> sql.Composed:
+def written_by(txids: Iterable[int], bind: Bind = literal) -> sql.Composed:
     """Return the condition for the rows of these transactions."""
-    return sql.SQL("txid = ANY ({}::xid8[])").format(f"{{{','.join(map(str, txids))}}}")
+    array = f"{{{','.join(map(str, txids))}}}"
+    return sql.SQL("txid = ANY ({})").format(bind(array, "xid8[]"))
 
 
 async def list_transactions(

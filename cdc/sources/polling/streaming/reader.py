@@ -15,6 +15,8 @@ from cdc.sources.polling.queries.outbox import (
     PolledTable,
     union_all,
 )
+from cdc.sources.polling.queries.pages import narrowed
+from cdc.sources.polling.queries.values import LocalSettings, literal
 from cdc.sources.polling.streaming.copy_data import PIECE_BYTES, copy_out
 from slots.postgres import SCAN_LIMIT_S, Target, translated
 from slots.postgres.connecting import connect_pooled
@@ -66,7 +68,8 @@ SELECT t.head || o.message
                        sum(count(*)) OVER (ORDER BY max(seq), txid) AS upto,
                        sum(count(*)) OVER () AS total
                   FROM ({rows}) AS polled GROUP BY txid) AS counted
-         WHERE upto > {done} OR upto = total ORDER BY last, txid OFFSET 0) AS t,
+         WHERE upto > (SELECT {done}) OR upto = total
+         ORDER BY last, txid OFFSET 0) AS t,
        LATERAL ({messages} OFFSET 0) AS o
  ORDER BY t.last, t.txid, o.seq
 ) TO STDOUT (FORMAT binary)
@@ -142,18 +145,20 @@ class PollReader:
         if is_slow:
             await connection.configure(LONG_STATEMENTS)
         if len(tables) > _FEW_TABLES:
-            query = _WRITTEN.format(page.rows(tables))
+            query = _WRITTEN.format(page.rows(tables, literal))
             written = {oid for (oid,) in await connection.rows(query)}
-            tables = [table for table in tables if table.oid in written] or tables[:1]
+            tables = narrowed(tables, written, is_tracked=page.is_tracked) or tables[:1]
+        values = LocalSettings()
         query = sql.SQL(_READ).format(
             relids=_RELIDS if len(tables) > 1 else _ONLY_TABLE,
             tables=union_all([_LOCK.format(table.source) for table in tables]),
-            rows=page.rows(tables),
-            done=done - span.start,
+            rows=page.rows(tables, values.bind),
+            done=values.bind(done - span.start, "int8"),
             messages=self._all_messages(
                 tables, _IN_SLICE if span.before or span.after else "true"
             ),
         )
+        query = values.statement() + query
         preamble = _GROW_BUFFER if span.events >= _MANY_ROWS else b""
         statements = connection.with_settings(preamble + query.as_bytes(connection))
         pgconn = connection.pgconn

@@ -336,7 +336,9 @@ class PollStream:
         converted are skipped. Raises PollMismatch if the number of rows has changed
         since the count.
         """
-        with closing(Pages(self._state.connection, poll, tables, self._order)) as pages:
+        connection, is_tracked = self._state.connection, self._state.outbox.is_tracked
+        pages = Pages(connection, poll, tables, self._order, is_tracked=is_tracked)
+        with closing(pages):
             while framer.done < poll.events:
                 await self._taken.wait()
                 try:

@@ -13,6 +13,7 @@ from cdc.sources.polling.queries.pages import Pages
 from cdc.sources.polling.queries.poll import BEFORE_ALL, Poll, Visibility
 from cdc.sources.polling.queries.receipt_store import ReceiptStore
 from cdc.sources.polling.queries.transactions import STEP_ROWS
+from cdc.sources.polling.queries.values import literal
 from cdc.sources.polling.streaming.reader import PollReader
 from cdc.table.catalog.tables import read_tables
 from slots.postgres import Target
@@ -175,7 +176,7 @@ async def sliced(relay):
 
             async def after(done):
                 page = await pages.after(done)
-                rows = await connection.rows(page.rows(tables))
+                rows = await connection.rows(page.rows(tables, literal))
                 return sorted(seq for _, seq, _ in rows)
 
             yield after
