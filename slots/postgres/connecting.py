@@ -340,10 +340,15 @@ async def _open_preferred(
 
 
 async def _open(
-    target: Target, parts: dict[str, Any], *, replication: bool, timeout_s: float
+    target: Target,
+    parts: dict[str, Any],
+    *,
+    replication: bool,
+    timeout_s: float,
+    has_found_pooler: bool = False,
 ) -> Connection | str:
     """Return a new connection, or libpq's error message without secrets."""
-    is_pooled = target.may_be_pooled and not replication
+    is_pooled = (target.may_be_pooled or has_found_pooler) and not replication
     conninfo = make_conninfo("", **parts)
     kind = PooledConnection if is_pooled else Connection
     threshold = None if replication or is_pooled else _PREPARED_AFTER
@@ -366,6 +371,9 @@ async def _open(
             await _set_after_startup(
                 connection, replication=replication, limit_s=timeout_s
             )
+            # As on the direct connection that the caller expected.
+            if has_found_pooler and isinstance(connection, PooledConnection):
+                await connection.override_read_only(timeout_s)
             return connection
     except BaseException:
         await connection.close()
@@ -374,8 +382,9 @@ async def _open(
     await connection.close()
     if replication:
         raise session_needed(connection, "replication")
-    pooled = replace(target, may_be_pooled=True)
-    return await _open(pooled, parts, replication=False, timeout_s=timeout_s)
+    return await _open(
+        target, parts, replication=False, timeout_s=timeout_s, has_found_pooler=True
+    )
 
 
 def _options(given: str, *, replication: bool) -> str:

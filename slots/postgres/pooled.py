@@ -36,7 +36,7 @@ _NOT_TRANSACTIONAL: Final = re.compile(
     rb"|ALTER TABLE .* CONCURRENTLY\s*$)",
     re.IGNORECASE | re.DOTALL,
 )
-_READ_COMMITTED: Final = b"BEGIN ISOLATION LEVEL READ COMMITTED;"
+_READ_COMMITTED: Final = b"ISOLATION LEVEL READ COMMITTED"
 _SETTINGS_RESULTS: Final = 2
 """How many results precede those of the query in ``with_settings``."""
 
@@ -54,6 +54,11 @@ SELECT FROM pg_catalog.pg_settings WHERE name = 'jit' AND source = 'client'
  UNION ALL
 SELECT FROM pg_catalog.pg_stat_activity
  WHERE pid = pg_catalog.pg_backend_pid() AND backend_type = 'walsender'
+"""
+# A standby refuses READ WRITE. What a pooler reports at login may be out of date.
+_IS_READ_ONLY_PRIMARY: Final = """
+SELECT pg_catalog.current_setting('default_transaction_read_only') = 'on'
+       AND NOT pg_catalog.pg_is_in_recovery()
 """
 
 
@@ -90,7 +95,14 @@ class PooledConnection(Connection):
         self.cursor_factory = _Cursor
         self.turn = asyncio.Lock()
         self._settings: dict[str, str] = {}
-        self._set_local = self._set_config = b""
+        self._set_local = self._set_config = self._read_write = b""
+        self._mode = _READ_COMMITTED
+
+    async def override_read_only(self, limit_s: float) -> None:
+        """Begin transactions READ WRITE if they default to read-only on a primary."""
+        if await self.row(_IS_READ_ONLY_PRIMARY, limit_s=limit_s) == (True,):
+            self._mode += b" READ WRITE"
+            self._read_write = b"SET TRANSACTION READ WRITE;"
 
     async def configure(self, settings: Mapping[str, str]) -> dict[str, str]:
         """Change settings for this and later transactions; return the old values."""
@@ -130,17 +142,16 @@ class PooledConnection(Connection):
     def beginning(self, begin: bytes) -> bytes:
         """Return ``begin`` plus a ``SET LOCAL`` for each configured setting.
 
-        ``begin`` is the caller's ``BEGIN`` statement.
+        ``begin`` is the caller's ``BEGIN`` statement, which may still say READ ONLY.
         """
-        return begin + b"\n;" + self._set_local
+        return self._read_write + begin + b"\n;" + self._set_local
 
     def with_settings(self, query: bytes) -> bytes:
         """Prefix ``query`` with SQL that applies the settings from :meth:`configure`.
 
         Sent as one simple query, the result runs as one READ COMMITTED transaction.
         """
-        isolation = b"SET TRANSACTION ISOLATION LEVEL READ COMMITTED;"
-        return isolation + self._set_config + query
+        return b"SET TRANSACTION %b;" % self._mode + self._set_config + query
 
     async def script(self, query: bytes) -> list[TupleRow]:
         """Run a query without parameters in one round trip; return its rows."""
@@ -180,7 +191,7 @@ class PooledConnection(Connection):
     @asynccontextmanager
     async def _block(self, preamble: bytes) -> AsyncIterator[None]:
         try:
-            await self._send(_READ_COMMITTED + preamble)
+            await self._send(b"BEGIN %b;" % self._mode + preamble)
             yield
         except BaseException:
             with suppress(psycopg.Error):

@@ -1,5 +1,6 @@
 """walferry gets the application's URL, which leads to a pooler that ignores options."""
 
+import asyncio
 from contextlib import AsyncExitStack
 
 import psycopg
@@ -18,9 +19,11 @@ from slots.cli.command import app as slots_app
 from slots.errors import ServerRefused
 from slots.lsn import ZERO
 from slots.postgres import Target, connect
+from slots.postgres.connecting import connect_pooled
 from tests.relays.harness import Relay
 from tests.relays.process import program
 from tests.servers.pgbouncer import IGNORING_OPTIONS, passing_replication, pgbouncer
+from tests.servers.postgres_copies import standby_of
 from tests.servers.receiver import Receiver
 from tests.waiting import eventually
 from walferry.inbox import Inbox
@@ -229,3 +232,46 @@ async def test_small_session_pool_is_enough(source_of, receiver, kind):
 
     relay.overrides["CDC_POSTGRES__DSN"] = source.dsn
     await delivers(relay, receiver)
+
+
+@pytest.mark.parametrize("scope", ["ROLE CURRENT_USER IN DATABASE", "DATABASE"])
+async def test_read_only_default_is_overridden_as_on_a_direct_connection(
+    source_of, receiver, scope
+):
+    source = await source_of()
+    await relay_at(source.dsn, source, receiver).succeeds("init", "--yes")
+    await source.execute(
+        f"ALTER {scope} {source.database} SET default_transaction_read_only = on"
+    )
+    async with pooler(source) as pooled, passing_replication(pooled, source.dsn) as dsn:
+        before = await application_sessions(pooled)
+        target, write = Target(dsn=SecretStr(dsn)), "DELETE FROM public.outbox"
+
+        async with relay_at(dsn, source, receiver).process() as process:
+            await process.streaming()
+            event = await source.insert_event()
+            await eventually(lambda: event in receiver.ids, what="the event arrives")
+            await process.kill()
+        async with await connect(target) as connection:
+            await connection.run(write)
+            await connection.run(f"{write} WHERE type = %s", ["any"])
+            for statement in "BEGIN", write, "COMMIT", "BEGIN READ ONLY":
+                await connection.run(statement)
+            with pytest.raises(ServerRefused, match="read-only"):
+                await connection.run(write)
+        # Polling and the mover of delayed events respect the default.
+        async with await connect_pooled(target) as connection:
+            with pytest.raises(ServerRefused, match="read-only"):
+                await connection.run(write)
+
+        assert await application_sessions(pooled) == before
+
+
+async def test_standby_that_is_read_only_by_default_can_be_read(private_postgres):
+    server = private_postgres(settings={"default_transaction_read_only": "on"})
+    with await asyncio.to_thread(standby_of, server) as standby:
+        async with (
+            pgbouncer(standby.dsn(), **IGNORING_OPTIONS) as dsn,
+            await connect(Target(dsn=SecretStr(dsn))) as connection,
+        ):
+            assert await connection.row("SELECT pg_is_in_recovery()") == (True,)
