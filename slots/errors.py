@@ -8,6 +8,7 @@
     │   ├── AuthenticationRefused   password, certificate or pg_hba.conf
     │   ├── PermissionDenied        a privilege is missing
     │   ├── QueryInterrupted        lock wait, timeout or cancellation    retry
+    │   ├── TriggerFailed           it needs another search_path
     │   └── DatabaseMissing
     ├── BadConnectionSettings       the DSN or a secret is unusable       stop
     │   └── PasswordUnavailable     its file or command gives none now    retry
@@ -78,6 +79,10 @@ class AuthenticationRefused(ServerRefused):
 
 class PermissionDenied(ServerRefused):
     """The role lacks a privilege."""
+
+
+class TriggerFailed(ServerRefused):
+    """A user's trigger function has not found a name under our search_path."""
 
 
 class QueryInterrupted(ServerRefused):

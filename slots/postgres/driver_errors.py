@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 
@@ -17,6 +18,7 @@ from slots.errors import (
     SlotBusy,
     SlotError,
     SlotMissing,
+    TriggerFailed,
 )
 
 if TYPE_CHECKING:
@@ -60,6 +62,16 @@ _REFUSED_BY_DRIVER: Final = (
 )
 _LIBPQ_GUESS: Final = " This probably means"
 
+_UNDEFINED: Final = ("42P01", "42883", "42704")
+"""A table, a function or operator, and a type that was not found."""
+
+# An error's context lists the running functions, the outermost last, in the server's
+# language. A trigger function has no arguments, and our search_path makes it qualified.
+_NAME: Final = r'(?:"(?:[^"]|"")+"|[\w$]+)'
+_TRIGGER_FUNCTION: Final = re.compile(
+    rf"(?<![\w$])(?!pg_catalog\.)(({_NAME})\.{_NAME}\(\))"
+)
+
 
 @contextmanager
 def translated() -> Iterator[None]:
@@ -80,6 +92,19 @@ def _translate(exc: psycopg.Error) -> SlotError:
             return ServerRefused(f"{type(exc).__name__}: {text}")
         # libpq's guess at the cause adds nothing to "connection lost".
         return ServerUnavailable(f"connection lost: {text.partition(_LIBPQ_GUESS)[0]}")
+    if exc.sqlstate in _UNDEFINED and (
+        functions := _TRIGGER_FUNCTION.findall(exc.diag.context or "")
+    ):
+        function, schema = functions[-1]
+        schemas = ", ".join(dict.fromkeys((schema, "public")))
+        return TriggerFailed(
+            f"{text} in function {function}, which runs without the application's"
+            " search_path",
+            hint="walferry's search_path is empty. If that object exists, name its"
+            " schema in the function, or give the function a path that has it:"
+            f" ALTER FUNCTION {function} SET search_path = {schemas};",
+            sqlstate=exc.sqlstate,
+        )
     error_class, hint = next(
         (error_class, hint)
         for prefix, error_class, hint in _BY_SQLSTATE

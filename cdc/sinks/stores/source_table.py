@@ -16,7 +16,7 @@ from psycopg import Error, sql
 
 from cdc.check_result import failure, ok
 from cdc.errors import RequirementMissing
-from slots.errors import PermissionDenied, ServerUnavailable, SlotError
+from slots.errors import PermissionDenied, ServerUnavailable, SlotError, TriggerFailed
 from slots.postgres import address, connect
 from slots.postgres.short_transactions import IDLE_LIMIT
 
@@ -53,7 +53,10 @@ _CREATE_REMEDY: Final = (
     "run `cdc init` as an administrator, or as the owner of the schema"
 )
 _LOCKED: Final = "see who holds the lock: pg_locks, pg_blocking_pids(pid)"
-_STANDBY: Final = "connect to the primary; during a failover this is temporary"
+_STANDBY: Final = (
+    "connect to the primary; during a failover this is temporary. On a primary, turn"
+    " off default_transaction_read_only for this role"
+)
 _FIND: Final = """
 SELECT pg_catalog.has_schema_privilege(n.oid, 'USAGE')
        AND (SELECT pg_catalog.bool_and(
@@ -402,13 +405,13 @@ class SourceTable:
     def _explained(self, exc: SlotError) -> Exception:
         """Add the context and the remedy that the server's error lacks."""
         where = address(self._target)
-        if exc.sqlstate == _NO_TABLE:
+        if exc.sqlstate == _NO_TABLE and not isinstance(exc, TriggerFailed):
             return self._missing()
         if exc.sqlstate in _TIMED_OUT:
             text = f"{where}: table {self._place} could not be used in time"
             return ServerUnavailable(text, hint=_LOCKED, sqlstate=exc.sqlstate)
         if exc.sqlstate == _READ_ONLY:
-            text = f"{where}: a standby, where nothing can be stored"
+            text = f"{where}: read-only, as a standby is, so nothing can be stored"
             return ServerUnavailable(text, hint=_STANDBY, sqlstate=_READ_ONLY)
         if isinstance(exc, PermissionDenied):
             exc.hint = self._grant()

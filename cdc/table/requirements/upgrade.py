@@ -9,7 +9,7 @@ from psycopg import errors as pg_errors
 
 from cdc.errors import RequirementMissing
 from cdc.table.catalog.lookup import index_lookups
-from slots.errors import PermissionDenied, SlotError
+from slots.errors import PermissionDenied, SlotError, TriggerFailed
 from slots.postgres import SCAN_LIMIT_S, statement_limit
 from walferry.errors import UsageError
 from walferry.upgrade import age_index_statements, planned_statements, waits_for_build
@@ -104,6 +104,8 @@ async def run_upgrade(
         hint = "run `cdc init --upgrade` again when no long transaction uses them"
         if isinstance(exc, PermissionDenied):
             hint = "have their owner run the output of `cdc init --upgrade --print`"
+        elif isinstance(exc, TriggerFailed):
+            hint = exc.hint
         elif exc.sqlstate == pg_errors.OutOfMemory.sqlstate:
             hint = (
                 "raise max_locks_per_transaction, restart Postgres, and run"
