@@ -8,6 +8,7 @@ event topics.
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from aiokafka.errors import KafkaError, TransactionalIdAuthorizationFailed
@@ -19,6 +20,7 @@ from cdc.outbox import check_topic
 from cdc.sinks.kafka.client.commands import create_topic
 from cdc.sinks.kafka.client.errors import (
     COMPRESSION_REMEDY,
+    OR_DUPLICATES,
     Superseded,
     TlsFailure,
     named,
@@ -43,10 +45,12 @@ from cdc.sinks.kafka.exactly_once.fence import Fence
 from cdc.sinks.kafka.exactly_once.published_events import PublishedEvents
 from cdc.sinks.kafka.exactly_once.read_back import ReadBack
 from cdc.sinks.kafka.stores.compacted_topic import PROBE
+from cdc.sinks.kafka.stores.positions import KafkaPositions
+from cdc.sinks.kafka.stores.published_offsets import PublishedOffsets
 from slots.text import counted
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
+    from collections.abc import Collection, Iterator, Mapping, Sequence
 
     from cdc.check_result import CheckResult
     from cdc.sinks.kafka.client.producer import Producer
@@ -55,6 +59,9 @@ if TYPE_CHECKING:
 
 _DAY_MS: Final = 86_400_000
 _PROOF_LIMIT_S: Final = 10.0
+
+_READ_BACK: Final = "kafka.read_back"
+_REVOKED: Final = "may no longer be read: after a restart, its events wait for that ACL"
 
 _TIMESTAMP_TYPE: Final = "message.timestamp.type"
 _OLDEST: Final = "message.timestamp.before.max.ms"
@@ -73,9 +80,12 @@ _CHECKED_CONFIGS: Final = (
 
 
 async def check_cluster(
-    settings: KafkaSettings, client_id: str, constant_topics: Sequence[str]
-) -> list[CheckResult]:
-    """Check the cluster, credentials and topics. Tries to connect once, for 5 s."""
+    settings: KafkaSettings, client_id: str, relay: str, constant_topics: Sequence[str]
+) -> tuple[list[CheckResult], PublishedOffsets]:
+    """Check the cluster, credentials and topics. Tries to connect once, for 5 s.
+
+    Also returns what the relay has stored about its exactly-once delivery here.
+    """
     try:
         async with producer_for_checks(settings, client_id) as producer:
             found = [
@@ -91,38 +101,88 @@ async def check_cluster(
                         HOST_NAME_REMEDY,
                     )
                 )
+            offsets = await _stored_offsets(producer, client_id, relay)
+            read_back = offsets.read_back
             for topic in constant_topics:
-                found += await _check_topic(producer, settings, topic)
-            return found
+                found += await _check_topic(producer, settings, topic, read_back)
+            others = read_back.difference(constant_topics)
+            return [*found, *await _check_read_back(producer, others)], offsets
     except CdcError as exc:
         name = "kafka.credentials" if isinstance(exc, SinkDenied) else "kafka.broker"
         if isinstance(exc, TlsFailure):
             name = "kafka.tls"
-        return [failure(name, str(exc), exc.hint)]
+        return [failure(name, str(exc), exc.hint)], PublishedOffsets()
+
+
+async def _stored_offsets(
+    producer: Producer, client_id: str, relay: str
+) -> PublishedOffsets:
+    """Return the offsets from which the next run would read back on this cluster."""
+    if producer.settings.delivery == "exactly_once":
+        with suppress(CdcError):  # the check of the position store reports it
+            async with KafkaPositions(producer.settings, client_id) as positions:
+                await positions.read(relay)
+            if positions.offsets.cluster_id in {"", producer.connections.cluster_id}:
+                return positions.offsets
+    return PublishedOffsets()
+
+
+async def _check_read_back(
+    producer: Producer, topics: Collection[str]
+) -> list[CheckResult]:
+    """Warn of those ``topics`` that may no longer be read; they may be retired."""
+    directory, found = TopicDirectory(producer), []
+    try:
+        existing = {topic.name for topic in await directory.existing(topics)}
+        for topic in sorted({*existing, *directory.denied}):
+            if not await _may_read(producer, topic):
+                lacking = (*directory.denied.get(topic, ()), "Read")
+                remedy = grant(producer.settings, topic, *lacking)
+                remedy = f"unless the topic is retired: {remedy}"
+                found.append(warning(_READ_BACK, f"topic {topic} {_REVOKED}", remedy))
+    except CdcError as exc:
+        detail = f"not checked whether the relay's topics may be read: {exc}"
+        found.append(warning(_READ_BACK, detail, exc.hint))
+    return found
+
+
+async def _may_read(producer: Producer, topic: str) -> bool:
+    try:
+        await producer.prove_readable(topic, 0)
+    except SinkDenied:
+        return False
+    return True
 
 
 async def check_exactly_once(
-    settings: KafkaSettings, transactional_id: str
+    settings: KafkaSettings, transactional_id: str, offsets: PublishedOffsets
 ) -> CheckResult:
     """Check that the cluster rejects writes from a fenced producer.
 
     The test writes to the state topic under a transactional id of its own, so that it
-    does not fence a relay that is running.
+    does not fence a relay that is running. The check fails if the relay would wait for
+    its own id instead of falling back, which the stored ``offsets`` decide.
     """
     name = "kafka.exactly_once"
-    topic = settings.state_topic
+    topic, has_id = settings.state_topic, False
     try:
         async with producer_for_checks(settings, transactional_id) as producer:
             async with asyncio.timeout(_PROOF_LIMIT_S):
                 await Fence(producer, transactional_id).require_id_access()
+                has_id = True
                 is_fenced = await _rejects_fenced_producer(
                     producer, topic, transactional_id
                 )
     except (CdcError, KafkaError, OSError, NotImplementedError) as exc:
         error = named(exc, "a transaction")
+        waits = isinstance(exc, TimeoutError) and bool(offsets.producer_ids)
         if isinstance(exc, TransactionalIdAuthorizationFailed):
             error = without_transactional_id(settings, transactional_id)
+            waits = bool(offsets.read_back)
         found, remedy = str(error), error.hint or "CDC_KAFKA__DELIVERY=at_least_once"
+        if waits and not has_id:
+            found += ": after a restart, the relay waits for its transactional id"
+            return failure(name, found, f"{remedy}; {OR_DUPLICATES}")
     else:
         if is_fenced:
             seen = "a later start fences earlier ones: each event is appended once"
@@ -164,7 +224,7 @@ async def _rejects_fenced_producer(
 
 
 async def _check_topic(
-    producer: Producer, settings: KafkaSettings, topic: str
+    producer: Producer, settings: KafkaSettings, topic: str, read_back: Collection[str]
 ) -> list[CheckResult]:
     wrong = check_topic(topic)
     if wrong is not None:
@@ -176,7 +236,9 @@ async def _check_topic(
         known = directory.known(topic)
         configs = await directory.configs([topic], _CHECKED_CONFIGS) if known else {}
         unreadable = (
-            await _read_back_problem(producer, settings, known) if known else []
+            await _read_back_problem(producer, settings, known, read_back)
+            if known
+            else []
         )
     except CdcError as exc:
         return [failure("kafka.topic", str(exc), exc.hint)]
@@ -210,28 +272,31 @@ async def _check_topic(
 
 
 async def _read_back_problem(
-    producer: Producer, settings: KafkaSettings, topic: Topic
+    producer: Producer,
+    settings: KafkaSettings,
+    topic: Topic,
+    read_back: Collection[str],
 ) -> list[CheckResult]:
     """Report a problem if exactly-once delivery is on but ``topic`` is unreadable.
 
     After a crash, the relay reads the topic to learn which events it has already
     published. That needs the Read ACL, and the library for the topic's compression.
+    A topic in ``read_back`` waits for a lost ACL instead of falling back.
     """
     if settings.delivery != "exactly_once":
         return []
+    risk = "a crash can duplicate its latest events"
     if lacks_codec(topic.compression):
-        fault = f"is compressed with {topic.compression}, whose library is missing"
+        codec = topic.compression
+        fault = f"is compressed with {codec}, whose library is missing: {risk}"
         remedy = COMPRESSION_REMEDY
+    elif await _may_read(producer, topic.name):
+        return []
     else:
-        try:
-            await producer.prove_readable(topic.name, 0)
-        except SinkDenied:
-            fault, remedy = "may not be read", grant(settings, topic.name, "Read")
-        else:
-            return []
+        fault = _REVOKED if topic.name in read_back else f"may not be read: {risk}"
+        remedy = grant(settings, topic.name, "Read")
     result = failure if settings.require_exactly_once else warning
-    detail = f"topic {topic.name} {fault}: a crash can duplicate its latest events"
-    return [result("kafka.read_back", detail, remedy)]
+    return [result(_READ_BACK, f"topic {topic.name} {fault}", remedy)]
 
 
 def _missing(settings: KafkaSettings, topic: str) -> CheckResult:

@@ -216,13 +216,16 @@ class KafkaSink(Sink):
     async def check(self, constant_topics: Sequence[str]) -> list[CheckResult]:
         """Check the cluster, the position store and support for producer fencing."""
         settings, client_id = self._settings, self._client_id
-        found = await check_cluster(settings, client_id, constant_topics)
+        relay = client_id.removeprefix(_CLIENT_ID_PREFIX)
+        found, offsets = await check_cluster(
+            settings, client_id, relay, constant_topics
+        )
         if found[0].status is Status.FAILURE:
             return found  # the other checks would fail for the same reason
         found += await self.positions.check()
         is_ready = found[-1].status is not Status.FAILURE
         if settings.delivery == "exactly_once" and is_ready:
-            found.append(await check_exactly_once(settings, client_id))
+            found.append(await check_exactly_once(settings, client_id, offsets))
         if is_ready:
             found += await self._check_replicas(constant_topics)
         return found

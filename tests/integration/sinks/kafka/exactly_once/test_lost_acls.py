@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 from pydantic import SecretStr
 
+from cdc.check_result import Status
 from cdc.errors import CdcError, Disposition, disposition
 from cdc.fallbacks import Fallback
 from cdc.sinks.kafka.sink import KafkaSink
@@ -146,3 +147,63 @@ async def test_relay_falls_back_on_a_mirror_that_lacks_the_acl(
     await topics.allow_transactions(transactional_id, OTHER)
 
     assert not await publish(new_process(), event(topic, 200))
+
+
+async def problems(relay, name, constant_topics=()):
+    results = await relay.sink.check(constant_topics)
+    return [
+        result
+        for result in results
+        if result.status is Status.FAILURE
+        or (result.name == name and result.status is Status.WARNING)
+    ]
+
+
+@pytest.fixture
+def named_process(new_process, topic, monkeypatch):
+    """Store the position under the name that a check derives from the client id."""
+    monkeypatch.setattr(f"{Relay.__module__}.RELAY", topic)
+    return new_process
+
+
+@pytest.mark.parametrize("has_read_back", [True, False])
+async def test_check_fails_only_if_the_relay_would_wait_for_its_transactional_id(
+    named_process, local_kafka, topics, topic, principal, has_read_back
+):
+    if not has_read_back:
+        await topics.forbid(topic, principal, "Read")
+    assert await publish(named_process(), event(topic, 100)) is has_read_back
+    await topics.allow_transactions(f"walferry-{topic}", OTHER)
+
+    (found,) = await problems(named_process(), "kafka.exactly_once")
+
+    assert found.status is (Status.FAILURE if has_read_back else Status.WARNING)
+    await asyncio.to_thread(run_as_printed, local_kafka, found.remedy)
+    assert await problems(named_process(), "kafka.exactly_once") == []
+
+
+@pytest.mark.parametrize("operations", [["Read"], ["Read", "Write"]])
+async def test_check_warns_of_a_topic_that_was_read_back_and_may_no_longer_be_read(
+    named_process, topics, topic, principal, operations
+):
+    assert await publish(named_process(), event(topic, 100))
+    assert await problems(named_process(), "kafka.read_back") == []
+    await topics.allow(topic, OTHER, "Read")  # a topic without ACLs is open to all
+    for operation in operations:
+        await topics.forbid(topic, principal, operation)
+
+    (found,) = await problems(named_process(), "kafka.read_back")
+
+    assert found.status is Status.WARNING
+    assert topic in found.detail
+    assert "--operation Read" in found.remedy
+    if operations == ["Read"]:
+        (same,) = await problems(named_process(), "kafka.read_back", [topic])
+        assert (same.status, same.detail) == (found.status, found.detail)
+
+
+async def test_check_ignores_a_deleted_topic(named_process, topics, topic):
+    assert await publish(named_process(), event(topic, 100))
+    await topics.delete(topic)
+
+    assert await problems(named_process(), "kafka.read_back") == []
