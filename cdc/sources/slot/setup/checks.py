@@ -7,6 +7,9 @@ accepts must pass.
 
 from __future__ import annotations
 
+import secrets
+from contextlib import suppress
+from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from psycopg import errors as pg_errors
@@ -29,6 +32,7 @@ from cdc.table.catalog.tables import read_tables
 from cdc.table.requirements.check import CONNECT_TIMEOUT_S
 from cdc.table.requirements.upgrade import is_upgraded
 from slots.catalog import (
+    drop_slot,
     get_slot,
     read,
     read_wal_directory,
@@ -44,6 +48,7 @@ from slots.errors import (
 )
 from slots.postgres import connect
 from slots.state.causes import absent_standbys, waits_for_standbys
+from slots.state.failover import flag_remedy
 from slots.state.synchronous import synchronous_risk
 from slots.state.wal_limit import most_retained, wal_space
 
@@ -78,6 +83,12 @@ SELECT count(*) FROM pg_catalog.pg_logical_slot_peek_binary_changes(
     %s, NULL, 1, 'proto_version', '1', 'publication_names', %s)
 """
 
+_EXTENSION_HOLDS: Final = """
+SELECT pg_catalog.current_setting('pg_failover_slots.standby_slot_names', true) <> ''
+   AND pg_catalog.current_setting('pg_failover_slots.standby_slots_min_confirmed', true)
+       IS DISTINCT FROM '0'
+"""
+
 _OBJECT_NOT_IN_STATE: Final = "55000"
 
 
@@ -94,9 +105,11 @@ async def check_replication(
     that the plugin loads. ``disk`` is the configured space for WAL.
     """
     results = [_pooler(connection, server), *decoding_requirements(server, config)]
-    privilege, sender_timeout = await _try_replication(target, server)
+    privilege, sender_timeout = await _try_replication(target, connection, server)
     results.append(privilege)
-    may_decode = all(each.status is not Status.FAILURE for each in results)
+    may_decode = privilege.status is Status.OK and all(
+        each.status is not Status.FAILURE for each in results
+    )
 
     slot = await get_slot(connection, config.slot)
     is_free = slot is None or not slot.active
@@ -106,6 +119,8 @@ async def check_replication(
     results += slot_requirements(slot, server, config, space)
     ours = connection.info.parameter_status("application_name") or ""
     results.append(_asynchronous(reading, ours))
+    if reading.server.synchronous_standby_names and not server.is_standby:
+        results.append(await _held_for_standby(connection, reading, slot))
     if slot is not None:
         results.append(slot_in_use(slot, ours))
     if slot is not None and slot.failover:
@@ -147,6 +162,35 @@ def _asynchronous(reading: Reading, application: str) -> CheckResult:
     return ok(name, "the relay cannot become a synchronous standby")
 
 
+async def _held_for_standby(
+    connection: Connection, reading: Reading, slot: Slot | None
+) -> CheckResult:
+    """Warn if the slot streams a commit that still waits for a synchronous standby."""
+    name, awaited = (
+        "slot.synchronous_standby",
+        reading.server.synchronized_standby_slots,
+    )
+    # The setting holds back only a failover slot, which a new slot would be.
+    lacks_flag = slot is not None and not slot.failover
+    if (awaited and not lacks_flag) or await connection.row(_EXTENSION_HOLDS) == (
+        True,
+    ):
+        return ok(name, "the slot streams only what the listed standbys have flushed")
+    setting = "synchronized_standby_slots"
+    if awaited is None:
+        setting = f"pg_failover_slots.standby_slot_names (from Postgres 17: {setting})"
+    steps = [] if awaited else [f"list the standby's physical slot in {setting}"]
+    if slot is not None and lacks_flag and awaited is not None:
+        flag = flag_remedy(slot.name, wanted=True)
+        steps.append(f"{setting} holds back only a failover slot, so {flag}")
+    return warning(
+        name,
+        "the slot does not wait for the synchronous standby, so a failover can lose a"
+        " commit whose events are already published",
+        "; ".join([*steps, "events then wait while that standby is down", OR_POLLING]),
+    )
+
+
 def _standbys(reading: Reading, slot: Slot) -> CheckResult:
     """Warn if the slot is waiting for an unavailable standby."""
     name = "slot.standbys"
@@ -174,18 +218,39 @@ def _pooler(connection: Connection, server: ServerInfo) -> CheckResult:
 
 
 async def _try_replication(
-    target: Target, server: ServerInfo
+    target: Target, connection: Connection, server: ServerInfo
 ) -> tuple[CheckResult, SenderTimeout | None]:
-    """Test the privilege by opening a replication connection, and read its timeout."""
+    """Test the privilege by opening a replication connection, and read its timeout.
+
+    That connection needs it of the login, and the slot functions of the current role.
+    """
+    ((login,),) = await connection.rows("SELECT SESSION_USER::text")
     try:
         async with await connect(
             target, replication=True, timeout_s=CONNECT_TIMEOUT_S
-        ) as connection:
-            await connection.run("IDENTIFY_SYSTEM")
-            timeout = await read_sender_timeout(connection)
+        ) as replication:
+            await replication.run("IDENTIFY_SYSTEM")
+            timeout = await read_sender_timeout(replication)
     except SlotError as exc:
-        return failure(_REPLICATION, *_replication_refused(exc, server)), None
+        refused = _replication_refused(exc, replace(server, role=login))
+        return failure(_REPLICATION, *refused), None
+    if login != server.role and not await _may_manage_slots(connection):
+        detail = (
+            f"role {login} may replicate, but its default role {server.role} lacks"
+            " REPLICATION, so a lost slot cannot be replaced"
+        )
+        return warning(_REPLICATION, detail, replication_grant(server)), timeout
     return ok(_REPLICATION, f"role {server.role} may replicate"), timeout
+
+
+async def _may_manage_slots(connection: Connection) -> bool:
+    """Try to drop a slot that does not exist; Postgres checks the privilege first."""
+    try:
+        with suppress(SlotMissing):
+            await drop_slot(connection, f"cdc_trial_{secrets.token_hex(6)}")
+    except PermissionDenied:
+        return False
+    return True
 
 
 def _replication_refused(exc: SlotError, server: ServerInfo) -> tuple[str, str]:

@@ -40,6 +40,28 @@ async def test_role_without_replication_is_told_which_privilege_it_lacks(
     assert await stage.unmet() == []
 
 
+async def test_login_and_its_default_role_each_need_replication(
+    role: MakeRole, stage: Stage
+) -> None:
+    """Also while a relay holds the slot, when no trial slot is created."""
+    default = await role()
+    login = await role(f"IN ROLE {default}")
+    await stage.run(f"ALTER ROLE {login} SET role = {default}")
+    stage.act_as(login)
+
+    consumer = await stage.stream()
+    try:
+        for name, status in (login, Status.FAILURE), (default, Status.WARNING):
+            found = await stage.finding("postgres.replication")
+            assert found.status is status
+            assert name in found.remedy
+            await stage.run(found.remedy.partition(" (managed")[0])
+
+        assert (await stage.finding("postgres.replication")).status is Status.OK
+    finally:
+        await consumer.close()
+
+
 async def test_login_and_replication_suffice(role: MakeRole, stage: Stage) -> None:
     """Neither SELECT on the outbox, ownership nor access to statistics is required."""
     name = await role("REPLICATION")
