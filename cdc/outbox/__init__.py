@@ -11,7 +11,14 @@ import importlib
 from typing import Any, Final
 
 from cdc.outbox.deprecated import Binding, Mapping, Run, Stamp
-from cdc.outbox.event import LAST, Event, EventBatch, batch_of, mark_last
+from cdc.outbox.event import (
+    LAST,
+    Event,
+    EventBatch,
+    batch_of,
+    mark_last,
+    without_detected_headers,
+)
 from cdc.outbox.event_builder import IS_COMPILED, RowMapper, TransactionHeaders
 from cdc.outbox.mapping import (
     DEFAULT_TOPIC,
@@ -45,6 +52,7 @@ __all__ = [
     "constant_topics",
     "mark_last",
     "parse_tables",
+    "without_detected_headers",
 ]
 
 _MOVED: Final = {"Policy": "cdc.parking.policy", "Refusals": "cdc.parking.policy"}
