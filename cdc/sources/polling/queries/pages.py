@@ -60,6 +60,7 @@ class Page(NamedTuple):
         has_receipts: whether the rows' hashes are already stored. The relay stores a
             hash of each row as proof that it found the row.
         is_tracked: see :func:`narrowed`.
+        is_listed: whether the query lists every transaction of the page.
 
     """
 
@@ -68,6 +69,7 @@ class Page(NamedTuple):
     rows: Callable[[Sequence[PolledTable], Bind], sql.Composable]
     has_receipts: bool = False
     is_tracked: bool = False
+    is_listed: bool = False
 
 
 def narrowed(
@@ -237,6 +239,7 @@ class Pages:
             ),
             has_receipts=span == self.with_receipts,
             is_tracked=self._is_tracked,
+            is_listed=True,
         )
 
     async def _slice(self, transaction: Transaction, done: int) -> Page:

@@ -29,6 +29,10 @@ class LocalSettings:
     def __init__(self) -> None:
         self._calls: list[sql.Composable] = []
 
+    def add(self, name: str, value: str) -> None:
+        """Change a setting until the transaction ends."""
+        self._calls.append(sql.SQL("set_config({}, {}, true)").format(name, value))
+
     def bind(self, value: object, type_name: LiteralString) -> sql.Composable:
         """Return an expression that reads the value from a setting.
 
@@ -36,7 +40,7 @@ class LocalSettings:
         filter would parse it again for each row, so wrap it in a subquery there.
         """
         name = f"walferry.value_{len(self._calls)}"
-        self._calls.append(sql.SQL("set_config({}, {}, true)").format(name, str(value)))
+        self.add(name, str(value))
         return sql.SQL("current_setting({})::{}").format(name, sql.SQL(type_name))
 
     def statement(self) -> sql.Composed:

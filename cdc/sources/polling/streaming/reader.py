@@ -149,6 +149,9 @@ class PollReader:
             written = {oid for (oid,) in await connection.rows(query)}
             tables = narrowed(tables, written, is_tracked=page.is_tracked) or tables[:1]
         values = LocalSettings()
+        if page.is_listed:
+            # A bitmap that outgrows work_mem would parse the list again for each row.
+            values.add("enable_bitmapscan", "off")
         query = sql.SQL(_READ).format(
             relids=_RELIDS if len(tables) > 1 else _ONLY_TABLE,
             tables=union_all([_LOCK.format(table.source) for table in tables]),
