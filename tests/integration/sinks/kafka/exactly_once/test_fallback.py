@@ -6,8 +6,10 @@ import struct
 import pytest
 from pydantic import SecretStr
 
+from cdc.check_result import Status
 from cdc.errors import Paused, SinkDenied, SinkUnavailable, StreamLost
 from cdc.fallbacks import Fallback
+from cdc.sinks.kafka.sink import KafkaSink
 from tests.integration.sinks.kafka.events import batch, options
 from tests.integration.sinks.kafka.exactly_once.relay import (
     Relay,
@@ -21,6 +23,7 @@ from tests.waiting import eventually
 pytestmark = pytest.mark.kafka
 
 INIT_PRODUCER_ID = 22
+END_TXN = 26
 UNKNOWN_SERVER_ERROR = -1
 COORDINATOR_NOT_AVAILABLE = 15
 TRANSACTIONAL_ID_AUTHORIZATION_FAILED = 53
@@ -88,6 +91,25 @@ async def test_new_process_of_a_relay_that_has_fenced_waits_unless_told_otherwis
     weaker = has_fenced.model_copy(update={"delivery": chosen})
     assert not await publish(Relay(weaker), event(topic, 300))
     assert [one.value for one in await topics.read_to_end(topic)] == [b"100", b"300"]
+
+
+async def test_check_fails_without_a_coordinator_if_the_relay_has_fenced(
+    coordinator, has_fenced, monkeypatch
+):
+    async def unavailable(request):
+        if request.api == END_TXN:
+            return struct.pack(">ih", 0, COORDINATOR_NOT_AVAILABLE)
+        return await request.forward()
+
+    coordinator.respond = unavailable
+    monkeypatch.setattr("cdc.sinks.kafka.checks._PROOF_LIMIT_S", 0.5)
+
+    for sink, status in (
+        (Relay(has_fenced).sink, Status.FAILURE),
+        (KafkaSink(has_fenced, "walferry-new"), Status.WARNING),
+    ):
+        statuses = {result.name: result.status for result in await sink.check([])}
+        assert statuses["kafka.exactly_once"] is status
 
 
 async def test_sink_asks_to_reconnect_once_the_coordinator_is_back(
