@@ -71,6 +71,8 @@ _PARAMETER: Final = re.compile(r"\$(\d+)")
 _INBOX_TABLE: Final = re.compile(r"([^\s\"«»]+)\.walferry_inbox")
 IDLE: Final = 0
 """libpq's transaction status for a connection outside a transaction."""
+BEFORE_DJANGO_QUERIES: Final[dict[str, Callable[[Any], None]]] = {}
+"""By database alias, what creates walferry's missing tables while ``migrate`` runs."""
 
 
 def run(connection: Any, steps: Steps[T], *, autocommit: bool | None = False) -> Any:
@@ -511,6 +513,8 @@ def _django(connection: Any, steps: Steps[T], *, autocommit: bool | None) -> T:
     )
     if not autocommit:
         warn_of_test_transaction(connection)
+    if create_tables := BEFORE_DJANGO_QUERIES.get(connection.alias):
+        create_tables(connection)
 
     def execute(query: Query) -> Rows:
         # As in Model.save(): atomic() must roll back even if the caller catches this.

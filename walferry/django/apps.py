@@ -2,10 +2,14 @@
 
 from django.apps import AppConfig
 from django.core.checks import register
-from django.db.models.signals import pre_migrate
+from django.db.models.signals import post_migrate, pre_migrate
 
 from walferry.django.checks import check_task_brokers
-from walferry.django.schema import create_unmigrated_tables
+from walferry.django.schema import (
+    create_tables_on_demand,
+    create_unmigrated_tables,
+    stop_creating_tables,
+)
 
 
 class WalferryConfig(AppConfig):
@@ -16,9 +20,8 @@ class WalferryConfig(AppConfig):
     verbose_name = "walferry"
 
     def ready(self) -> None:
-        """Register the system check, and a ``pre_migrate`` hook that creates tables.
-
-        The hook acts only where migrations do not: on SQLite, or if they are disabled.
-        """
+        """Register the system check, and the hooks that create missing tables."""
         register(check_task_brokers)
         pre_migrate.connect(create_unmigrated_tables, sender=self)
+        pre_migrate.connect(create_tables_on_demand, sender=self)
+        post_migrate.connect(stop_creating_tables, sender=self)

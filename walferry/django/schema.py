@@ -8,9 +8,10 @@ from typing import Any, Final
 from django.db import connections, router
 from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.operations.base import Operation
+from django.db.migrations.recorder import MigrationRecorder
 
 from walferry import delayed, sqlite
-from walferry.connections import POSTGRES, SQLITE
+from walferry.connections import BEFORE_DJANGO_QUERIES, POSTGRES, SQLITE
 from walferry.errors import UsageError
 from walferry.inbox import Inbox, tables
 from walferry.outbox import TABLE, create_delayed_table, create_table, quoted
@@ -159,3 +160,36 @@ def create_unmigrated_tables(*, app_config: Any, using: str, **_options: Any) ->
     with connection.cursor() as cursor:
         for statement in statements:
             cursor.execute(statement)
+
+
+def create_tables_on_demand(*, app_config: Any, using: str, **_options: Any) -> None:
+    """Let a data migration send tasks and emit events before walferry's have run.
+
+    Django migrates apps alphabetically, so walferry comes nearly last. From the
+    ``pre_migrate`` signal until ``post_migrate``, walferry's queries therefore create
+    its missing tables first. Creating them at once would break a project whose own
+    migration creates the outbox.
+    """
+    connection = connections[using]
+    if connection.vendor != POSTGRES or not router.allow_migrate(using, "walferry"):
+        return
+    applied = {app for app, _ in MigrationRecorder(connection).applied_migrations()}
+    pending: list[_OnPostgres] = [] if "walferry" in applied else [CreateTables()]
+    has_delayed = app_config.apps.is_installed("walferry.django.delayed")
+    if has_delayed and "walferry_delayed" not in applied:
+        pending.append(CreateDelayedTable())
+
+    # It runs each time, because a rollback can take the new tables with it.
+    def create(current: Any) -> None:
+        with current.cursor() as cursor:
+            for operation in pending:
+                for statement in operation.statements(current):
+                    cursor.execute(statement)
+
+    if pending:
+        BEFORE_DJANGO_QUERIES[using] = create
+
+
+def stop_creating_tables(*, using: str, **_options: Any) -> None:
+    """End :func:`create_tables_on_demand`, on the ``post_migrate`` signal."""
+    BEFORE_DJANGO_QUERIES.pop(using, None)
