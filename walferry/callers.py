@@ -23,6 +23,7 @@ _LIBRARIES: Final = (
     "django.tasks.",
     "django_tasks.",
     "dramatiq.",
+    "kombu.",
     "walferry.",
 )
 

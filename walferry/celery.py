@@ -3,23 +3,21 @@
 Enable it with ``Celery("shop", amqp="walferry.celery:OutboxAMQP")``. Inside a
 transaction, ``delay()`` writes the prebuilt message to the outbox, and the relay
 publishes it as Celery would have. Outside one, the task goes directly to the broker
-(with publisher confirms on RabbitMQ), unless it is held until it is due.
+(with publisher confirms on RabbitMQ), unless it is held until it is due, or the app
+stores all tasks.
 """
 
 from __future__ import annotations
 
 import inspect
-from contextlib import suppress
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
-from celery import __version__ as celery_version
 from celery.app.amqp import AMQP
 from celery.app.task import Context
 from celery.signals import before_task_publish
-from kombu import Producer, pools
+from kombu import pools
 from kombu.exceptions import OperationalError
-from kombu.transport import TRANSPORT_ALIASES, resolve_transport
 
 from walferry.callers import is_called_by, warn
 from walferry.connections import in_test_transaction
@@ -27,12 +25,23 @@ from walferry.errors import UsageError
 from walferry.outbox import TABLE
 from walferry.private_names import private
 from walferry.schedule import schedule_of
-from walferry.tasks.amqp import MOST_MS, Message, message_row
+from walferry.tasks.amqp import Message, message_row
 from walferry.tasks.bypass_guard import warn_of_bypass
 from walferry.tasks.celery_message import TaskMessage
+from walferry.tasks.celery_options import for_json_transport
+from walferry.tasks.celery_producer import OutboxChannel, OutboxProducer
 from walferry.tasks.celery_redis import redis_route, refuse_broadcast
+from walferry.tasks.celery_results import postpone_subscription, take_subscription
+from walferry.tasks.celery_routing import is_broadcast
 from walferry.tasks.celery_sqs import sqs_route
+from walferry.tasks.celery_support import (
+    broker_urls,
+    require_hooks,
+    require_one_mode,
+    require_supported,
+)
 from walferry.tasks.held import NAME_OPTION, checked_name, holding_connection
+from walferry.tasks.own_transaction import OwnTransaction, storing_database
 from walferry.tasks.row import TaskRow
 from walferry.tasks.scope import task_connection, tasks_in, write_task
 
@@ -42,6 +51,7 @@ if TYPE_CHECKING:
 __all__ = [
     "DelayedOutboxAMQP",
     "OutboxAMQP",
+    "StoreAllOutboxAMQP",
     "StrictOutboxAMQP",
     "check_broker",
     "tasks_in",
@@ -50,10 +60,6 @@ __all__ = [
 CONFIRM_TIMEOUT_S: Final = 10.0
 """During a memory or disk alarm, RabbitMQ accepts messages but never confirms them."""
 
-# "memory" is for tests that look for their tasks in the outbox table.
-_AMQP: Final = {"amqp", "amqps", "pyamqp", "librabbitmq", "memory"}
-_REDIS: Final = {"redis", "rediss"}
-_SQS: Final = {"sqs", "SQS"}
 _MADE_UP_HOSTS: Final = {"redis": "(Redis)", "sqs": "(SQS)"}
 # These modules send periodic tasks, callbacks and the next task of a chain or chord.
 _CELERY_SENDERS: Final = (
@@ -74,57 +80,10 @@ before_task_publish.connect(warn_of_bypass)
 
 def check_broker(app: Any) -> None:
     """Raise UsageError if the app's broker or this Celery release is unsupported."""
-    _require_hooks()
+    require_hooks()
     private(Context, "replaced_task_nesting", "Celery")
     if not app.conf.task_always_eager:
-        _require_supported(app)
-
-
-def _require_hooks() -> None:
-    """Check that Celery still uses the private names that OutboxAMQP overrides.
-
-    An override that nothing calls would send every task directly, without an error.
-    """
-    names = (
-        "_create_task_sender",
-        "_producer_pool",
-        "send_task_message",
-        "create_task_message",
-    )
-    missing = [name for name in names if not hasattr(AMQP, name)]
-    if not missing:
-        sender = object()
-        probe: Any = type("Probe", (AMQP,), {"_create_task_sender": lambda _: sender})
-        with suppress(AttributeError):  # the probe has no app
-            if object.__new__(probe).send_task_message is sender:
-                return
-    raise UsageError(
-        f"Celery {celery_version} does not use AMQP.{(missing or names)[0]}, so tasks"
-        " could bypass the outbox: upgrade walferry, or install 'celery>=5.3,<5.8'"
-    )
-
-
-def _require_supported(app: Any) -> None:
-    # Parse the URL by hand: kombu would import a client that may not be installed.
-    names = set()
-    for url in _broker_urls(app):
-        scheme = url.partition("://")[0].partition("+")[0] if "://" in url else "amqp"
-        name = app.conf.broker_transport or scheme.lower()
-        if app.conf.broker_transport and name not in TRANSPORT_ALIASES:
-            name = resolve_transport(name).driver_type
-        names.add(name)
-    if not (names <= _AMQP or names <= _REDIS or names <= _SQS):
-        raise UsageError(
-            f"Celery's broker is {' and '.join(sorted(names))}, but the relay delivers"
-            " tasks only to RabbitMQ, Redis or SQS, so tasks sent in a transaction"
-            " would never run: set broker_url to amqp://..., redis://... or sqs://, or"
-            " remove amqp= from Celery(...)"
-        )
-
-
-def _broker_urls(app: Any) -> list[str]:
-    urls = app.conf.broker_write_url or ""
-    return urls.split(";") if isinstance(urls, str) else list(urls)
+        require_supported(app)
 
 
 def _address(broker: Any) -> tuple[str, str, int, str]:
@@ -145,6 +104,8 @@ class OutboxAMQP(AMQP):  # type: ignore[misc]
         using: a Django database alias; transactions in other databases are ignored.
         strict: raise NoTransaction for a task that is sent outside a transaction.
         delayed: hold a task with a countdown or ETA in Postgres until it is due.
+        stores_all: store a task that Django sends outside a transaction in one of its
+            own, so that it survives a broker outage. Excludes ``strict``.
 
     """
 
@@ -152,11 +113,13 @@ class OutboxAMQP(AMQP):  # type: ignore[misc]
     using: str | None = None
     strict: bool = False
     delayed: bool = False
+    stores_all: bool = False
 
     _producer_pool: Any = None
 
     def __init__(self, app: Any) -> None:
         check_broker(app)
+        require_one_mode(self)
         super().__init__(app)
 
     @property
@@ -182,6 +145,10 @@ class OutboxAMQP(AMQP):  # type: ignore[misc]
                 "has_countdown": countdown is not None,
                 "nesting": options.get("replaced_task_nesting") or 0,
             }
+            # Celery calls the result backend next, and then sends the message.
+            postpone_subscription(
+                self.app.backend, message.properties["correlation_id"]
+            )
             return message
 
         return noting
@@ -191,10 +158,12 @@ class OutboxAMQP(AMQP):  # type: ignore[misc]
         send: Callable[..., Any] = super()._create_task_sender()
 
         def send_task(producer: Any, name: str, message: Any, **options: Any) -> Any:
+            subscribe = take_subscription()
             sent = TaskMessage(message, **message.properties.pop(_CALL, {}))
             task, broker = name, producer.connection
             connection, held_as = self._destination(sent, broker, options)
             if connection is None:
+                subscribe()
                 options.setdefault("timeout", CONFIRM_TIMEOUT_S)
                 try:
                     return send(producer, task, message, **options)
@@ -208,6 +177,8 @@ class OutboxAMQP(AMQP):  # type: ignore[misc]
             def write(prebuilt: Message, declared: list[Any]) -> None:
                 if driver == "sqs" and not prebuilt.is_mandatory:
                     return  # Celery has no monitoring events on SQS
+                if driver in {"redis", "sqs"}:
+                    prebuilt = for_json_transport(task, prebuilt, driver)
                 route = self._route(broker, task, prebuilt, declared, options)
                 # A monitoring event has its task's id, but must not replace it.
                 own = held_as if prebuilt.is_mandatory else None
@@ -220,8 +191,8 @@ class OutboxAMQP(AMQP):  # type: ignore[misc]
 
             # Celery's retry reconnects to the broker, which is not involved here.
             options["retry"] = False
-            channel = _OutboxChannel(write, self.app.conf.event_exchange)
-            return send(_OutboxProducer(channel), task, message, **options)
+            channel = OutboxChannel(write, self.app.conf.event_exchange)
+            return send(OutboxProducer(channel), task, message, **options)
 
         return send_task
 
@@ -239,10 +210,43 @@ class OutboxAMQP(AMQP):  # type: ignore[misc]
         running = self.app.current_worker_task
         if running is not None and sent.ends(running.request):
             return None, None
-        connection = task_connection(
+        found = task_connection(
             self.using, given, task=sent.task, is_required=self._is_required
         )
+        own = None
+        # A TestCase gets the same error as production if the database is unclear.
+        is_outside = found is None or in_test_transaction(found)
+        if self.stores_all and given is None and is_outside:
+            own = self._own_transaction(broker, options)
         may_hold = self.delayed and given is not False
+        connection, name = self._holding(
+            sent, broker, options, connection=found, name=name, may_hold=may_hold
+        )
+        return (own, None) if connection is None else (connection, name)
+
+    def _own_transaction(
+        self, broker: Any, options: dict[str, Any]
+    ) -> OwnTransaction | None:
+        """Return where ``stores_all`` puts a task, or None if it is sent directly."""
+        if (
+            _address(broker) not in self._brokers
+            or is_broadcast(options, self.queues)
+            or is_called_by(("celery.beat",))
+        ):
+            return None
+        return OwnTransaction(storing_database(self.using))
+
+    def _holding(
+        self,
+        sent: TaskMessage,
+        broker: Any,
+        options: dict[str, Any],
+        *,
+        connection: Any,
+        name: Any,
+        may_hold: bool,
+    ) -> tuple[Any, str | None]:
+        """Return a task's connection, and the name under which it is held, if any."""
         if (name is None and not sent.has_delay) or self._is_sent_by_celery():
             # Outside a TestCase, the task would have no connection to replace with.
             is_named = may_hold and not in_test_transaction(connection)
@@ -297,6 +301,7 @@ class OutboxAMQP(AMQP):  # type: ignore[misc]
         return {}
 
     def _is_required(self) -> bool:
+        require_one_mode(self)  # the attributes may have changed since __init__
         return self.strict and not self._is_sent_by_celery()
 
     def _is_sent_by_celery(self) -> bool:
@@ -306,10 +311,8 @@ class OutboxAMQP(AMQP):  # type: ignore[misc]
 
     @cached_property
     def _brokers(self) -> set[tuple[str, str, int, str]]:
-        _require_supported(
-            self.app
-        )  # the configuration may have changed since __init__
-        urls = _broker_urls(self.app)
+        require_supported(self.app)  # its settings may have changed since __init__
+        urls = broker_urls(self.app)
         return {_address(self.app.connection_for_write(url)) for url in urls}
 
     def _own_broker(self, task: str, broker: Any) -> tuple[str, str | None]:
@@ -342,61 +345,7 @@ class DelayedOutboxAMQP(OutboxAMQP):
     delayed = True
 
 
-class _OutboxProducer(Producer):  # type: ignore[misc]
-    """A kombu producer for outbox tasks, which declares no queues or exchanges."""
+class StoreAllOutboxAMQP(OutboxAMQP):
+    """Also stores a task that Django sends outside ``atomic()``, as in on_commit()."""
 
-    def maybe_declare(self, entity: object, *_more: object, **_options: object) -> None:
-        """Remember a queue or exchange instead of declaring it at the broker.
-
-        The Celery workers declare their own queues.
-        """
-        self.channel.declared.append(entity)
-
-
-class _OutboxChannel:
-    """Stands in for a broker channel, and passes each message to ``write``."""
-
-    def __init__(
-        self, write: Callable[[Message, list[Any]], None], event_exchange: str
-    ) -> None:
-        self.declared: list[Any] = []
-        self._write = write
-        self._event_exchange = event_exchange
-
-    def prepare_message(
-        self,
-        body: bytes | str,
-        priority: int | None = None,
-        content_type: str | None = None,
-        content_encoding: str | None = None,
-        headers: dict[str, Any] | None = None,
-        properties: dict[str, Any] | None = None,
-    ) -> tuple[bytes, dict[str, Any]]:
-        """Return the encoded body and the complete AMQP properties."""
-        if isinstance(body, str):
-            body = body.encode(content_encoding or "utf-8")
-        properties = dict(properties or {})
-        # Safe to omit, because workers also check the task's own expiry date.
-        if int(properties.get("expiration") or 0) > MOST_MS:
-            del properties["expiration"]
-        return bytes(body), {
-            "content_type": content_type,
-            "content_encoding": content_encoding,
-            "headers": headers,
-            "priority": priority,
-            **properties,
-        }
-
-    def basic_publish(
-        self,
-        message: tuple[bytes, dict[str, Any]],
-        exchange: str,
-        routing_key: str,
-        **_options: object,
-    ) -> None:
-        """Write the message to the outbox."""
-        body, properties = message
-        # Monitoring events may have no listener, so they must not wait for a queue.
-        is_mandatory = exchange != self._event_exchange
-        prebuilt = Message(exchange, routing_key, body, properties, is_mandatory)
-        self._write(prebuilt, self.declared)
+    stores_all = True

@@ -14,6 +14,7 @@ from calendar import timegm
 from collections.abc import Mapping
 from datetime import datetime
 from decimal import Decimal
+from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from walferry.errors import UsageError
@@ -46,7 +47,7 @@ _NUMBERS: Final = {
     "delivery_mode": range(256),
     "timestamp": range(2**63),
 }
-_PROPERTIES: Final = {*_TEXTS, *_NUMBERS, "headers", "user_id"}
+PROPERTIES: Final = {*_TEXTS, *_NUMBERS, "headers", "user_id"}
 _NOT_IN_JSONB: Final = re.compile("[\0\ud800-\udfff]")
 _TYPE_LENGTH: Final = 200
 """A task's name becomes the row's type, which must fit into a routing key."""
@@ -56,6 +57,7 @@ class Message(NamedTuple):
     """An AMQP message and its destination.
 
     ``properties`` maps AMQP property names, including ``headers``, to their values.
+    ``options`` are further properties, as JSON values, which Redis and SQS pass on.
     """
 
     exchange: str
@@ -63,6 +65,7 @@ class Message(NamedTuple):
     body: bytes
     properties: Mapping[str, Any]
     is_mandatory: bool = True
+    options: Mapping[str, Any] = MappingProxyType({})
 
 
 def message_row(  # noqa: PLR0913 - one argument per part of the header
@@ -88,11 +91,12 @@ def message_row(  # noqa: PLR0913 - one argument per part of the header
     properties = {
         name: value
         for name, value in message.properties.items()
-        if value is not None and name in _PROPERTIES
+        if value is not None and name in PROPERTIES
     }
     # Once stored, an invalid message would block the relay and every later event.
     for problem in _problems(message, properties):
         raise UsageError(f"task {task} cannot be sent: {problem}")
+    properties |= message.options
     form, body = _as_text(message.body)
     header = {
         "exchange": message.exchange,

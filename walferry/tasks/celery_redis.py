@@ -9,9 +9,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 from urllib.parse import parse_qsl
 
-from kombu.transport.virtual.exchange import TopicExchange
-
 from walferry.errors import UsageError
+from walferry.tasks.celery_routing import bindings_of, is_fanout
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -66,35 +65,12 @@ def refuse_broadcast(
     Redis drops a broadcast while no worker listens, so the outbox could not guarantee
     delivery. The exchange's type is looked up in ``options`` and ``queues``.
     """
-    if not exchange:
-        return
-    known: list[Any] = [options.get("exchange")]
-    for queue in (options.get("queue"), *queues):
-        bound = (queue, *getattr(queue, "bindings", ()))
-        known += [getattr(binding, "exchange", None) for binding in bound]
-    types = {
-        candidate.type
-        for candidate in known
-        if getattr(candidate, "name", None) == exchange
-    }
-    if "fanout" in {*types, options.get("exchange_type")}:
+    if is_fanout(exchange, options, queues):
         raise UsageError(
             f"task {task} is a broadcast task (exchange {exchange}), which Redis drops"
             " while no worker listens, so the outbox cannot guarantee its delivery. To"
             " send it directly, outside the transaction, pass outbox=False"
         )
-
-
-def bindings_of(queue: Any, exchange: str) -> list[tuple[str, str, str]]:
-    """Return a queue's bindings to an exchange: routing key, pattern and queue."""
-    found = []
-    for binding in (queue, *getattr(queue, "bindings", ())):
-        own = getattr(binding, "exchange", None)
-        if getattr(own, "name", None) == exchange:
-            key, is_topic = binding.routing_key or "", binding.exchange.type == "topic"
-            pattern = TopicExchange(None).key_to_pattern(key) if is_topic else ""
-            found.append((key, pattern, queue.name))
-    return found
 
 
 def _channel(options: Mapping[str, Any], database: str, message: Message) -> str:

@@ -13,7 +13,7 @@ from base64 import b64encode
 from typing import TYPE_CHECKING, Any, Final
 
 from walferry.errors import UsageError
-from walferry.tasks.celery_redis import bindings_of
+from walferry.tasks.celery_routing import bindings_of
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -33,7 +33,7 @@ _MAX_ATTRIBUTES: Final = 10
 _MAX_DELAY_S: Final = 900
 _MAX_BYTES: Final = 1 << 20
 _ENVELOPE_BYTES: Final = 1024
-"""More than kombu's envelope adds to a task's body and headers."""
+"""More than kombu's envelope adds to a task's body, headers and options."""
 
 
 def sqs_route(
@@ -146,7 +146,8 @@ def _check_size(message: Message, *, is_base64: bool) -> None:
     The sender then gets the error, as with plain Celery, instead of the relay later.
     """
     headers = json.dumps(message.properties.get("headers"), default=str, skipkeys=True)
-    size = len(message.body) * 4 // 3 + len(headers) + _ENVELOPE_BYTES
+    options = json.dumps(dict(message.options))
+    size = len(message.body) * 4 // 3 + len(headers) + len(options) + _ENVELOPE_BYTES
     size = size * 4 // 3 if is_base64 else size
     if size > _MAX_BYTES:
         raise ValueError(

@@ -28,8 +28,8 @@ from walferry.connections import (
 )
 from walferry.errors import NoTransaction, UsageError
 from walferry.private_names import private
-from walferry.tasks.held import OwnTransaction
 from walferry.tasks.no_relay import warn_without_relay
+from walferry.tasks.own_transaction import OwnTransaction
 from walferry.tasks.session_hooks import (
     can_commit,
     keep_for_hooks,

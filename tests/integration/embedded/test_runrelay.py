@@ -9,10 +9,12 @@ import ssl
 import subprocess
 import sys
 from contextlib import contextmanager
+from types import SimpleNamespace
 
 import pytest
 import redis
 from celery import Celery, current_app
+from kombu.transport import TRANSPORT_ALIASES, resolve_transport
 from psycopg.conninfo import conninfo_to_dict
 
 from cdc.local import LocalRedis, PortLease
@@ -20,7 +22,7 @@ from cdc.settings.loading import validated
 from cdc.sinks.redis.connection import connect
 from tests.servers.certificates import make_certificate
 from tests.waiting import eventually
-from walferry.django.management.project import broker_settings
+from walferry.django.management.project import broker_settings, custom_transport
 
 MANAGE = """
 import sys
@@ -176,6 +178,65 @@ def test_celery_broker_becomes_the_sink(options, expected):
     sink = found.pop("CDC_SINK")
     assert found == {f"CDC_{name}": value for name, value in expected.items()}
     assert f"CDC_{sink.upper()}__URL" in found
+
+
+@pytest.mark.parametrize("named_by", ["class", "alias"])
+@pytest.mark.parametrize(
+    ("base", "sink"),
+    [("redis", "redis"), ("amqps", "rabbitmq"), ("sqs", "sqs"), ("sentinel", None)],
+)
+def test_subclass_of_a_transport_gets_the_same_settings(
+    monkeypatch, base, sink, named_by
+):
+    own = type("Own", (resolve_transport(base),), {"__module__": "shop"})
+    alias = f"own-{base}"
+    monkeypatch.setitem(TRANSPORT_ALIASES, alias, f"shop_{base}:Own")
+    monkeypatch.setitem(sys.modules, f"shop_{base}", SimpleNamespace(Own=own))
+    before = current_app._get_current_object()
+
+    def settings_with(transport):
+        app = Celery(
+            broker=f"{base}://a:b@127.0.0.1:1/2", amqp="walferry.celery:OutboxAMQP"
+        )
+        app.conf.broker_transport = transport
+        app.conf.broker_transport_options = {"region": "eu-west-1"}
+        try:
+            return broker_settings(), custom_transport()
+        finally:
+            app.amqp_cls = "celery.app.amqp:AMQP"  # hides it from later checks
+            before.set_current()
+
+    found, name = settings_with(own if named_by == "class" else alias)
+
+    assert (found.get("CDC_SINK"), name) == (sink, "shop.Own")
+    if sink:
+        assert settings_with(None) == (found, None)
+
+
+@pytest.mark.slow
+@pytest.mark.postgres
+@pytest.mark.redis
+async def test_runrelay_delivers_past_a_subclass_and_says_so(
+    private_postgres, tmp_path
+):
+    log = tmp_path / "log"
+    with LocalRedis() as broker, redis.Redis.from_url(broker.url) as client:
+        project = Project(tmp_path, private_postgres().dsn(), broker.url)
+        (tmp_path / "own.py").write_text(
+            "from kombu.transport import redis\nclass Transport(redis.Transport): pass"
+        )
+        manage = tmp_path / "manage.py"
+        setting = "app.conf.broker_transport = 'own:Transport'\n"
+        manage.write_text(
+            manage.read_text().replace("\nexecute", f"\n{setting}execute")
+        )
+        await project.manage("migrate")
+        await project.manage("shell", "-c", SEND)
+
+        with log.open("w") as errors, project.relay(errors):
+            await eventually(lambda: client.llen("celery") == 1, 60)
+
+    assert log.read_text().count("own.Transport") == 1
 
 
 @pytest.mark.redis

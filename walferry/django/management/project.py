@@ -12,6 +12,7 @@ from django.apps import apps
 from django.db import DEFAULT_DB_ALIAS, connections
 
 from walferry.errors import UsageError
+from walferry.tasks.own_transaction import storing_database
 
 _DRIVER_OPTIONS: Final = {
     "autocommit",
@@ -38,15 +39,14 @@ _REDIS_TLS_OPTIONS: Final = (
     "ssl_ciphers",
     "ssl_min_version",
 )
-_BROKERS: Final = {
-    "amqp": ("rabbitmq", "amqp"),
-    "amqps": ("rabbitmq", "amqp"),
-    "pyamqp": ("rabbitmq", "amqp"),
-    "librabbitmq": ("rabbitmq", "amqp"),
-    "redis": ("redis", "redis"),
-    "rediss": ("redis", "redis"),
+_SINKS: Final = {
+    "kombu.transport.pyamqp.Transport": "rabbitmq",
+    "kombu.transport.pyamqp.SSLTransport": "rabbitmq",
+    "kombu.transport.librabbitmq.Transport": "rabbitmq",
+    "kombu.transport.redis.Transport": "redis",
+    "kombu.transport.SQS.Transport": "sqs",
 }
-"""The sink and its URL scheme, by kombu's transport."""
+"""The sink for each of kombu's transports. Sentinel's, a subclass, has none."""
 
 
 def database_settings(alias: str | None = None) -> dict[str, Any]:
@@ -55,6 +55,8 @@ def database_settings(alias: str | None = None) -> dict[str, Any]:
     Without ``alias``, it uses the database that Celery tasks are written to.
     """
     amqp = _outbox_amqp()
+    if not alias and amqp and amqp.stores_all:
+        alias = storing_database(amqp.using)
     alias = alias or (amqp and amqp.using) or DEFAULT_DB_ALIAS
     if alias not in connections:
         raise UsageError(f"DATABASES has no {alias!r}, only {', '.join(connections)}")
@@ -88,16 +90,22 @@ def broker_settings() -> dict[str, str]:
     if (amqp := _outbox_amqp()) is None:
         return {}
     broker = amqp.app.connection_for_write()
-    if str(broker.transport_cls).lower() == "sqs":
+    transport = _kombu_transport(broker)
+    sink = _SINKS.get(transport)
+    if sink == "sqs":
         return _sqs_settings(broker)
     if broker.uri_prefix == "redis":  # a Unix socket, whose URL kombu leaves whole
         return {"CDC_SINK": "redis", "CDC_REDIS__URL": f"redis+{broker.hostname}"}
     # Celery's other URLs are failover addresses.
     nodes = [amqp.app.connection_for_write(url) for url in broker.alt] or [broker]
-    if broker.transport_cls not in _BROKERS or broker.uri_prefix:
+    if sink is None or broker.uri_prefix:
         return {}
-    sink, scheme = _BROKERS[broker.transport_cls]
-    is_tls = broker.ssl or broker.transport_cls in {"amqps", "rediss"}
+    scheme = "amqp" if sink == "rabbitmq" else "redis"
+    is_tls = (
+        broker.ssl
+        or broker.transport_cls == "rediss"
+        or transport.endswith(".SSLTransport")
+    )
     password = f":{_escaped(broker.password)}" if broker.password else ""
     login = f"{_escaped(broker.userid)}{password}@"
     hosts = ",".join(map(_host, nodes if sink == "rabbitmq" else [broker]))
@@ -118,6 +126,25 @@ def broker_settings() -> dict[str, str]:
         url += _redis_tls_query(tls)
     checks = _amqp_verification(tls) if sink == "rabbitmq" and is_tls else {}
     return {"CDC_SINK": sink, f"{group}URL": url, **files, **checks}
+
+
+def custom_transport() -> str | None:
+    """Return the name of the Celery app's transport class, unless it is kombu's."""
+    if (amqp := _outbox_amqp()) is None:
+        return None
+    broker = amqp.app.connection_for_write()
+    name = _class_name(broker.get_transport_cls())
+    return None if name == _kombu_transport(broker) else name
+
+
+def _kombu_transport(broker: Any) -> str:
+    """Return the name of the transport's class, or of its nearest base in kombu."""
+    names = map(_class_name, broker.get_transport_cls().__mro__)
+    return next((name for name in names if name.startswith("kombu.")), "")
+
+
+def _class_name(kind: type) -> str:
+    return f"{kind.__module__}.{kind.__qualname__}"
 
 
 def _redis_tls_query(tls: dict[str, Any]) -> str:

@@ -1,4 +1,4 @@
-"""The Django project of docs/tasks.md runs only the task that was committed."""
+"""The Django project and the relays of docs/tasks.md work as shown."""
 
 import asyncio
 import shlex
@@ -6,10 +6,12 @@ import sys
 from contextlib import ExitStack
 
 import pytest
+from redis import Redis
 
 from cdc.local.processes import Program, run
 from docs.lists import ROOT
 from tests.guides import blocks
+from tests.integration.embedded.test_runrelay import SEND, Project
 from tests.servers.redis import redis_server
 from tests.waiting import eventually
 
@@ -61,3 +63,30 @@ async def test_worker_runs_only_the_committed_task(source_of, tmp_path):
 
         await eventually(lambda: shown in log.read_text(), 90, what=shown)
         assert log.read_text().count("mail for order") == 1
+
+
+async def test_relay_in_its_own_environment_delivers_waiting_tasks(
+    private_postgres, tmp_path
+):
+    dsn = private_postgres().dsn()
+    _install, *commands = blocks("docs/tasks.md", "sh")[1].splitlines()
+    (tmp_path / "relay").symlink_to(sys.prefix)
+
+    with redis_server("redis", None) as redis, Redis.from_url(redis.url) as client:
+        project = Project(tmp_path, dsn, redis.url)
+        await project.manage("migrate")
+        await project.manage("shell", "-c", SEND)
+        script = "\n".join(commands)
+        for shown, own in {
+            "postgresql://app@db.example/shop": shlex.quote(dsn),
+            "redis://localhost:6379/0": redis.url,
+            "&& relay": "&& exec relay",
+        }.items():
+            assert shown in script
+            script = script.replace(shown, own)
+        place = {"cwd": tmp_path, "environment": {"PATH": "/usr/bin:/bin"}}
+        relay = Program(["sh", "-c", script], log=tmp_path / "relay.log", **place)
+        try:
+            await eventually(lambda: client.llen("celery") == 1, 60)
+        finally:
+            relay.kill()

@@ -11,7 +11,11 @@ from typing import TYPE_CHECKING, Any, Final
 from django.core.management.base import BaseCommand, CommandError
 from django.db import connections
 
-from walferry.django.management.project import broker_settings, database_settings
+from walferry.django.management.project import (
+    broker_settings,
+    custom_transport,
+    database_settings,
+)
 from walferry.errors import UsageError
 
 if TYPE_CHECKING:
@@ -47,6 +51,12 @@ class Command(BaseCommand):
 
     def handle(self, *_args: str, **options: Any) -> None:
         is_set_up = self.export_settings(options, waits=True)
+        if transport := custom_transport():
+            self.stderr.write(
+                f"Celery's transport is {transport}. The relay delivers tasks as"
+                " kombu's own transport does, so the subclass's sending code is"
+                " bypassed."
+            )
         code = run_cdc("init", "--yes")
         # A relay that has run before waits for its broker, and may recover by itself.
         if is_set_up or not code:

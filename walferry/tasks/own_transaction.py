@@ -1,0 +1,90 @@
+"""Gives a task that Django sends outside ``atomic()`` a transaction of its own."""
+
+from __future__ import annotations
+
+import sys
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from walferry.callers import is_in_test
+from walferry.connections import POSTGRES, SQLITE, in_test_transaction
+from walferry.errors import UsageError
+from walferry.tasks.sync_thread import in_new_thread, in_sync_thread, is_in_event_loop
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+
+class OwnTransaction(NamedTuple):
+    """Stands in for the connection of a task that Django sends outside ``atomic()``."""
+
+    alias: str
+
+    def commit(self, write: Callable[[Any], None]) -> None:
+        """Call ``write`` with a connection in a new transaction, and commit that."""
+        from django.db import connections, transaction
+
+        def atomically() -> None:
+            with transaction.atomic(self.alias):
+                write(connections[self.alias])
+
+        def on_new_connection() -> None:
+            try:
+                connections[self.alias].set_autocommit(True)
+                atomically()
+            finally:
+                connections[self.alias].close()
+
+        def on_usable_connection() -> None:
+            # Django refuses queries in an event loop, and without autocommit, atomic()
+            # leaves the commit to the application.
+            connection = connections[self.alias]
+            if not is_in_event_loop() and (
+                in_test_transaction(connection) or connection.get_autocommit()
+            ):
+                atomically()
+            else:
+                in_new_thread(on_new_connection)
+
+        in_sync_thread(on_usable_connection)
+
+
+def storing_database(using: str | None) -> str:
+    """Return the alias of the database for ``stores_all``, or raise UsageError."""
+    match outbox_databases(using):
+        case [alias]:
+            return alias
+        case [] if using:
+            problem = (
+                f"`using` is {using!r}, which is not a Postgres database in DATABASES:"
+                " correct it in your OutboxAMQP"
+            )
+        case []:
+            problem = (
+                "Django has no Postgres database that allows the app walferry: add one"
+                " to DATABASES, or use OutboxAMQP without stores_all"
+            )
+        case aliases:  # a guess could choose one that has no relay
+            problem = (
+                "several databases allow the app walferry: in a subclass of"
+                f" StoreAllOutboxAMQP, set `using` to {' or '.join(map(repr, aliases))}"
+            )
+    raise UsageError(f"stores_all needs one database for its tasks, but {problem}")
+
+
+def outbox_databases(using: str | None) -> list[str]:
+    """Return the aliases of the Django databases that may have the outbox."""
+    conf = sys.modules.get("django.conf")
+    if conf is None or not conf.settings.configured:
+        return []
+    from django.db import connections, router
+
+    allowed = [
+        alias
+        for alias in connections
+        if (alias == using if using else router.allow_migrate(alias, "walferry"))
+    ]
+
+    def of(vendor: str) -> list[str]:
+        return [alias for alias in allowed if connections[alias].vendor == vendor]
+
+    return of(POSTGRES) or (of(SQLITE) if is_in_test() else [])
