@@ -53,6 +53,7 @@ def subscribed(client, servers, topic, **further):
     }
     if client == "aiokafka":
         return AIOKafkaConsumer(topic, **settings)
+    settings.setdefault("enable_auto_offset_store", False)
     consumer = Consumer({name.replace("_", "."): v for name, v in settings.items()})
     consumer.subscribe([topic])
     return consumer

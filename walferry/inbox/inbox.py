@@ -50,8 +50,8 @@ class Inbox:
     event's id as text.
 
     Args:
-        consumer: the consumer's name. Instances with the same name share the work and
-            apply each event once; each name tracks its events separately.
+        consumer: the consumer's name. Each event is applied once per name, so give each
+            service its own. On Kafka, each service also needs its own consumer group.
         attempts: the number of failures after which a message is parked, which means
             stored in a table for a later retry.
         park_key: whether to preserve order by also parking all later messages that have
@@ -146,7 +146,8 @@ class Inbox:
         Args:
             consumer: a :class:`RabbitQueue`, :class:`RedisStream` or
                 :class:`SqsQueue`, or a subscribed consumer of confluent-kafka or
-                aiokafka without automatic commits. The call starts and stops an
+                aiokafka without automatic commits. Give confluent-kafka
+                ``"enable.auto.offset.store": False`` too. The call starts and stops an
                 aiokafka consumer that has not been started.
             database: as for :meth:`process`.
             handler: as for :meth:`process`.

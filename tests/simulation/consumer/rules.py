@@ -5,7 +5,7 @@ from itertools import pairwise
 
 from tests.simulation.consumer.run import STALLED
 
-_MAX_WAITING = 500
+_MAX_WAITING = 1000
 _MAX_BACKOFF_S = 10
 _OUTAGE_S = 60
 

@@ -11,7 +11,7 @@ KNOWN = {
     "one tenant is down": Scenario(per_s=2, stall_s=90),
     "the only worker stalls": Scenario(concurrency=1, events=20, stall_s=90),
     "slow retries": Scenario(events=600, parked=40, retry_s=10),
-    "one slow key": Scenario(concurrency=2, events=1200, keys=1, work_s=0.3),
+    "one slow key": Scenario(concurrency=2, events=1200, keys=1, work_s=1),
     "outage": Scenario(outage_s=80, failing=0.1, rebalances=2),
 }
 

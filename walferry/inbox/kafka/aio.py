@@ -57,6 +57,10 @@ def _read(record: Any) -> Message:
     return undecodable(read(replace(record, **contents)), failed.popitem()[1].error)
 
 
+def _for_client(offsets: dict[Partition, int]) -> dict[TopicPartition, int]:
+    return {TopicPartition(*partition): at for partition, at in offsets.items()}
+
+
 async def _has_finished(commit: asyncio.Task[bool]) -> bool:
     if not commit.done():
         await asyncio.wait([commit], timeout=REQUEST_TIMEOUT_S)
@@ -91,6 +95,17 @@ class Aiokafka(Client):
         # getmany() would raise a deserializer's error without the record.
         self._deserializers = consumer._key_deserializer, consumer._value_deserializer
         self._set_deserializers(*map(_catching, self._deserializers))
+        self._plain_commit, consumer.commit = consumer.commit, self._safe_commit
+
+    async def _safe_commit(self, offsets: Any = None) -> None:
+        """Replace the consumer's ``commit()``, which a rebalance listener may call.
+
+        Without offsets, that commits the positions, which are past unfinished records.
+        """
+        if offsets is not None:
+            await self._plain_commit(offsets)
+        elif finished := self.finished_offsets():
+            await self._plain_commit(_for_client(finished))
 
     def _set_deserializers(self, for_key: Any, for_value: Any) -> None:
         for owner in filter(None, [self._consumer, self._consumer._fetcher]):
@@ -190,9 +205,7 @@ class Aiokafka(Client):
 
     async def _commit_offsets(self, offsets: dict[Partition, int]) -> bool:
         try:
-            await self._consumer.commit(
-                {TopicPartition(*one): offset for one, offset in offsets.items()}
-            )
+            await self._plain_commit(_for_client(offsets))
         except (KafkaError, TimeoutError) as error:
             _log.warning("offsets were not committed: %r", error)
             return False
@@ -215,6 +228,7 @@ class Aiokafka(Client):
         if not self._was_started:
             await self._stop()
             return
+        self._consumer.commit = self._plain_commit
         self.stop_fetching(set())
         for partition, offset in self.first_pending().items():
             self._consumer.seek(TopicPartition(*partition), offset)

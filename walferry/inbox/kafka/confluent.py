@@ -39,6 +39,18 @@ _log: Final = logging.getLogger("walferry.inbox")
 class Confluent(Client):
     """The client for confluent-kafka."""
 
+    def __init__(self, consumer: Any) -> None:
+        super().__init__(consumer)
+        try:
+            # This stores nothing, but is refused while the client does it by itself.
+            consumer.store_offsets(offsets=[])
+        except KafkaException:
+            _log.warning(
+                "any commit but run()'s own would skip unfinished events: create the"
+                ' consumer with "enable.auto.offset.store": False, and remove any'
+                " commit() from its on_revoke callback, where it would then raise"
+            )
+
     async def find_topics(self) -> None:
         if self.missing_topics:
             # Asking for a topic by name could create it.
