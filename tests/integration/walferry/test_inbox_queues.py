@@ -348,6 +348,22 @@ async def test_outage_beyond_the_visibility_timeout_sends_nothing_to_dead_letter
 
 
 @pytest.mark.aws
+@pytest.mark.parametrize(("count", "is_low"), [(3, True), ("3", True), (100, False)])
+async def test_low_max_receive_count_is_named(shop, sqs, topic, caplog, count, is_low):
+    dead = Sqs(sqs, f"{topic}-dead")
+    found = sqs.get_queue_attributes(QueueUrl=dead.url, AttributeNames=["QueueArn"])
+    target = found["Attributes"]["QueueArn"]
+    policy = {"deadLetterTargetArn": target, "maxReceiveCount": count}
+    queue = Sqs(sqs, topic, RedrivePolicy=json.dumps(policy))
+    queue.send("a1")
+
+    async with shop.running(queue):
+        await shop.effects(1)
+
+    assert caplog.text.count("maxReceiveCount") == is_low
+
+
+@pytest.mark.aws
 async def test_standard_sqs_queue_is_named_as_unordered(shop, sqs, topic, caplog):
     queue = Sqs(sqs, topic)
     queue.url = sqs.create_queue(QueueName=topic)["QueueUrl"]

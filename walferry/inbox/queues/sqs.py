@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import json
 import logging
 from math import ceil, inf
 from time import monotonic
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
 
 _PER_REQUEST: Final = 10
 _AFTER_EMPTY_S: Final = 0.25
+_MIN_RECEIVES: Final = 10
 _log: Final = logging.getLogger("walferry.inbox")
 
 
@@ -54,9 +56,10 @@ class SqsReceiver(QueueReceiver):
 
     async def _receive(self, limit: int, timeout_s: float) -> Deliveries:  # noqa: ARG002
         if self._visibility_s is None:
-            names = ["VisibilityTimeout"]
+            names = ["VisibilityTimeout", "RedrivePolicy"]
             reply = await self._call("get_queue_attributes", AttributeNames=names)
             self._visibility_s = int(reply["Attributes"]["VisibilityTimeout"])
+            self._check_redrive(reply["Attributes"].get("RedrivePolicy") or "{}")
         if self._receipts:
             # A long poll would delay the deletions, which release their message groups.
             timeout_s = 0
@@ -73,6 +76,18 @@ class SqsReceiver(QueueReceiver):
         if not self._receipts:  # or the older messages would never be renewed
             self._renew_at = monotonic() + self._visibility_s / 3
         return [(read(one), one["ReceiptHandle"]) for one in reply.get("Messages", [])]
+
+    def _check_redrive(self, policy: str) -> None:
+        # An instance that stops returns its messages, often to the next that stops.
+        count = int(json.loads(policy).get("maxReceiveCount", _MIN_RECEIVES))
+        if count < _MIN_RECEIVES:
+            _log.warning(
+                "%r has a maxReceiveCount of %d, so a rolling update can dead-letter"
+                " events that have only waited: raise it to 100. The inbox parks those"
+                " that fail",
+                self._name,
+                count,
+            )
 
     async def _acknowledge(self, receipts: Sequence[Any]) -> None:
         self._empty_at = -inf
