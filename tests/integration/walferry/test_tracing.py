@@ -132,3 +132,16 @@ async def test_propagator_may_ask_for_a_header_in_upper_case(
 
     producer, attempt = spans()
     assert attempt.parent.span_id == producer.context.span_id
+
+
+@pytest.mark.parametrize("has_trace", [False, True])
+async def test_service_without_a_provider_still_passes_a_trace_on(database, has_trace):
+    parent = f"00-{'1' * 32}-{'2' * 16}-01"
+    headers = [("id", b"a"), *[("traceparent", parent.encode())] * has_trace]
+    seen = {}
+
+    async with opened("psycopg", database.dsn, begin=False) as connection:
+        event = Message(headers=tuple(headers))
+        Inbox("billing").process(connection, event, lambda *_: propagate.inject(seen))
+
+    assert seen == ({"traceparent": parent} if has_trace else {})
