@@ -29,9 +29,14 @@ from walferry.inbox.queues.receiver import Deliveries, QueueReceiver
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
+    from walferry.inbox.message import Message
+
 # The same for every instance, so that a successor takes all returned messages at once.
 # If it took some and returned them too, a quorum queue would put them behind the rest.
 _PREFETCH: Final = 500
+_NO_TAG: Final = 0  # a channel's tags begin at 1
+# A quorum queue adds these headers when it delivers a message again.
+_COUNTERS: Final = {"x-delivery-count", "x-acquired-count"}
 _CHECK_EVERY_S: Final = 5.0
 _CHECK_EMPTY_EVERY_S: Final = 0.2
 _log: Final = logging.getLogger("walferry.inbox")
@@ -104,7 +109,24 @@ class RabbitReceiver(QueueReceiver):
                 f"{self._name!r} is a stream, and RabbitMQ does not remember a"
                 " consumer's place in it: use a quorum queue"
             )
-        return deliveries
+        return self._without_copies(deliveries)
+
+    def _without_copies(self, deliveries: Deliveries) -> Deliveries:
+        """Give a message from a lost channel its copy's tag, and drop that copy."""
+        if not deliveries or _NO_TAG not in self._receipts.values():
+            return deliveries
+        untagged = {
+            _content(self._unfinished[identity]): identity
+            for identity, tag in self._receipts.items()
+            if tag == _NO_TAG
+        }
+        others = []
+        for message, tag in deliveries:
+            if (identity := untagged.pop(_content(message), None)) is None:
+                others.append((message, tag))
+            else:
+                self._receipts[identity] = tag
+        return others
 
     async def _subscribe_alone(self, channel: Channel) -> None:
         """Subscribe if nobody else has, or check that the subscription still exists."""
@@ -147,8 +169,8 @@ class RabbitReceiver(QueueReceiver):
     async def _acknowledge(self, receipts: Sequence[Any]) -> None:
         if not self._channel:  # the broker has requeued them
             return
-        unfinished = next(iter(self._receipts.values()), inf)
-        if earlier := [tag for tag in receipts if tag < unfinished]:
+        unfinished = min(set(self._receipts.values()) - {_NO_TAG}, default=inf)
+        if earlier := [tag for tag in receipts if _NO_TAG < tag < unfinished]:
             await self._channel.acknowledge(max(earlier), multiple=True)
         for tag in receipts:
             if tag > unfinished:
@@ -158,10 +180,10 @@ class RabbitReceiver(QueueReceiver):
         if self._channel:
             self._channel.require_open()
 
-    def _must_drain(self) -> bool:
-        return self._channel is None  # on a new one, their tags name other messages
-
     async def _reset(self) -> None:
+        # On a new channel, the old tags would name other messages.
+        self._receipts = dict.fromkeys(self._receipts, _NO_TAG)
+        self._finished = []
         channel, self._channel, self._is_subscribed = self._channel, None, False
         self._check_at = -inf
         if channel:
@@ -169,6 +191,12 @@ class RabbitReceiver(QueueReceiver):
 
     async def _close(self, receipts: Sequence[Any]) -> None:  # noqa: ARG002
         await self._reset()
+
+
+def _content(message: Message) -> tuple[object, ...]:
+    """Return what all deliveries of a message have in common."""
+    headers = frozenset(pair for pair in message.headers if pair[0] not in _COUNTERS)
+    return message.topic, message.value, headers
 
 
 def node_urls(url: str) -> list[str]:
