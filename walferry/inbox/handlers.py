@@ -54,6 +54,10 @@ async def call(
         if _is_miscalled(handler, error) or _is_swapped(connection, message, error):
             raise Misuse(f"{_SIGNATURE.format(_name(handler))}: {error}") from error
         raise
+    except BaseException as error:
+        if _is_foreign_cancellation(error, is_async=is_async):
+            raise RuntimeError("the handler awaited a cancelled task") from error
+        raise
     if result is not None or is_async:
         _check_result(result, is_async=is_async)
 
@@ -93,6 +97,16 @@ def _choose(handlers: Handlers[Any], message: Message) -> Handler[Any]:
     if name not in handlers:
         raise LookupError(f"{name!r} has no handler: add one, or discard the message")
     return handlers[name]
+
+
+def _is_foreign_cancellation(error: BaseException, *, is_async: bool) -> bool:
+    """Return whether something that a handler awaits was cancelled, and not we."""
+    import asyncio
+
+    if not isinstance(error, asyncio.CancelledError):
+        return False
+    task = asyncio.current_task() if is_async else None
+    return not (task and task.cancelling())
 
 
 def _accepts_arguments(handler: Any) -> bool:

@@ -11,12 +11,12 @@ import threading
 import time
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from contextvars import Context, copy_context
 from functools import partial
 from math import inf
 from queue import Empty, SimpleQueue
 from typing import Any, Final, TypeAlias
 
+from walferry.inbox import contexts
 from walferry.inbox.pools import ThreadConnections
 from walferry.transactions import complete, is_async
 
@@ -85,13 +85,14 @@ class Threads(Workers):
         super().__init__()
         self._database = database
         self._connections = ThreadConnections(database)
+        self._new_context = contexts.from_caller()
         self._threads: list[threading.Thread] = []
-        self._to_do = SimpleQueue[tuple[Work, Context] | None]()
+        self._to_do = SimpleQueue[Work | None]()
         self._done = SimpleQueue[tuple[Work, Report]]()
 
     async def start(self, work: Work) -> None:
         self.running[work] = time.monotonic()
-        self._to_do.put((work, copy_context()))
+        self._to_do.put(work)
         if len(self.running) > len(self._threads):
             # A daemon, so that a second Ctrl-C ends the process while a handler hangs.
             thread = threading.Thread(target=self._serve, name=_NAME, daemon=True)
@@ -115,14 +116,18 @@ class Threads(Workers):
             thread.join(_CLOSE_TIMEOUT_S)
 
     def _serve(self) -> None:
-        for work, context in iter(self._to_do.get, None):
+        context = None
+        for work in iter(self._to_do.get, None):
             try:
+                context = context or self._new_context()
                 with self._connections.lent():
-                    report = context.run(complete, self._database, work)
+                    report = context.run(partial(complete, self._database, work))
             except BaseException as error:  # noqa: BLE001 - the loop raises it
                 report = partial(_raise, error)
             self._done.put((work, report))
         self._connections.close()
+        if context:
+            context.close()
 
 
 def _raise(error: BaseException) -> None:

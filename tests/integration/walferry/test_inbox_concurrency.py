@@ -6,12 +6,15 @@ from collections import Counter
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
+from urllib.parse import urlsplit
 
 import pika
 import psycopg
 import pytest
 import sqlalchemy
+from django.core.cache import caches
 from django.db import connections
+from django.utils import timezone, translation
 from psycopg_pool import ConnectionPool
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
@@ -136,6 +139,104 @@ async def test_handlers_get_the_caller_s_context(shop, queue):
         await shop.effects(2)
 
     assert seen == ["acme", "acme"]
+
+
+@on_redis
+async def test_django_thread_keeps_its_cache_but_not_an_event_s_language_or_zone(
+    shop, queue
+):
+    queue.send(*(f"{key}{number}" for number in range(1, 5) for key in "abc"))
+    together, backends, locales = threading.Barrier(3, timeout=60), set(), set()
+
+    def handler(connection, event):
+        if event.id.endswith("1"):
+            together.wait()
+        backends.add((threading.get_ident(), caches["default"]))
+        locales.add((translation.get_language(), timezone.get_current_timezone_name()))
+        translation.activate("fr")
+        timezone.activate("Asia/Tokyo")
+        return apply(connection, event)
+
+    def consume(source):
+        with (
+            known_to_django(shop.database.dsn),
+            translation.override("de"),
+            timezone.override("Europe/Berlin"),
+        ):
+            backends.add((threading.get_ident(), caches["default"]))
+            arguments = shop.inbox, source, shop.database.dsn, handler
+            run_sync(*arguments, concurrency=3, stop=stop)
+            return translation.get_language()
+
+    stop = threading.Event()
+    async with queue.source(is_async=False) as source:
+        task = asyncio.create_task(asyncio.to_thread(consume, source))
+        try:
+            await shop.effects(12)
+        finally:
+            stop.set()
+        assert await asyncio.wait_for(task, 60) == "de"
+
+    threads, distinct = map(set, zip(*backends, strict=True))
+    assert len(threads) == len(distinct) == len(backends)
+    assert locales == {("de", "Europe/Berlin")}
+
+
+@on_redis
+@both_forms
+@pytest.mark.parametrize("concurrency", [1, 2])
+async def test_handler_fails_if_a_task_that_it_awaits_is_cancelled(
+    shop, queue, concurrency
+):
+    shop.inbox = Inbox("billing", attempts=1)
+    queue.send("a1", "b1")
+
+    async def await_cancelled():
+        shared = asyncio.create_task(asyncio.Event().wait())
+        shared.cancel()
+        await shared
+
+    def handler(connection, event):
+        if event.id != "a1":
+            return apply(connection, event)
+        return await_cancelled() if shop.is_async else asyncio.run(await_cancelled())
+
+    async with shop.running(queue, handler, concurrency=concurrency) as task:
+        await eventually(lambda: shop.inbox.status().parked or task.done())
+        assert not task.done()
+        assert await shop.effects(1) == ["b1"]
+
+
+@pytest.mark.rabbitmq
+@both_forms
+async def test_other_keys_pass_a_stalled_event_through_rabbitmq_reconnects(
+    shop, rabbitmq, topic, proxy
+):
+    queue, proxied = Rabbit(rabbitmq.url, topic), Rabbit(rabbitmq.url, topic)
+    link = await proxy("127.0.0.1", urlsplit(rabbitmq.url).port)
+    proxied.url = f"{rabbitmq.url.partition('@')[0]}@{link.address}"
+    waiting, is_back = [f"a{number}" for number in range(300)], threading.Event()
+    queue.send(*waiting, "b0")
+
+    def handler(connection, event):
+        if event.id == "a0" and not is_back.is_set():
+            raise TransientError
+        return apply(connection, event)
+
+    async with shop.running(proxied, handler, concurrency=4, retry_delay_s=0.1):
+        await shop.effects(1)
+        for cuts in 1, 2, 3:
+            await link.drop_connections()
+            queue.send(f"b{cuts}")
+            await shop.effects(1 + cuts)
+        is_back.set()
+        assert await shop.effects(304) == ["b0", "b1", "b2", "b3", *waiting]
+
+    assert shop.inbox.status().duplicates <= 6  # only those of b
+    async with shop.running(queue, inbox=(successor := Inbox("billing"))):
+        queue.send("a300")
+        await shop.effects(305)
+    assert successor.status().duplicates == 0  # the copies were acknowledged
 
 
 @on_redis
