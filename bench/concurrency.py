@@ -115,7 +115,7 @@ class _Trials:
 
         self._report, self._dsn, self._scale = report, dsn, scale
         self._rates = table(
-            "Slow handlers", _RATES, "consumer", "events/s", "ratio", "cores"
+            "Slow handlers", _RATES, "consumer", "events/s", "ratio", "CPU, ms/event"
         )
         self._trickles = table(
             *(f"{_TRICKLE_PER_S} events per second", _TRICKLE),
@@ -159,12 +159,13 @@ class _Trials:
         limit = BARE_SQS if broker.name == SQS else FASTSTREAM
         await self._rate(broker, many._replace(method=limit), single)
         if broker.name != SQS:
-            self._report.target(f"{many} / one worker", rate / single, least=8)
+            self._report.target(f"{many} / one worker", rate / single, least=14)
 
     async def _rate(self, broker: _Broker, work: Work, single: float = 0) -> float:
         result = await self._work_off(broker, work, work.events)
         ratio = result.rate / (single or result.rate)
-        self._rates.add(str(work), *map(number, (result.rate, ratio, result.cpu)))
+        cpu_ms = 1000 * result.cpu / result.rate
+        self._rates.add(str(work), *map(number, (result.rate, ratio, cpu_ms)))
         return result.rate
 
     async def _trickle(self, broker: _Broker) -> None:

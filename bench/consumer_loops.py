@@ -108,6 +108,7 @@ def connect(loop: Loop, address: str, queue: str, stack: ExitStack) -> Any:
         "bootstrap.servers": address,
         "group.id": str(uuid4()),
         "enable.auto.commit": loop.method == NO_INBOX,
+        "enable.auto.offset.store": loop.method != RUN,
         "auto.offset.reset": "earliest",
         # The default prefetch, 64 MB, would hide any growth of ours.
         "queued.max.messages.kbytes": 2048,
