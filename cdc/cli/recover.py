@@ -37,7 +37,12 @@ def recover(
         ),
     ] = None,
     every: Annotated[
-        bool, typer.Option("--all", help="Publish every row that the sink lacks.")
+        bool,
+        typer.Option(
+            "--all",
+            help="Publish every row that the sink lacks; if the slot is kept, every"
+            " unproven one.",
+        ),
     ] = False,
     skip_missing: Annotated[
         bool,

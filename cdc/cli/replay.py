@@ -45,7 +45,8 @@ def replay(
     since: Annotated[
         str | None,
         typer.Option(
-            metavar="TIME|ID|LSN", help="Only rows since this time, id or LSN."
+            metavar="TIME|ID|LSN",
+            help="Only rows since this time, age (6h), id or LSN.",
         ),
     ] = None,
     until: Annotated[
