@@ -1,6 +1,7 @@
 """A real Prometheus scrapes two consumers that are set up as docs/alerting.md says."""
 
 import asyncio
+import re
 import sys
 import time
 from contextlib import ExitStack
@@ -10,6 +11,7 @@ import pytest
 from cdc.local import PortLease
 from cdc.local.ports import LOOPBACK
 from cdc.local.processes import Program
+from docs.lists import ROOT
 from tests.guides import blocks
 from tests.ordinary.prometheus import Prometheus
 from tests.servers.redis import redis_server
@@ -27,6 +29,10 @@ pytestmark = [
 SPEEDUP = 20
 PATIENCE_S = 120
 CONSUMING = 'walferry_inbox_state{state="consuming",source="orders"}'
+# Without this step of the manual, a consumer waits for the first event, and pages.
+CREATE_STREAM = re.findall(
+    "`(XGROUP .*?)`", (ROOT / "docs/alerting.md").read_text("utf-8")
+)[0].replace("outbox.event.order", "orders")
 PROGRAM = """
 import sys
 
@@ -87,7 +93,8 @@ async def service(source_of, tmp_path):
     await database.execute(Inbox.create_table())
     with ExitStack() as stack:
         service = Service(stack, tmp_path, database.dsn)
-        service.stream.send("a1")
+        with service.stream.client() as client:
+            client.execute_command(*CREATE_STREAM.split())
         for port in service.ports:
             service.start(port)
         await service.is_calm()

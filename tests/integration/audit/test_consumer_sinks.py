@@ -1,14 +1,19 @@
-"""A consumer's audit with Kafka and HTTP. ``tests/histories`` has every broker."""
+"""A consumer's audit with Kafka, HTTP and SNS. ``tests/histories`` has the others."""
 
 import asyncio
+from contextlib import closing
 
 import psycopg
 import pytest
 
+from cdc.demo.queues import create_queue, subscribe
+from cdc.local import LocalSns
+from cdc.local.aws import aws_environment
 from tests.integration.audit.billing import Consumer, write
 from tests.integration.audit.stage import FINDINGS, counted, run_as_printed
 from tests.integration.audit.test_kafka import KafkaRelay
 from tests.relays.harness import Relay
+from tests.servers.aws import QueueReader
 from tests.servers.receiver import Receiver
 from tests.waiting import eventually
 from walferry import Inbox
@@ -79,3 +84,35 @@ async def test_event_that_a_receiver_drops_is_found_and_replayed(source_of):
 
     assert report["ids"]["not_recorded"] == dropped
     assert (await billing.audit())["result"] == "clean"
+
+
+@pytest.mark.aws
+@pytest.mark.slow
+async def test_event_from_before_a_subscription_is_found(source_of, topic, monkeypatch):
+    monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
+    source = await source_of("18", "pgoutput")
+
+    with (
+        LocalSns() as moto,
+        closing(moto.client("sns")) as sns,
+        closing(moto.client("sqs")) as sqs,
+    ):
+        overrides = aws_environment(moto.url) | {
+            "CDC_SINK": "sns",
+            "CDC_SNS__TOPIC": sns.create_topic(Name=topic)["TopicArn"],
+            "CDC_STATUS_INTERVAL_S": "0.2",
+        }
+        shop = Relay(source=source, overrides=overrides)
+        await run_as_printed(shop, "cdc init --yes")
+        billing = await Consumer(shop).begin()
+        async with shop.process():
+            missed = await write(source)
+            await eventually(lambda: billing.audit(code=FINDINGS), 60)
+            url = create_queue(sqs, topic)
+            subscribe(sns, sqs, url)
+            await write(source)
+            await billing.apply(*await eventually(QueueReader(sqs, url).ids))
+            report = await billing.audit(code=FINDINGS)
+
+    assert counted(report) == {"applied": 1, "not_recorded": 1}
+    assert report["ids"]["not_recorded"] == missed
