@@ -44,6 +44,9 @@ SELECT COALESCE(
   FROM pg_catalog.json_array_elements_text({ids}::json) WITH ORDINALITY AS given(id, n)
  ORDER BY n
 """)
+# After a large prune, the planner prefers the table to its bloated index, and would
+# scan it once for each id. The cost of a disabled scan must not start the JIT.
+_PLANNER: Final = {"enable_seqscan": "off", "jit": "off"}
 _BY_NAME: Final = {entry.value: entry for entry in Entry}
 
 
@@ -81,6 +84,8 @@ async def open_inbox(
 ) -> ConsumerInbox:
     """Find a consumer's inbox; the audit needs no id from before ``before_ms``.
 
+    The connection is left with planner settings for its lookups.
+
     Raises:
         RequirementMissing: the consumer is unknown, or cannot be audited.
 
@@ -101,6 +106,7 @@ async def open_inbox(
             hint="if it has since become an Inbox, delete its rows from"
             " walferry_inbox_offsets",
         )
+    await connection.configure(_PLANNER)
     return ConsumerInbox(connection, schema, consumer, oldest_ms)
 
 

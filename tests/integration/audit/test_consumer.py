@@ -21,6 +21,7 @@ from tests.integration.audit.stage import (
 from tests.relays.to_file import FileRelay
 from tests.servers.pgbouncer import pgbouncer
 from tests.servers.postgres import OUTBOX
+from tests.waiting import eventually
 from walferry import Inbox
 from walferry.inbox.states import DISCARDED
 from walferry.tasks.amqp import PREBUILT_HEADER
@@ -234,10 +235,11 @@ async def test_polling_and_a_transaction_pooler(source_of, tmp_path):
         billing = await Consumer(shop).begin()
         applied, missed = await write(shop.source, 2)
         await billing.apply(applied)
-        await deliver(shop)
+        command = "audit", "--inbox", dsn, "--consumer", "billing"
+        async with shop.process():
+            await eventually(lambda: ask(shop, *command, code=FINDINGS))
         waiting = await write(shop.source)
 
-        command = "audit", "--inbox", dsn, "--consumer", "billing"
         report = await ask(shop, *command, code=FINDINGS)
 
     assert report["ids"]["not_recorded"] == [missed]
@@ -303,3 +305,14 @@ async def test_running_prune_causes_no_finding(shop, billing):
 
     assert counted(audit.result()) == {"applied": 1999, "not_recorded": 1}
     assert audit.result()["ids"]["not_recorded"] == [missed]
+
+
+async def test_ids_are_looked_up_by_index_whatever_the_statistics(shop, billing):
+    await write(shop.source, 100)
+    await shop.source.execute("ANALYZE walferry_inbox")
+    await deliver(shop)
+
+    await billing.audit(code=FINDINGS)
+
+    query = "SELECT pg_stat_get_numscans('walferry_inbox_pkey'::regclass) >= 100"
+    await eventually(lambda: shop.source.value(query), 10)
