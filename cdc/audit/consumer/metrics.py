@@ -9,6 +9,7 @@ from prometheus_client import CollectorRegistry, Metric, generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.registry import Collector
 
+from cdc.audit.consumer.scope import is_typo
 from cdc.audit.consumer.verdicts import Effect
 
 if TYPE_CHECKING:
@@ -72,11 +73,15 @@ class AuditMetrics(Collector):
     def note_report(self, report: ConsumerReport) -> None:
         own = {"relay": report.relay, "consumer": report.request.consumer}
         if report.result != "inconclusive":
-            # A name that has never had a result was misspelt, and is now corrected.
+            # A similar name that has never had a result was a typo, now corrected.
             audited = [sample.labels for sample in self._family(_FINDINGS).samples]
             failed = self._family(_FAILED)
             failed.samples = [
-                sample for sample in failed.samples if sample.labels in audited
+                sample
+                for sample in failed.samples
+                if sample.labels in audited
+                or sample.labels["relay"] != own["relay"]
+                or not is_typo(sample.labels["consumer"], own["consumer"])
             ]
             for effect in Effect:
                 labels = own | {"verdict": effect.value}

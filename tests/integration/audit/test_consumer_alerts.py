@@ -70,6 +70,16 @@ async def test_misspelling_alerts_and_leaves_the_findings(shop, billing, tmp_pat
     assert_fires(path, (STALE, "billing"), at="26h")
 
 
+async def test_audit_leaves_another_consumers_first_failure(shop, billing, tmp_path):
+    path = tmp_path / "audit.prom"
+    metrics = "--metrics", str(path)
+
+    await shop.output(*Consumer(shop, "shiping").command, *metrics, code=REQUIREMENT)
+    await shop.output(*billing.command, *metrics, code=FINDINGS)
+
+    assert_fires(path, (MISSED, "billing"), (STALE, "shiping"))
+
+
 async def test_outage_alerts_at_once_only_without_an_earlier_result(
     shop, billing, tmp_path
 ):
