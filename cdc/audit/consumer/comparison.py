@@ -20,6 +20,7 @@ from cdc.audit.verdicts import Dating
 from cdc.errors import RequirementMissing
 from cdc.table.snapshot.bounds import Bounds
 from cdc.table.snapshot.reader import open_snapshot
+from slots.errors import BadConnectionSettings
 from slots.postgres import connect
 from slots.state.parameters import set_parameter
 from walferry.tasks.amqp import PREBUILT_HEADER
@@ -60,7 +61,12 @@ async def _read_rows(
 ) -> None:
     request = report.request
     since_ms, grace_ms = request.since.at_ms or 0, request.grace_ms
-    async with await connect(request.inbox) as consumers_database:
+    try:
+        consumers_database = await connect(request.inbox)
+    except BadConnectionSettings as error:
+        error.hint = "check --inbox"
+        raise
+    async with consumers_database:
         inbox = await open_inbox(
             consumers_database, request.consumer, since_ms - grace_ms
         )

@@ -131,7 +131,8 @@ async def _schema_of(connection: Connection, consumer: str) -> str:
         role = sql.Identifier(connection.info.user)
         raise RequirementMissing(
             f"{connection.address} may not read the inbox in schema {denied[0]}",
-            hint=sql.SQL("GRANT SELECT ON {} TO {};").format(tables, role).as_string(),
+            hint=sql.SQL("GRANT SELECT ON {} TO {};").format(tables, role).as_string()
+            + " -- with row level security, the role also needs BYPASSRLS",
         )
     if not known:
         raise RequirementMissing(

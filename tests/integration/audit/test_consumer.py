@@ -209,6 +209,22 @@ async def test_printed_grant_suffices_beside_another_services_schema(shop):
     await source.execute(re.search("GRANT .*", refusal)[0])
 
     assert (await ask(shop, *command))["result"] == "clean"
+    await source.execute(
+        'ALTER TABLE "Billing".walferry_inbox ENABLE ROW LEVEL SECURITY'
+    )
+    assert "BYPASSRLS" in await shop.output(*command, code=REQUIREMENT)
+    await source.execute(f"ALTER ROLE {role} BYPASSRLS")
+    assert (await ask(shop, *command))["result"] == "clean"
+
+
+async def test_invalid_dsn_is_not_blamed_on_the_relays_settings(shop):
+    await deliver(shop)
+    options = "--inbox", "postgresql://ops:s3cret%zz@127.0.0.1/x", "--consumer", "a"
+
+    refusal = await shop.output("audit", *options, code=USAGE)
+
+    assert "--inbox" in refusal
+    assert "s3cret" not in refusal
 
 
 @pytest.mark.parametrize(
