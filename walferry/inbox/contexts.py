@@ -48,7 +48,10 @@ class _DjangoContext(ThreadContext):
         self._of_caches = _variables_of(_touch_caches)
         # Left out too, because asgiref 3.8 would change the caller's value in place.
         own = self._of_caches | _variables_of(
-            translation.deactivate_all, partial(timezone.activate, UTC)
+            translation.deactivate_all,
+            partial(timezone.activate, UTC),
+            translation.deactivate,  # up to asgiref 3.7, they have changed the thread
+            timezone.deactivate,
         )
         self._adopt(callers, set(callers) - own)
 
