@@ -78,6 +78,27 @@ async def test_advised_setting_leaves_another_commit_nothing_to_send(shop, topic
     assert not await shop.committed()
 
 
+class WithoutStoreOffsets:
+    def __init__(self, consumer):
+        self._consumer = consumer
+
+    def __getattr__(self, name):
+        if name == "store_offsets":
+            raise AttributeError(name)
+        return getattr(self._consumer, name)
+
+
+@only_confluent
+async def test_wrapper_of_a_consumer_need_not_forward_store_offsets(shop, topics):
+    await topics.create(shop.topic, partitions=1)
+    await shop.send("a1")
+
+    async with shop.running(apply, WithoutStoreOffsets(shop.consumer())):
+        await shop.applies("a1")
+
+    assert await shop.committed() == 1
+
+
 class CountsResumes:
     """Each pause discards what librdkafka has prefetched, and a resume fetches it."""
 

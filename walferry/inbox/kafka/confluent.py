@@ -43,7 +43,8 @@ class Confluent(Client):
         super().__init__(consumer)
         try:
             # This stores nothing, but is refused while the client does it by itself.
-            consumer.store_offsets(offsets=[])
+            with suppress(AttributeError):  # an application's wrapper may not have it
+                consumer.store_offsets(offsets=[])
         except KafkaException:
             _log.warning(
                 "any commit but run()'s own would skip unfinished events: create the"
