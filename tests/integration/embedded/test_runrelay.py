@@ -211,6 +211,8 @@ def test_subclass_of_a_transport_gets_the_same_settings(
     assert (found.get("CDC_SINK"), name) == (sink, "shop.Own")
     if sink:
         assert settings_with(None) == (found, None)
+    if sink == "rabbitmq":
+        assert found["CDC_RABBITMQ__URL"].startswith("amqps://")
 
 
 @pytest.mark.slow

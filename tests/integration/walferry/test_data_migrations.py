@@ -66,6 +66,22 @@ def test_data_migration_sends_tasks_on_a_new_database(tmp_path, dsn, apps):
     assert column(dsn, "SELECT type FROM outbox_delayed") == {"later"}
 
 
+def test_tables_are_created_only_while_migrate_runs(tmp_path, dsn):
+    project(tmp_path, dsn, "")
+    script = (
+        "from django.core.management import call_command\n"
+        "from django.db import transaction\n"
+        "from project import app\n"
+        "call_command('migrate', 'catalog')\n"
+        "transaction.atomic(app.send_task)('reindex')\n"
+    )
+    variables = {"DJANGO_SETTINGS_MODULE": "project", "SHOP_DATABASE": dsn}
+
+    _, output = python(tmp_path, "-m", "django", "shell", "-c", script, **variables)
+
+    assert '"public.outbox" does not exist' in output
+
+
 @pytest.mark.parametrize(("option", "expected"), [("--plan", 0), ("--check", 1)])
 def test_dry_run_creates_nothing(tmp_path, dsn, option, expected):
     migrate = project(tmp_path, dsn, "migrations.RunPython(send)")

@@ -30,6 +30,7 @@ TESTS = [
     "inbox_process",
     "task_safety",
     "celery",
+    "celery_results",
     "celery_workers",
     "django_tasks",
     "dramatiq",

@@ -11,7 +11,7 @@ from celery.app.trace import build_tracer
 from celery.beat import ScheduleEntry, Scheduler
 from django.core.checks import run_checks
 from django.db import connections, transaction
-from django.test import override_settings
+from django.test import TestCase, override_settings
 from kombu import Exchange, Queue
 from kombu.common import Broadcast
 
@@ -122,6 +122,15 @@ def test_exempt_tasks_go_directly_and_need_no_database(alias):
     assert stored(alias) == []
 
 
+def test_task_that_celery_keeps_from_a_fanout_exchange_is_stored(alias):
+    with shop() as app:
+        app.conf.task_queues = [Queue("mail"), Queue("f", Exchange("all", "fanout"))]
+        # Without a routing key, Celery sends it straight to the queue.
+        app.send_task("mail", queue="mail", exchange="all", routing_key="")
+
+    assert stored(alias) == ["mail"]
+
+
 def test_worker_retries_directly_and_stores_the_next_step(alias):
     with shop() as app:
 
@@ -172,6 +181,23 @@ async def test_unclear_database_fails_the_check_and_the_call(alias, source_of):
     await asyncio.to_thread(send)
 
 
+def test_transaction_of_a_test_case_does_not_hide_an_unclear_database(alias):
+    case = type("Case", (TestCase,), {"databases": {alias}})
+    atomics = case._enter_atomics()
+    try:
+        with (
+            known_to_django("host=127.0.0.1 port=1 dbname=unused") as second,
+            shop() as app,
+            allowing(alias, second),
+        ):
+            with transaction.atomic(alias):
+                app.send_task("joined")
+            with pytest.raises(UsageError, match="several databases"):
+                app.send_task("outside")
+    finally:
+        case._rollback_atomics(atomics)
+
+
 def test_relay_reads_the_database_that_gets_the_tasks(alias):
     before = current_app._get_current_object()
     with shop() as app:
@@ -186,8 +212,13 @@ def test_relay_reads_the_database_that_gets_the_tasks(alias):
 def test_strict_is_refused():
     with shop(strict=True) as app:
         with pytest.raises(UsageError, match="only one") as raised:
-            app.send_task("mail")
+            app.amqp  # noqa: B018 - a worker does this when it starts
         assert failed_checks() == [str(raised.value)]
+
+    with shop() as app:
+        app.amqp.strict = True
+        with pytest.raises(UsageError, match="only one"):
+            app.send_task("mail")
 
 
 @pytest.mark.parametrize("is_test", [True, False])

@@ -5,6 +5,7 @@ from datetime import date
 from enum import Enum
 from functools import reduce
 from types import SimpleNamespace
+from uuid import UUID
 
 import pytest
 from kombu.utils.json import loads
@@ -72,6 +73,14 @@ def test_header_that_kombu_cannot_encode_is_still_sent():
     assert received(encoded(headers=headers))["headers"] == {
         "a": ["red", date(2026, 1, 2), b"\0"]
     }
+
+
+def test_uuid_keeps_its_type_except_as_a_task_id():
+    uuid = UUID(int=7)
+
+    headers = received(encoded(headers={"id": uuid, "tenant": uuid}))["headers"]
+
+    assert headers == {"id": str(uuid), "tenant": uuid}
 
 
 def test_options_count_towards_the_size_limit_of_sqs():
