@@ -11,7 +11,6 @@ from cdc.cli.startup import (
     load_settings_and_warn,
     parse_time,
 )
-from cdc.cli.time_options import age_to_time
 from cdc.errors import SettingsError
 
 if TYPE_CHECKING:
@@ -52,7 +51,6 @@ def bounds_of(since: str | None, *, every: bool) -> dict[str, str]:
     """
     if since is not None and every:
         raise SettingsError("--since and --all cannot be combined")
-    since = age_to_time(since)
     return {"all": ""} if every else {} if since is None else {"since": since}
 
 

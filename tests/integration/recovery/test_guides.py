@@ -98,6 +98,3 @@ async def test_replay_since_an_age(source_of, tmp_path):
 
     await shop.succeeds("replay", "--since", "2h", "--until", "30m", "--yes")
     assert shop.ids() == [ids[1]]
-
-    await shop.succeeds("resnapshot", "--since", "30m", "--yes")
-    assert shop.ids() == [ids[1], ids[0]]
