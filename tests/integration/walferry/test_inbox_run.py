@@ -4,6 +4,7 @@ import asyncio
 import time
 from contextlib import AsyncExitStack
 from datetime import timedelta
+from types import SimpleNamespace
 
 import pytest
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer, TopicPartition
@@ -334,11 +335,9 @@ async def test_outage_of_hours_does_not_end_the_consumer(shop, topics, monkeypat
     await topics.create(shop.topic)
     await shop.send("a1")
     hours = []
+    clock = SimpleNamespace(monotonic=lambda: time.monotonic() + 3600 * len(hours))
     for module in "loop", "applying", "upkeep":
-        monkeypatch.setattr(
-            f"walferry.inbox.{module}.monotonic",
-            lambda: time.monotonic() + 3600 * len(hours),
-        )
+        monkeypatch.setattr(f"walferry.inbox.{module}.time", clock)
 
     def handler(connection, event):
         hours.append(event)
