@@ -8,6 +8,7 @@ import pytest
 
 from docs.lists import ROOT
 from tests.guides import blocks, first_consumer
+from tests.integration.audit.stage import passed
 from tests.relays.to_file import FileRelay
 from tests.servers.postgres_copies import dump, restore
 from walferry import Inbox, emit
@@ -101,6 +102,8 @@ async def test_partitioned_outbox_is_published_and_pruned(source_of, tmp_path, k
     async with relay.process() as process:
         await process.streaming()
         await relay.has(await database.value(OLD_ROW), await emit_order(database))
+        if kind == "slot":  # its horizon follows the stream by some seconds
+            await passed(database, relay.position)
         assert await process.stop() == 0
     await relay.succeeds("prune", "--keep", "7d", "--yes")
 
