@@ -3,6 +3,7 @@
 Celery subscribes to a result just before it sends the task, and before 5.7 unsubscribes
 whenever an ``AsyncResult`` is discarded. While Redis is down, each blocks for about 19
 seconds. ``get()`` needs neither: it subscribes, and then reads the stored result.
+``then()`` only subscribes, so that read is added for a task in the outbox.
 
 Other backends are left alone. ``rpc://``, for one, must declare its reply queue.
 """
@@ -63,17 +64,34 @@ def _intercept(backend: Any) -> None:
     require_method(type(backend), "on_task_call", _MODULE, "Celery")
     require_method(type(consumer), "cancel_for", _MODULE, "Celery")
     key_of = private(backend, "get_key_for_task", "Celery")
+    add_pending = private(backend, "add_pending_result", "Celery")
     subscribe, cancel = backend.on_task_call, consumer.cancel_for
+    # Like a subscription, an entry ends when its AsyncResult is discarded.
+    unwatched: set[str] = set()
+
+    def subscribe_now(producer: Any, task_id: str) -> object:
+        unwatched.discard(task_id)
+        return subscribe(producer, task_id)
 
     def on_task_call(producer: Any, task_id: str) -> object:
         postponed = _postponed.get()
         if postponed is None or postponed.task_id != task_id:
-            return subscribe(producer, task_id)
-        postponed.subscribe = partial(subscribe, producer, task_id)
+            return subscribe_now(producer, task_id)
+        unwatched.add(task_id)
+        postponed.subscribe = partial(subscribe_now, producer, task_id)
         return None
 
+    def add_pending_result(result: Any, *arguments: Any, **options: Any) -> object:
+        added = add_pending(result, *arguments, **options)
+        if result.id in unwatched:
+            unwatched.discard(result.id)
+            result.ready()  # runs the callbacks if the task has already finished
+        return added
+
     def cancel_for(task_id: str) -> None:
+        unwatched.discard(task_id)
         if key_of(task_id) in consumer.subscribed_to:
             cancel(task_id)
 
     backend.on_task_call, consumer.cancel_for = on_task_call, cancel_for
+    backend.add_pending_result = add_pending_result

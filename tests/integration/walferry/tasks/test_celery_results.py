@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import psycopg
 import pytest
-from celery import chain
+from celery import chain, group
 from celery.backends.redis import RedisBackend, ResultConsumer
 
 from cdc.local import LocalRedis
@@ -79,6 +79,34 @@ def test_direct_task_reports_progress_from_before_get(app, connection):
     assert direct.get(timeout=30, on_message=finish) == 7
     assert seen == ["PROGRESS", "SUCCESS"]
     assert not app.backend.result_consumer.subscribed_to
+
+
+@pytest.mark.parametrize("has_finished", [True, False])
+def test_then_calls_back_for_a_stored_task(app, connection, has_finished):
+    sent, seen = app.send_task("mail", outbox=connection), []
+
+    if has_finished:
+        app.backend.store_result(sent.id, 7, "SUCCESS")
+    sent.then(lambda result: seen.append(result.result))
+    if not has_finished:
+        app.backend.result_consumer.drain_events(timeout=30)  # Redis confirms it
+        assert not seen
+        app.backend.store_result(sent.id, 7, "SUCCESS")
+        app.backend.result_consumer.drain_events(timeout=30)
+
+    assert seen == [7]
+    assert not app.backend.result_consumer.subscribed_to
+
+
+def test_sending_reads_no_result(app, connection):
+    ship = app.tasks["shop.ship"]
+
+    with tasks_in(connection):
+        ship.delay("stored", 1)
+        group(ship.si("member", number) for number in range(3))()
+    ship.delay("direct", 1).then(print)
+
+    assert "cmdstat_get" not in app.backend.client.info("commandstats")
 
 
 def test_threads_that_share_a_backend_keep_their_own_subscriptions(app, connection):
