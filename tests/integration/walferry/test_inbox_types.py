@@ -18,13 +18,14 @@ CONTEXT = """
 from datetime import timedelta
 from typing import Any, assert_type
 from aiokafka import ConsumerRebalanceListener
+from psycopg_pool import ConnectionPool
 from sqlalchemy import create_engine, text
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
 from walferry import Inbox, Message
 from walferry.inbox.offsets import OffsetInbox
 
 inbox, session, sessions = Inbox("billing"), AsyncSession(), async_sessionmaker()
-engine = create_engine("")
+engine, pool = create_engine(""), ConnectionPool()
 def anything() -> Any: ...
 consumer = change = apply = anything()
 messages: list[Message] = []
