@@ -78,6 +78,10 @@ SHARED_KAFKA = {
     # Writing no-op records to the metadata log is half of an idle broker's work.
     "metadata.max.idle.interval.ms": "0",
     "broker.heartbeat.interval.ms": "1000",
+    # Records expire only when a test deletes them. With a retention of seconds, the
+    # broker's own check could delete those that a recovery is about to read back.
+    "log.initial.task.delay.ms": "0",
+    "log.retention.check.interval.ms": "86400000",
 }
 # These take up to two minutes each, so they start first. Started last, one would keep
 # running while the other workers are idle.

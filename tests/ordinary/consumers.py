@@ -61,7 +61,7 @@ class KafkaConsumer(contextlib.AsyncExitStack):
 
     @contextlib.asynccontextmanager
     async def _following(self):
-        """Keep reading, so that the broker's own check deletes no unread record."""
+        """Keep reading, in case an external broker deletes records by itself."""
         is_open = True
 
         async def follow():
