@@ -3,7 +3,7 @@
 Celery subscribes to a result just before it sends the task, and before 5.7 unsubscribes
 whenever an ``AsyncResult`` is discarded. While Redis is down, each blocks for about 19
 seconds. ``get()`` needs neither: it subscribes, and then reads the stored result.
-``then()`` only subscribes, so that read is added for a task in the outbox.
+``then()`` only subscribes, so :class:`_LateSubscriptions` adds that read.
 
 Other backends are left alone. ``rpc://``, for one, must declare its reply queue.
 """
@@ -58,40 +58,78 @@ def take_subscription() -> Callable[[], object]:
     return (postponed and postponed.subscribe) or (lambda: None)
 
 
+class _LateSubscriptions:
+    """Delivers a result that Redis published before its subscription began.
+
+    That happens while Celery drains events, as with any message. A callback that ran
+    within ``then()`` would leave a ``ResultSet`` waiting forever.
+    """
+
+    def __init__(self, backend: Any, consumer: Any) -> None:
+        self._backend = backend
+        self._consume = private(consumer, "consume_from", "Celery")
+        self._drain = private(consumer, "drain_events", "Celery")
+        self._reconnecting = private(consumer, "reconnect_on_error", "Celery")
+        self._deliver = private(consumer, "on_state_change", "Celery")
+        self._unsubscribed: set[str] = set()
+        self._unread: set[str] = set()
+
+    def add(self, task_id: str) -> None:
+        """Note a task that is sent without a subscription."""
+        self._unsubscribed.add(task_id)
+
+    def discard(self, task_id: str) -> None:
+        """Forget a task that was subscribed to in time, or that nobody waits for."""
+        self._unsubscribed.discard(task_id)
+        self._unread.discard(task_id)
+
+    def consume_from(self, task_id: str) -> None:
+        """Subscribe to a task's result, and note whether that is late."""
+        self._consume(task_id)
+        if task_id in self._unsubscribed:
+            self._unsubscribed.discard(task_id)
+            self._unread.add(task_id)
+
+    def drain_events(self, timeout: float | None = None) -> None:
+        """Deliver the results of late subscriptions, or else wait for a message."""
+        if not (task_ids := list(self._unread)):
+            self._drain(timeout=timeout)
+            return
+        backend = self._backend
+        with self._reconnecting():
+            stored = backend.mget(list(map(backend.get_key_for_task, task_ids)))
+            for task_id, value in zip(task_ids, stored, strict=True):
+                self._unread.discard(task_id)
+                meta = value and backend.decode_result(value)
+                if meta and meta["status"] in backend.READY_STATES:
+                    self._deliver(meta, None)
+
+
 def _intercept(backend: Any) -> None:
     consumer = private(backend, "result_consumer", "Celery")
     private(consumer, "subscribed_to", "Celery")
     require_method(type(backend), "on_task_call", _MODULE, "Celery")
     require_method(type(consumer), "cancel_for", _MODULE, "Celery")
     key_of = private(backend, "get_key_for_task", "Celery")
-    add_pending = private(backend, "add_pending_result", "Celery")
     subscribe, cancel = backend.on_task_call, consumer.cancel_for
-    # Like a subscription, an entry ends when its AsyncResult is discarded.
-    unwatched: set[str] = set()
+    late = _LateSubscriptions(backend, consumer)
 
     def subscribe_now(producer: Any, task_id: str) -> object:
-        unwatched.discard(task_id)
+        late.discard(task_id)
         return subscribe(producer, task_id)
 
     def on_task_call(producer: Any, task_id: str) -> object:
         postponed = _postponed.get()
         if postponed is None or postponed.task_id != task_id:
             return subscribe_now(producer, task_id)
-        unwatched.add(task_id)
+        late.add(task_id)
         postponed.subscribe = partial(subscribe_now, producer, task_id)
         return None
 
-    def add_pending_result(result: Any, *arguments: Any, **options: Any) -> object:
-        added = add_pending(result, *arguments, **options)
-        if result.id in unwatched:
-            unwatched.discard(result.id)
-            result.ready()  # runs the callbacks if the task has already finished
-        return added
-
     def cancel_for(task_id: str) -> None:
-        unwatched.discard(task_id)
+        late.discard(task_id)
         if key_of(task_id) in consumer.subscribed_to:
             cancel(task_id)
 
     backend.on_task_call, consumer.cancel_for = on_task_call, cancel_for
-    backend.add_pending_result = add_pending_result
+    consumer.consume_from, consumer.drain_events = late.consume_from, late.drain_events

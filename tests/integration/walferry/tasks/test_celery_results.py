@@ -7,6 +7,7 @@ import psycopg
 import pytest
 from celery import chain, group
 from celery.backends.redis import RedisBackend, ResultConsumer
+from celery.result import ResultSet
 
 from cdc.local import LocalRedis
 from tests.services.echo_shop import close_backend
@@ -84,18 +85,32 @@ def test_direct_task_reports_progress_from_before_get(app, connection):
 @pytest.mark.parametrize("has_finished", [True, False])
 def test_then_calls_back_for_a_stored_task(app, connection, has_finished):
     sent, seen = app.send_task("mail", outbox=connection), []
+    consumer = app.backend.result_consumer
 
     if has_finished:
         app.backend.store_result(sent.id, 7, "SUCCESS")
     sent.then(lambda result: seen.append(result.result))
+    sent.then(lambda result: seen.append(result.state))
+    assert not seen
     if not has_finished:
-        app.backend.result_consumer.drain_events(timeout=30)  # Redis confirms it
-        assert not seen
+        consumer.drain_events(timeout=30)
         app.backend.store_result(sent.id, 7, "SUCCESS")
-        app.backend.result_consumer.drain_events(timeout=30)
+    list(consumer.drain_events_until(sent.on_ready, timeout=10))
 
-    assert seen == [7]
-    assert not app.backend.result_consumer.subscribed_to
+    assert seen == [7, "SUCCESS"]
+    assert not consumer.subscribed_to
+
+
+def test_result_set_of_finished_tasks_completes(app, connection):
+    sent, seen = [app.send_task("mail", outbox=connection) for _ in range(3)], []
+    for number, result in enumerate(sent):
+        app.backend.store_result(result.id, number, "SUCCESS")
+
+    results = ResultSet(sent, app=app)
+    results.then(lambda *_: seen.append("all"))
+
+    assert results.get(timeout=10) == [0, 1, 2]
+    assert seen == ["all"]
 
 
 def test_sending_reads_no_result(app, connection):
@@ -106,7 +121,8 @@ def test_sending_reads_no_result(app, connection):
         group(ship.si("member", number) for number in range(3))()
     ship.delay("direct", 1).then(print)
 
-    assert "cmdstat_get" not in app.backend.client.info("commandstats")
+    commands = app.backend.client.info("commandstats")
+    assert not commands.keys() & {"cmdstat_get", "cmdstat_mget"}
 
 
 def test_threads_that_share_a_backend_keep_their_own_subscriptions(app, connection):
