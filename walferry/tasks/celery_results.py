@@ -11,6 +11,7 @@ Other backends are left alone. ``rpc://``, for one, must declare its reply queue
 from __future__ import annotations
 
 import sys
+from collections import OrderedDict
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
@@ -67,12 +68,13 @@ class _LateSubscriptions:
 
     def __init__(self, backend: Any, consumer: Any) -> None:
         self._backend = backend
-        self._consume = private(consumer, "consume_from", "Celery")
+        self._add_pending = private(backend, "add_pending_result", "Celery")
+        self._subscribe = private(consumer, "consume_from", "Celery")
         self._drain = private(consumer, "drain_events", "Celery")
         self._reconnecting = private(consumer, "reconnect_on_error", "Celery")
         self._deliver = private(consumer, "on_state_change", "Celery")
         self._unsubscribed: set[str] = set()
-        self._unread: set[str] = set()
+        self._unread: OrderedDict[str, None] = OrderedDict()
 
     def add(self, task_id: str) -> None:
         """Note a task that is sent without a subscription."""
@@ -81,28 +83,32 @@ class _LateSubscriptions:
     def discard(self, task_id: str) -> None:
         """Forget a task that was subscribed to in time, or that nobody waits for."""
         self._unsubscribed.discard(task_id)
-        self._unread.discard(task_id)
+        self._unread.pop(task_id, None)
 
-    def consume_from(self, task_id: str) -> None:
-        """Subscribe to a task's result, and note whether that is late."""
-        self._consume(task_id)
-        if task_id in self._unsubscribed:
-            self._unsubscribed.discard(task_id)
-            self._unread.add(task_id)
+    def add_pending_result(self, result: Any, *arguments: Any, **options: Any) -> Any:
+        """Start to wait for a result, and note whether its subscription is late."""
+        if is_late := result.id in self._unsubscribed:
+            # Under gevent, a drainer that starts without one sleeps for a second.
+            self._subscribe(result.id)
+        added = self._add_pending(result, *arguments, **options)
+        if is_late:
+            self._unsubscribed.discard(result.id)
+            self._unread[result.id] = None
+        return added
 
     def drain_events(self, timeout: float | None = None) -> None:
-        """Deliver the results of late subscriptions, or else wait for a message."""
-        if not (task_ids := list(self._unread)):
+        """Read the result of one late subscription, or else wait for a message."""
+        try:
+            task_id, _ = self._unread.popitem(last=False)
+        except KeyError:
+            task_id = None
+        if task_id is None:
             self._drain(timeout=timeout)
             return
-        backend = self._backend
-        with self._reconnecting():
-            stored = backend.mget(list(map(backend.get_key_for_task, task_ids)))
-            for task_id, value in zip(task_ids, stored, strict=True):
-                self._unread.discard(task_id)
-                meta = value and backend.decode_result(value)
-                if meta and meta["status"] in backend.READY_STATES:
-                    self._deliver(meta, None)
+        with self._reconnecting():  # which reads all subscribed results again
+            meta = self._backend.get_task_meta(task_id)
+            if meta["status"] in self._backend.READY_STATES:
+                self._deliver(meta, None)
 
 
 def _intercept(backend: Any) -> None:
@@ -132,4 +138,5 @@ def _intercept(backend: Any) -> None:
             cancel(task_id)
 
     backend.on_task_call, consumer.cancel_for = on_task_call, cancel_for
-    consumer.consume_from, consumer.drain_events = late.consume_from, late.drain_events
+    backend.add_pending_result = late.add_pending_result
+    consumer.drain_events = late.drain_events

@@ -113,6 +113,30 @@ def test_result_set_of_finished_tasks_completes(app, connection):
     assert seen == ["all"]
 
 
+def test_each_drain_delivers_one_missed_result_in_order(app, connection):
+    sent, seen = [app.send_task("mail", outbox=connection) for _ in range(8)], []
+    for result in sent:
+        app.backend.store_result(result.id, None, "SUCCESS")
+        result.then(seen.append)
+
+    for count in range(1, len(sent) + 1):
+        app.backend.result_consumer.drain_events(timeout=30)
+        assert seen == sent[:count]
+
+
+def test_subscription_precedes_the_drainer(app, connection, monkeypatch):
+    """Under gevent, a drainer that starts without a subscription sleeps a second."""
+    sent, seen = app.send_task("mail", outbox=connection), []
+    consumer = app.backend.result_consumer
+    monkeypatch.setattr(
+        consumer.drainer, "start", lambda: seen.extend(consumer.subscribed_to)
+    )
+
+    sent.then(print)
+
+    assert seen == [app.backend.get_key_for_task(sent.id)]
+
+
 def test_sending_reads_no_result(app, connection):
     ship = app.tasks["shop.ship"]
 
