@@ -62,8 +62,9 @@ def take_subscription() -> Callable[[], object]:
 class _LateSubscriptions:
     """Delivers a result that Redis published before its subscription began.
 
-    That happens while Celery drains events, as with any message. A callback that ran
-    within ``then()`` would leave a ``ResultSet`` waiting forever.
+    The result is delivered from Celery's loop that waits for messages, the drainer. It
+    must not be delivered within ``then()``: a ``ResultSet`` calls that for its members
+    before it is ready to count them, and would wait forever.
     """
 
     def __init__(self, backend: Any, consumer: Any) -> None:
@@ -88,7 +89,8 @@ class _LateSubscriptions:
     def add_pending_result(self, result: Any, *arguments: Any, **options: Any) -> Any:
         """Start to wait for a result, and note whether its subscription is late."""
         if is_late := result.id in self._unsubscribed:
-            # Under gevent, a drainer that starts without one sleeps for a second.
+            # Celery starts the drainer next. Under gevent, the drainer sleeps for a
+            # second if it finds no subscription.
             self._subscribe(result.id)
         added = self._add_pending(result, *arguments, **options)
         if is_late:
@@ -105,7 +107,8 @@ class _LateSubscriptions:
         if task_id is None:
             self._drain(timeout=timeout)
             return
-        with self._reconnecting():  # which reads all subscribed results again
+        # If the connection fails, Celery reconnects and reads this result itself.
+        with self._reconnecting():
             meta = self._backend.get_task_meta(task_id)
             if meta["status"] in self._backend.READY_STATES:
                 self._deliver(meta, None)

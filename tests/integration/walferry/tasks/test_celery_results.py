@@ -101,6 +101,21 @@ def test_then_calls_back_for_a_stored_task(app, connection, has_finished):
     assert not consumer.subscribed_to
 
 
+def test_forget_keeps_an_earlier_result_from_a_reused_id(app, connection):
+    consumer, seen = app.backend.result_consumer, []
+    app.backend.store_result("report", "earlier", "SUCCESS")
+
+    app.AsyncResult("report").forget()
+    sent = app.send_task("mail", task_id="report", outbox=connection)
+    sent.then(lambda result: seen.append(result.result))
+    consumer.drain_events(timeout=30)
+    assert not seen
+
+    app.backend.store_result("report", "later", "SUCCESS")
+    list(consumer.drain_events_until(sent.on_ready, timeout=10))
+    assert seen == ["later"]
+
+
 def test_result_set_of_finished_tasks_completes(app, connection):
     sent, seen = [app.send_task("mail", outbox=connection) for _ in range(3)], []
     for number, result in enumerate(sent):
