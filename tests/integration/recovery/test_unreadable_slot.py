@@ -169,3 +169,20 @@ async def test_leader_that_advances_is_evidence(shop_on, private_postgres):
         await eventually(is_planned, 90)
 
     assert (planning.result()["steps"], planning.result()["unknown"]) == ([], [])
+
+
+async def test_trial_ends_while_events_keep_arriving(shop_on):
+    shop = await shop_on("18")
+    source, is_over = shop.source, asyncio.Event()
+
+    async def write():
+        while not is_over.is_set():
+            await source.insert_event()
+            await source.execute("SELECT pg_sleep(0.02)")
+
+    async with asyncio.TaskGroup() as group:
+        group.create_task(write())
+        plans = [await plan_of(shop, "--wait", "5s") for _ in range(3)]
+        is_over.set()
+
+    assert [plan["unknown"] for plan in plans] == [[]] * 3
