@@ -8,6 +8,7 @@ from tests.simulation.consumer.run import STALLED
 _MAX_WAITING = 1000
 _MAX_BACKOFF_S = 10
 _OUTAGE_S = 60
+_RETRY_PAUSE_S = 4
 
 
 def violations(run):
@@ -62,13 +63,27 @@ def backoff_grows(run):
     scenario = run.scenario
     if scenario.rebalances or scenario.outage_s:  # a new copy, or tries that we miss
         return
-    tries = [this.began for this in run.database.tries if this.event_id == STALLED]
-    times = [at for at in tries if at < scenario.stall_s]
+    times = _stalled_tries(run, are_retries=False)
     for number, (earlier, later) in enumerate(pairwise(times)):
         wait_s = min(2**number, _MAX_BACKOFF_S)
         latest_s = wait_s + 1 + 1.5 * max(scenario.work_s, scenario.retry_s)
         if not wait_s / 2 <= later - earlier <= latest_s:
             yield f"wait {number + 1} took {later - earlier:.1f} s"
+
+
+def retry_pauses_after_a_transient_error(run):
+    for earlier, later in pairwise(_stalled_tries(run, are_retries=True)):
+        if later - earlier < _RETRY_PAUSE_S:
+            yield f"a retry followed a transient error after {later - earlier:.1f} s"
+
+
+def _stalled_tries(run, *, are_retries):
+    return [
+        this.began
+        for this in run.database.tries
+        if (this.event_id, this.is_retry) == (STALLED, are_retries)
+        and this.began < run.scenario.stall_s
+    ]
 
 
 def lasting_stall_shows(run):
@@ -106,6 +121,7 @@ RULES = (
     backlog_stays_in_the_broker,
     broker_is_kept_alive,
     backoff_grows,
+    retry_pauses_after_a_transient_error,
     lasting_stall_shows,
     retries_leave_workers_for_new_messages,
 )

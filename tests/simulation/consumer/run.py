@@ -43,6 +43,9 @@ class Run:
     async def _handle(self, name):
         scenario, chance = self.scenario, self._chance
         is_parked = name.startswith("parked")
+        if name == STALLED and scenario.is_stall_stored and name not in self._failed:
+            self._failed.add(name)
+            return False
         if name == STALLED and time.monotonic() < scenario.stall_s:
             raise TransientError("this tenant is down")
         usual_s = scenario.retry_s if is_parked else scenario.work_s

@@ -13,6 +13,7 @@ class Scenario:
         work_s: the usual duration of a handler.
         failing: the share of the events whose first attempt fails.
         stall_s: for how long the first event raises TransientError.
+        is_stall_stored: whether that event fails first, and so stalls in its retries.
         outage_s: for how long the database is down, from the fifth second on.
         parked: how many events are parked at the start, for keys of their own.
         retry_s: the duration of their handler.
@@ -28,6 +29,7 @@ class Scenario:
     work_s: float = 0.1
     failing: float = 0
     stall_s: float = 0
+    is_stall_stored: bool = False
     outage_s: float = 0
     parked: int = 0
     retry_s: float = 0.1
