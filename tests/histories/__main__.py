@@ -86,9 +86,8 @@ async def _passes(options, name, shared, slots, seed, workers):
         except Exception:  # noqa: BLE001 - the other histories go on
             _say(f"FAILED {again}\n{traceback.format_exc()}")
             return False
-    _say(
-        f"ok {again}: {sum(applied.values())} effects, {time.monotonic() - began:.0f} s"
-    )
+    effects = f"{sum(applied.values())} effects, park_key={history.park_key}"
+    _say(f"ok {again}: {effects}, {time.monotonic() - began:.0f} s")
     shutil.rmtree(logs)
     return True
 

@@ -47,17 +47,24 @@ class Consumer(NamedTuple):
 
 
 class History(NamedTuple):
-    """Each consumer reads all ``sources`` under one inbox name, with a handler each."""
+    """Each consumer reads all ``sources`` under one inbox name, with a handler each.
+
+    Without ``park_key``, busy keys have parked events that an operator keeps retrying.
+    """
 
     seed: int
     consumers: tuple[Consumer, Consumer]
     faults: tuple[str, ...]
     attempts: int = 3
     sources: int = 1
+    park_key: bool = True
 
     @classmethod
     def draw(cls, seed, broker, workers="any", length=None):
-        """Return a history with ``length`` of the broker's faults, or all of them."""
+        """Return a history with ``length`` of the broker's faults, or all of them.
+
+        Every fourth seed has ``park_key=False``.
+        """
         chance = Random(seed)
         modes = chance.choices(_MODES, k=2)
         # With a thousand attempts, an event that fails is never parked.
@@ -69,7 +76,11 @@ class History(NamedTuple):
             faults.remove(fault)
             faults.insert(len(faults) // 2, fault)
         first, second = (Consumer(chance.choice(DRIVERS[workers]), **m) for m in modes)
-        return cls(seed, (first, second), tuple(faults), attempts, sources)
+        if not (park_key := seed % 4 != 2):
+            # With a single attempt, two instances on Redis can run a key's handlers at
+            # once, as the manual says.
+            attempts = 3 if broker.name == "redis" else min(attempts, 3)
+        return cls(seed, (first, second), tuple(faults), attempts, sources, park_key)
 
 
 class Traffic:
@@ -79,8 +90,8 @@ class Traffic:
     fail the first time that a process sees them. Each key belongs to one source.
     """
 
-    def __init__(self, seed, sources=1):
-        self._chance, self._sources = Random(seed), sources
+    def __init__(self, seed, sources=1, *, park_key=True):
+        self._chance, self._sources, self._park_key = Random(seed), sources, park_key
         self._keys = [f"order {number}" for number in range(_KEYS)]
         self._source_of, self._made = {}, []
 
@@ -95,9 +106,16 @@ class Traffic:
             key = self._keys[at]
             events += [self._event(key, "Placed", cause=cause, error=error)]
             events += [self._event(key, "Paid"), *self.events(3)]
-            if cause == BUG:  # or all keys would soon be blocked
+            if cause == BUG and self._park_key:  # or all keys would soon be blocked
                 self._keys[at] = f"order {len(self._made)}é"
         return events
+
+    def failing_slowly(self):
+        """Return several events each for a few busy keys, which fail until the end."""
+        keys = [_HOT_KEY, *self._chance.sample(self._keys, 3)] * 4
+        self._chance.shuffle(keys)
+        payload = {"cause": BUG, "error": "permanent", "sleep_s": 0.02}
+        return [self._event(key, "Placed", **payload) for key in keys]
 
     def slow(self, seconds):
         """Return a slow event of a new key, and a quick one that must wait for it."""

@@ -4,6 +4,9 @@ Each fault meets busy consumers, and a few keys whose events fail. Afterwards al
 keys must catch up; only then is the failure fixed. The events that fail throughout are
 fixed at the very end, which shows that they were kept. Last, the broker loses an event,
 and `cdc audit --inbox` must agree with the checker.
+
+With ``park_key=False``, an operator keeps retrying the parked events, which compete
+with their keys' new ones. Nothing may deadlock.
 """
 
 import asyncio
@@ -32,7 +35,13 @@ from psycopg.sql import SQL
 from cdc.errors import ExitCode
 from tests.histories import consumer as program
 from tests.histories.brokers import TIMEOUT_S
-from tests.histories.checker import HANDLED_TYPES, Effect, missing, violations
+from tests.histories.checker import (
+    HANDLED_TYPES,
+    Effect,
+    lost_updates,
+    missing,
+    violations,
+)
 from tests.histories.history import BUG, Traffic
 from tests.relays.harness import Relay
 from tests.relays.process import UNCLEAN
@@ -65,6 +74,14 @@ SELECT min(process) FROM (
     SELECT substr(application_name, 37) FROM pg_stat_activity
     WHERE starts_with(application_name, %s)
 ) AS found"""
+# With park_key=False, only these may be overtaken.
+_NOTE_PARKED = """
+CREATE FUNCTION note_parked() RETURNS trigger LANGUAGE plpgsql
+AS $$ BEGIN INSERT INTO passable VALUES (NEW.event_id); RETURN NULL; END $$;
+CREATE TRIGGER note_parked AFTER INSERT OR UPDATE OF is_parked ON walferry_inbox_failed
+FOR EACH ROW WHEN (NEW.is_parked AND NEW.attempts > 0) EXECUTE FUNCTION note_parked()
+"""
+_DEADLOCK = "deadlock detected"
 _REDIRECTING = threading.Lock()
 
 
@@ -98,6 +115,10 @@ class Process:
         if not self._is_ending and self._popen.poll() is not None:
             self._fail(f"has exited by itself, with {self._popen.returncode}")
 
+    def require_no_deadlock(self):
+        if _DEADLOCK in self._log.read_text():
+            self._fail("has met a deadlock")
+
     async def stop(self):
         self.require_no_exit()
         self._is_ending = True
@@ -125,7 +146,9 @@ class Run(AsyncExitStack):
         super().__init__()
         self._history, self._shared, self._logs = history, shared, logs
         self._chance = Random(history.seed)  # noqa: S311 - faults, not secrets
-        self._traffic = Traffic(history.seed, history.sources)
+        self._traffic = Traffic(
+            history.seed, history.sources, park_key=history.park_key
+        )
         self._name = f"h{uuid4().hex[:12]}"
         self._sources = [f"{self._name}s{one}" for one in range(history.sources)]
         self._broker = shared.kind(shared, self._sources)
@@ -138,7 +161,7 @@ class Run(AsyncExitStack):
         self._note("setting up")
         await self._set_up()
         await asyncio.gather(self._start(0), self._start(1))
-        async with self._live_traffic():
+        async with self._live_traffic(), self._impatient_operator():
             for number, fault in enumerate(self._history.faults):
                 self._note(fault)
                 self._cause = f"failure {number}"
@@ -186,7 +209,7 @@ class Run(AsyncExitStack):
         events = self._traffic.hot(1, cause=cause, error="python")
         events += self._traffic.hot(20)
         await self._send(events)
-        await self._until_stored(events)
+        await self._until_stored(events if self._history.park_key else events[:1])
         await self._fix(cause)
         for _ in range(25):
             await self._send(self._traffic.hot(4))
@@ -297,6 +320,9 @@ class Run(AsyncExitStack):
         await self.enter_async_context(self._shared.used())
         self._orders, self._shop = await self._database(), await self._database()
         await self._shop.execute(f"{await self._inbox_tables()}; {program.TABLES}")
+        await self._shop.execute("CREATE TABLE passable (id text)")
+        if not self._history.park_key:
+            await self._shop.execute(_NOTE_PARKED)
         await self.enter_async_context(self._broker)
         await self._broker.set_up()
         settings = {"CDC_NAME": self._name, "CDC_SINK": self._broker.name}
@@ -343,6 +369,7 @@ class Run(AsyncExitStack):
             "name": f"consumer-{place}-process-{number}",
             "number": number,
             "attempts": self._history.attempts,
+            "park_key": self._history.park_key,
             "dsn": self._shop.dsn,
             "broker": self._broker.name,
             "address": self._broker.address,
@@ -356,23 +383,24 @@ class Run(AsyncExitStack):
         await process.running()
         self._note(f"{process.name} runs")
 
-    @asynccontextmanager
-    async def _live_traffic(self):
-        is_over = False
-
+    def _live_traffic(self):
         async def write():
-            while not is_over:
-                # The limit keeps the backlog small on a slow machine.
-                if len(self._sent) < self._live_until:
-                    await self._send(self._traffic.events(2))
-                await asyncio.sleep(0.1)
+            # The limit keeps the backlog small on a slow machine.
+            if len(self._sent) < self._live_until:
+                await self._send(self._traffic.events(2))
 
-        writer = asyncio.create_task(write())
-        try:
+        return _repeating(write, pause_s=0.1)
+
+    @asynccontextmanager
+    async def _impatient_operator(self):
+        if self._history.park_key:  # a parked event is then its key's only one to retry
             yield
-        finally:
-            is_over = True
-            await writer
+            return
+        await self._send(self._traffic.failing_slowly())
+        async with _repeating(self._retry_parked, pause_s=0.5):
+            yield
+        for process in self._processes:
+            process.require_no_deadlock()
 
     async def _send(self, events):
         """Commit the events in one round trip, which a busy machine makes slow."""
@@ -433,7 +461,9 @@ class Run(AsyncExitStack):
     async def _retry_parked(self, *event_id):
         """Act as an operator, without whom a PermanentError is never retried."""
         command = ["inbox", "retry", program.INBOX, *event_id, "--dsn", self._shop.dsn]
-        await asyncio.to_thread(_run_quietly, command)
+        # Other errors are expected: the database may be down, or a consumer frozen.
+        if _DEADLOCK in (errors := await asyncio.to_thread(_run_quietly, command)):
+            raise Failure(f"the operator's retry has failed: {errors}")
 
     async def _catch_up(self):
         """Wait for the effects of all events so far, as long as there is progress."""
@@ -454,13 +484,22 @@ class Run(AsyncExitStack):
 
     async def _missing(self, sent):
         self._require_no_exit()
+        rows = []
         if await self._shop.value("SELECT count(*) FROM effect") != len(self._effects):
-            query = "SELECT id, key, payload, source FROM effect ORDER BY n"
-            self._effects = [Effect(**row) for row in await self._shop.fetch(query)]
-            if wrong := violations(self._sent, self._effects, self._fixed):
+            query = "SELECT id, key, payload, source, balance FROM effect ORDER BY n"
+            rows = await self._shop.fetch(query)
+        # After the effects, so that it includes each event that one of them has passed.
+        passable = set(
+            await self._shop.value("SELECT ARRAY(SELECT DISTINCT id FROM passable)")
+        )
+        if rows:
+            balances = [(row["key"], row["id"], row.pop("balance")) for row in rows]
+            self._effects = [Effect(**row) for row in rows]
+            wrong = violations(self._sent, self._effects, self._fixed, passable)
+            if wrong := wrong + lost_updates(balances):
                 await self._note_stored()
                 raise Failure(str(wrong))
-        return missing(sent, self._effects, self._fixed)
+        return missing(sent, self._effects, self._fixed, passable)
 
     def _require_no_exit(self):
         if not self._relay.is_running:
@@ -481,9 +520,29 @@ class Run(AsyncExitStack):
             log.write(f"{time.strftime('%X')} {text}\n")
 
 
+@asynccontextmanager
+async def _repeating(action, pause_s):
+    is_over = False
+
+    async def repeat():
+        while not is_over:
+            await action()
+            await asyncio.sleep(pause_s)
+
+    task = asyncio.create_task(repeat())
+    try:
+        yield
+    finally:
+        is_over = True
+        await task
+
+
 def _run_quietly(command):
-    with _REDIRECTING, redirect_stdout(StringIO()), redirect_stderr(StringIO()):
+    """Return what the command has written to stderr."""
+    errors = StringIO()
+    with _REDIRECTING, redirect_stdout(StringIO()), redirect_stderr(errors):
         command_line.main(command)
+    return errors.getvalue()
 
 
 async def play(history, shared, logs):

@@ -4,7 +4,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.histories.checker import Effect, Event, Violation, missing, violations
+from tests.histories.checker import (
+    Effect,
+    Event,
+    Violation,
+    lost_updates,
+    missing,
+    violations,
+)
 from tests.histories.history import Traffic
 
 SENT = [
@@ -59,6 +66,45 @@ def test_wrong_effect_is_named(applied, fixed, kind):
     last = applied.split()[-1]
 
     assert violations(SENT, effects(applied), fixed) == [Violation(kind, last[0], last)]
+
+
+@pytest.mark.parametrize(
+    ("applied", "fixed", "absent"),
+    [
+        ("a1 a3 b1", [], "b3"),
+        ("a1 a3 b1 b3", [], ""),
+        ("a1 a3 b1 b3", ["bug"], "b2"),
+        ("a1 a3 b1 b3 b2", ["bug"], ""),
+        ("a1 a3 b1 b2 b3", ["bug"], ""),
+    ],
+)
+def test_passable_event_holds_up_no_other(applied, fixed, absent):
+    assert violations(SENT, effects(applied), fixed, {"b2"}) == []
+    assert missing(SENT, effects(applied), fixed, {"b2"}) == effects(absent)
+
+
+@pytest.mark.parametrize(
+    ("applied", "fixed", "kind"),
+    [
+        ("b3", [], "out of order"),
+        ("b2", ["bug"], "out of order"),
+        ("b1 b2", [], "applied despite a failure"),
+        ("b1 b2 b3 b2", ["bug"], "applied twice"),
+    ],
+)
+def test_passable_event_excuses_no_other_mistake(applied, fixed, kind):
+    found = violations(SENT, effects(applied), fixed, {"b2"})
+
+    assert found == [Violation(kind, "b", applied.split()[-1])]
+
+
+def test_balance_that_misses_an_effect_of_its_key_is_a_lost_update():
+    balances = [("a", "a1", 1), ("b", "b1", 1), ("a", "a2", 2)]
+
+    assert lost_updates(balances) == []
+    assert lost_updates([*balances, ("a", "a3", 2), ("a", "a4", 3)]) == [
+        Violation("lost update", "a", "a3")
+    ]
 
 
 def test_effect_with_another_payload_or_key_is_wrong():
