@@ -2,6 +2,7 @@
 
 import pytest
 
+from cdc.local import PortLease
 from tests.integration.audit.stage import NOT_FOUND, ask, deliver, insert, rewrite
 from walferry.inbox import tables
 
@@ -49,6 +50,20 @@ async def test_pruned_rows_are_found_in_the_sink_and_unknown_ids_say_what_was_se
     assert "public.outbox" in out
     assert "3 records from the beginning to the end" in out
     assert (await shop.cdc("trace"))[0] == 2
+
+
+async def test_unreachable_sink_is_told_from_one_that_cannot_be_read_back(shop):
+    (event_id,) = await insert(shop.source, 1)
+    command = "trace", event_id, "--timeout", "2s"
+
+    with PortLease() as closed:
+        down = {"CDC_KAFKA__BOOTSTRAP_SERVERS": f"127.0.0.1:{closed.port}"}
+        _, unreachable, _ = await shop.cdc(*command, CDC_SINK="kafka", **down)
+    _, stdout, _ = await shop.cdc(*command, CDC_JSONL__PATH="-")
+
+    assert "not searched" in unreachable
+    assert "cannot be read back" not in unreachable
+    assert "cannot be read back" in stdout
 
 
 async def test_trace_shows_which_consumers_applied_or_parked_an_event(shop):
