@@ -1,4 +1,6 @@
-"""A resnapshot checks its bounds before it changes anything."""
+"""A mistyped bound changes nothing, and its error shows what to type."""
+
+import re
 
 import pytest
 
@@ -27,3 +29,17 @@ async def test_unusable_bound_leaves_the_slot_alone(source_of, tmp_path, bound, 
     assert relay.position().recovery.unfinished is None
     await relay.run_once(1)
     assert waiting in relay.ids()
+
+
+async def test_hint_for_an_unknown_age_shows_ages_that_work(source_of, tmp_path):
+    relay = FileRelay(source=await source_of("18"), path=tmp_path / "events.jsonl")
+    await relay.succeeds("init", "--yes")
+    await relay.run_once(1)
+
+    refusal = await relay.output("replay", "--since", "1w", "--yes", code=2)
+
+    ages = re.findall(r"\b\d+[smhd]\b", refusal)
+    assert "7d" in ages
+    for age in ages:
+        await relay.succeeds("replay", "--since", age, "--yes")
+    assert len(relay.ids()) == 1 + len(ages)
