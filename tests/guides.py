@@ -19,6 +19,14 @@ def blocks(page, language):
     return re.findall(rf"(?s)```{language}\n(.*?)```", (ROOT / page).read_text("utf-8"))
 
 
+def section(page, heading):
+    """Return the text under a heading, up to the next one of any level."""
+    text = (ROOT / page).read_text("utf-8")
+    _, found, rest = text.partition(f"# {heading}\n")
+    assert found, f"{page} has no heading {heading!r}"
+    return re.split(r"(?m)^##+ ", rest)[0]
+
+
 def first_consumer(ending_with=None):
     """Return the inbox guide's first program.
 

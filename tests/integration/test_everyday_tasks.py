@@ -2,6 +2,7 @@
 
 import re
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 
 import psycopg
 import pytest
@@ -10,7 +11,7 @@ from docs.lists import ROOT
 from tests.guides import blocks, first_consumer
 from tests.integration.audit.stage import passed
 from tests.relays.to_file import FileRelay
-from tests.servers.postgres_copies import dump, restore
+from tests.servers.postgres_copies import cold_copy, dump, restore
 from walferry import Inbox, emit
 from walferry.outbox import create_table
 from walferry.testing import make_message
@@ -111,6 +112,47 @@ async def test_partitioned_outbox_is_published_and_pruned(source_of, tmp_path, k
     assert await database.value("SELECT count(*) FROM outbox_default") == 1
 
 
+async def refresh(staging, productions_slot, *, is_first=True):
+    """Follow the steps for a new copy of production's database."""
+    copy = staging.source
+    (empty, drop), (move,) = (blocks("docs/testing.md", one) for one in ("sql", "sh"))
+    for statement in empty.splitlines():
+        table = re.findall(r"\w+", statement)[1]
+        if await copy.value("SELECT to_regclass(%s)", table):
+            await copy.execute(statement)
+    await copy.execute(drop.replace("walferry", productions_slot))
+    init, recover = (command.split()[1:] for command in move.splitlines())
+    code, _, errors = await staging.cdc(*init)
+    assert code == 0 or (not is_first and "cdc recover" in errors), errors
+    await staging.succeeds(*recover)
+
+
+async def test_staging_from_a_disk_snapshot_publishes_none_of_productions_events(
+    private_postgres, source_of, tmp_path
+):
+    server = private_postgres("18")
+    production = await source_of("18", server=server)
+    live = FileRelay(source=production, path=tmp_path / "live")
+    await live.succeeds("init", "--yes")
+    async with live.process() as process:
+        await live.has(await emit_order(production))
+        assert await process.stop() == 0
+    await emit_order(production)  # still in the slot
+    server.stop()
+
+    with cold_copy(server) as snapshot:
+        staging = replace(live.on(snapshot), path=tmp_path / "staging", name="staging")
+        copy = staging.source
+        await refresh(staging, production.slot)
+
+        async with staging.process() as process:
+            await process.streaming()
+            await staging.has(own_event := await emit_order(copy))
+        await copy.disconnect()
+
+    assert staging.ids() == [own_event]
+
+
 @pytest.mark.parametrize("kind", ["slot", "polling"])
 async def test_refreshed_staging_does_none_of_productions_work(
     private_postgres, source_of, tmp_path, kind
@@ -128,7 +170,6 @@ async def test_refreshed_staging_does_none_of_productions_work(
     with psycopg.connect(production.dsn) as connection:
         Inbox("billing").failed(connection, make_message("OrderPlaced", {}), "down")
     backup = dump(server, production.dsn)
-    (empty,), (move,) = (blocks("docs/testing.md", name) for name in ("sql", "sh"))
 
     own_events, slot = [], None
     for _refresh in range(2):
@@ -139,15 +180,7 @@ async def test_refreshed_staging_does_none_of_productions_work(
             source=copy, path=tmp_path / "staging", name="staging", overrides=settings
         )
 
-        for statement in empty.splitlines():
-            if await copy.value(
-                "SELECT to_regclass(%s)", re.findall(r"\w+", statement)[1]
-            ):
-                await copy.execute(statement)
-        init, recover = (command.split()[1:] for command in move.splitlines())
-        code, _, errors = await staging.cdc(*init)
-        assert code == 0 or (own_events and "cdc recover" in errors), errors
-        await staging.succeeds(*recover)
+        await refresh(staging, production.slot, is_first=not own_events)
 
         async with staging.process() as process:
             await process.streaming()
@@ -158,5 +191,6 @@ async def test_refreshed_staging_does_none_of_productions_work(
         assert await copy.fetch("TABLE walferry_inbox_failed") == []
         pruned = await staging.output("prune", "--keep", "0s", "--yes")
         assert f"relay {live.name}" not in pruned
+        assert bool(await production.slot_row()) == (kind == "slot")
         if kind == "slot":
             await copy.drop_slot()  # as dropping the database does

@@ -46,8 +46,8 @@ _COMMAND = re.compile(r"kafka-([\w-]+)\.sh --bootstrap-server \S+ ([^;)]+)")
 Record = Any  # aiokafka.ConsumerRecord, which has no types
 
 
-def run_as_printed(kafka: LocalKafka, text: str) -> None:
-    """Carry out a printed Kafka command as an administrator with all permissions."""
+def run_as_printed(kafka: LocalKafka, text: str) -> str:
+    """Run a printed Kafka command with all permissions; return its output."""
     command = _COMMAND.search(text)
     assert command is not None, text
     name = _TOOLS[command[1]]
@@ -56,8 +56,16 @@ def run_as_printed(kafka: LocalKafka, text: str) -> None:
     tool = kafka._jars.command([], name)
     where = ["--bootstrap-server", kafka.bootstrap_servers]
     piped = re.search(r"echo '([^']*)' \| kafka-", text)
-    stdin = piped[1].encode() if piped else None
-    subprocess.run([*tool, *where, *command[2].split()], input=stdin, check=True)
+    done = subprocess.run(
+        [*tool, *where, *command[2].split()],
+        input=piped[1] if piped else None,
+        capture_output=True,
+        text=True,
+        check=False,
+        timeout=120,
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
 
 
 class Topics:

@@ -1,6 +1,7 @@
 """The manual's steps for replacing and for restoring a consumer give exact results."""
 
 import asyncio
+import re
 import shlex
 from datetime import UTC, datetime
 
@@ -8,7 +9,7 @@ import pytest
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer, TopicPartition
 from redis import Redis
 
-from tests.guides import blocks, first_consumer
+from tests.guides import blocks, first_consumer, section
 from tests.servers.kafka import run_as_printed
 from tests.servers.redis import redis_server
 from tests.services.patterns import returns, running
@@ -30,6 +31,11 @@ NOW_MS = int(datetime.now(UTC).timestamp() * 1000)
 
 def placed_at_ms(order):
     return NOW_MS + (order - 10) * HOUR_MS
+
+
+def redis_entry(order):
+    fields = {"cdc.key": "ada", "cdc.payload": f'{{"total": {order}}}'}
+    return fields | {"id": f"order-{order}", "type": "OrderPlaced"}
 
 
 @pytest.fixture
@@ -89,6 +95,38 @@ async def test_replaced_consumer_bills_no_order_again(
         await returns(database, BILLED, [0, 1, 2, 3])
 
 
+@pytest.mark.redis
+async def test_replaced_redis_consumer_hands_over_its_pending_entries(database):
+    await database.execute(INVOICE)
+    (program,) = blocks("docs/redis.md", "python")
+    steps = section("docs/inbox.md", "Replacing your own consumer")
+    (pending,) = re.findall(r"`(XPENDING .*?)`", steps)
+    orders = list(range(150))  # XAUTOCLAIM takes 100 by default
+
+    with redis_server() as server, Redis.from_url(server.url) as client:
+        entries = [client.xadd(STREAM, redis_entry(order)) for order in orders]
+        # The old consumer has read 140 entries, applied three, and acknowledged one.
+        client.xgroup_create(STREAM, "billing", 0)
+        client.xreadgroup("billing", "worker-1", {STREAM: ">"}, count=140)
+        client.xack(STREAM, "billing", entries[0])
+        await database.execute("INSERT INTO invoice VALUES (0), (1), (2)")
+        await database.execute(
+            "CREATE TABLE inbox (event_id) AS VALUES ('order-0'), ('order-1')"
+        )
+
+        copying = first_consumer(ending_with="inbox.take(")
+        async with running(copying, database, KAFKA="unused") as process:
+            await asyncio.wait_for(process.wait(), 60)
+        assert client.execute_command(*pending.split())["pending"] == 139
+        client.xack(STREAM, "billing", entries[2])  # applied, but its id is unknown
+        for command in re.findall(r"(?m)^redis-cli .*", steps):
+            client.execute_command(*shlex.split(command)[3:], parse_justid=True)
+
+        async with running(program, database, REDIS=server.url):
+            await returns(database, BILLED, orders)
+        assert client.execute_command(*pending.split())["pending"] == 0
+
+
 @pytest.mark.kafka
 async def test_rewound_kafka_consumer_applies_lost_events_first(
     shop, database, local_kafka
@@ -114,9 +152,7 @@ async def test_rewound_redis_consumer_applies_lost_events_first(database):
 
     def place(*orders):
         for order in orders:
-            fields = {"cdc.key": "ada", "cdc.payload": f'{{"total": {order}}}'}
-            fields |= {"id": f"order-{order}", "type": "OrderPlaced"}
-            client.xadd(STREAM, fields, id=f"{placed_at_ms(order)}-0")
+            client.xadd(STREAM, redis_entry(order), id=f"{placed_at_ms(order)}-0")
 
     with redis_server() as server, Redis.from_url(server.url) as client:
         place(0, 1, 2, 3)
