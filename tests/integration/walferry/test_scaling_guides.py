@@ -21,7 +21,7 @@ PLACE = f"""
 INSERT INTO outbox (aggregatetype, aggregateid, type, payload)
 SELECT 'order', n %% {KEYS}, 'OrderPlaced', jsonb_build_object('total', n)
 FROM generate_series(%s::int, %s::int) AS n
-"""  # noqa: S608 - a constant
+"""
 
 
 async def place(database, orders):
