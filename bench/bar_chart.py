@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
 _WIDTH: Final = 480
 _LEFT: Final = 142
-_LONGEST: Final = 256
+_LONGEST: Final = 246
 _ROW: Final = 22
 _STYLE: Final = """<style>
 svg { --paper: #fff; --ink: #1f2328; --own: #0b6e99; --other: #9aa4ae; }
@@ -21,6 +21,7 @@ svg { --paper: #fff; --ink: #1f2328; --own: #0b6e99; --other: #9aa4ae; }
 text { font: 14px sans-serif; fill: var(--ink); }
 .title { font-weight: bold; }
 .better { text-anchor: end; font-size: 12px; }
+.note { font-size: 12px; }
 .paper { fill: var(--paper); }
 .own { fill: var(--own); }
 .other { fill: var(--other); }
@@ -45,9 +46,13 @@ class Bars:
     more_is_better: bool = False
 
 
-def bar_chart(groups: Sequence[Bars]) -> str:
-    """Return an SVG with the groups one below the other; omit empty ones."""
-    parts, y = [], 0
+def bar_chart(groups: Sequence[Bars], notes: Sequence[str] = ()) -> str:
+    """Return an SVG with the groups one below the other; omit empty ones.
+
+    Each note is one line at the bottom.
+    """
+    parts: list[str] = []
+    y = 0
     for group in groups:
         if not any(group.values.values()):
             continue
@@ -66,6 +71,9 @@ def bar_chart(groups: Sequence[Bars]) -> str:
                 f'<path d="M{_LEFT} {y - 13}h{wide:.1f}v16H{_LEFT}z" class="{kind}"/>',
                 f'<text x="{_LEFT + wide + 6:.0f}" y="{y}">{escape(label)}</text>',
             )
+    for note in notes:
+        y += _ROW + 10
+        parts.append(f'<text x="12" y="{y}" class="note">{escape(note)}</text>')
     size = f'width="{_WIDTH}" height="{y + 16}"'
     head = (
         f'<svg xmlns="http://www.w3.org/2000/svg" {size}'

@@ -1,4 +1,4 @@
-"""Peers: Debezium and walbox, on the same slot and the same Kafka.
+"""Peers: our Go baseline, Debezium and walbox, on the same slot and the same Kafka.
 
 Each is optional: an unavailable peer is reported, and the others still run.
 """
@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 from bench.catch_up import HEAD, TRANSACTIONS, add_rows
 from bench.debezium import CONNECT, DEBEZIUM, Debezium
 from bench.events import Events
+from bench.go_baseline import go_baseline, notes_on
 from bench.laps import Course, laps, panels
 from bench.source import Source
 from bench.table import Table
@@ -47,9 +48,10 @@ async def peers(session: Session) -> None:
             report.version("walbox", WALBOX)
         except RequirementMissing as exc:
             report.left_out(f"walbox: {exc} -> {exc.hint}")
+        quick = [*go_baseline(report), *debezium]
         async with Source("18", session.broker.address) as source:
             report.version("Postgres 18", source.release)
-            await _catch_up(session, source, debezium, walbox)
+            await _catch_up(session, source, quick, walbox)
 
 
 async def _catch_up(
@@ -60,7 +62,8 @@ async def _catch_up(
 ) -> None:
     options = session.options
     title = f"Catch-up of {options.events:,} events, beside peers"
-    with session.report.table(Table(title=title, head=HEAD)) as table:
+    notes = notes_on(one.name for one in quick)
+    with session.report.table(Table(title=title, head=HEAD, notes=notes)) as table:
         for rows in TRANSACTIONS:
             for rivals, events, runs in (
                 (quick, options.events, options.runs),

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from bench.go_baseline import GoBaseline
 from tests.waiting import eventually
 
 if TYPE_CHECKING:
@@ -98,6 +99,10 @@ async def test_small_run_compares_every_target_and_draws_the_chart(tmp_path):
     }
     chart = (tmp_path / "benchmarks.svg").read_text()
     assert (chart.count(">walferry<"), chart.count(">Debezium")) == (5, 5)
+    assert chart.count(f">{GoBaseline.name}<") == 5
+    assert GoBaseline.note in chart
+    assert GoBaseline.note in (tmp_path / "report.md").read_text()
+    assert sum(GoBaseline.name in row[0] for row in targets["rows"]) == 2
 
 
 async def test_small_run_compares_cpu_time_with_a_minimal_relay(tmp_path):

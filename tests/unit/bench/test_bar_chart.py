@@ -30,6 +30,17 @@ def test_values_are_rounded_and_names_stay_text():
     assert found[2:] == ["<a&b>", "31,000/s", "c", "2,000,000/s", "d", "2.4/s"]
 
 
+def test_notes_are_inside_the_chart_below_the_bars():
+    groups = [Bars(title="rate", unit="/s", values={"a": 1, "b": 2})]
+
+    root = ET.fromstring(bar_chart(groups, ["b is <ours>"]))  # noqa: S314
+
+    *others, note = root.iterfind("{*}text")
+    assert note.text == "b is <ours>"
+    lowest = max(int(one.get("y")) for one in others)
+    assert lowest < int(note.get("y")) < int(root.get("height"))
+
+
 def test_group_without_a_measurement_is_omitted():
     groups = [Bars(title="CPU", unit=" %", values=one) for one in ({}, {"a": 0})]
 
