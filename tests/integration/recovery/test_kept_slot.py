@@ -18,6 +18,7 @@ from tests.integration.recovery.test_changed_publication import (
     omitted_event,
 )
 from tests.integration.recovery.test_recover import (
+    POLLING,
     UNHEALTHY,
     delivered,
     kept_rows,
@@ -294,6 +295,30 @@ async def test_interrupted_recovery_raises_an_alarm_until_it_is_repeated(
         assert (await relay.status())["problems"] == []
         await shop.succeeds("status")
     assert is_deleted or omitted in endpoint.ids
+
+
+async def test_interrupted_recovery_of_a_polling_relay_raises_the_alarm_too(
+    source_of, endpoint
+):
+    settings = {"CDC_SINK": "http", "CDC_HTTP_SINK__URL": endpoint.url, **POLLING}
+    shop = Relay(source=await source_of("18"), overrides=settings)
+    await shop.succeeds("init", "--yes")
+    async with shop.process() as relay:
+        await relay.streaming()
+        assert await relay.stop() == 0
+    missed = await shop.source.insert_event()
+    await shop.source.execute("DELETE FROM walferry_poll")
+    await interrupt_recovery(shop, endpoint, signal.SIGKILL)
+
+    async with shop.process() as relay:
+        await relay.streaming()
+        assert "unfinished" in await shop.output("status", code=UNHEALTHY)
+
+        await shop.succeeds("recover", "--yes")
+
+        await relay.streaming()
+        assert (await relay.status())["problems"] == []
+    assert missed in endpoint.ids
 
 
 async def test_completed_recovery_raises_no_alarm_in_either_relay(http_shop, endpoint):

@@ -16,6 +16,7 @@ from cdc.position import (
 )
 from cdc.position.gaps import NO_END, carried_over
 from cdc.position.horizon import rewound
+from cdc.position.losses import until_replayed
 from cdc.position.record import TableIdentity
 from cdc.position.record.coverage import Attachment
 from cdc.position.record.losses import SkippedRows
@@ -76,4 +77,12 @@ def test_skipped_rows_are_reported_until_they_are_published(rows):
     assert skipped.remedy.endswith("cdc recover")
     assert republished(known, {7: LeftOut(9)}, next_xid=20).losses.listed == [skipped]
     assert not republished(known, {7: LeftOut(0)}, next_xid=20).losses.listed
+    assert not replayed.losses.listed
+
+
+def test_recovery_counts_as_unfinished_until_its_replay():
+    begun = until_replayed(position(covered=(Covered(7, 1, ()),)), now_s=1.5)
+    replayed = with_gaps_published(begun, [7], written=(), xmin=20, next_xid=20)
+
+    assert parse(begun.document()).losses.listed == [SkippedRows(0, 1500)]
     assert not replayed.losses.listed
