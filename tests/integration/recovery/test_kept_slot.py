@@ -162,6 +162,26 @@ async def test_outbox_that_becomes_a_partition_loses_and_repeats_nothing(
     assert sorted(shop.ids()) == sorted([*ids, *later])
 
 
+async def test_wal2json_takes_no_row_of_an_attached_outbox_for_a_copy(
+    source_of, tmp_path
+):
+    """A row from a savepoint never looks like one, so it would arrive last."""
+    source = await source_of("15", "wal2json")
+    shop = FileRelay(source=source, path=tmp_path / "events", overrides=RETENTION)
+    await source.execute(OUTBOX)
+    await shop.succeeds("init", "--yes")
+    ids = await shop.run_once(1)
+    await source.execute(ATTACH)
+    for first in ["SELECT", "SAVEPOINT request"] * 2:
+        async with transaction(source, first) as request:
+            ids.append(await emit(request))
+
+    await shop.succeeds("recover", "--yes")
+
+    later = await shop.run_once(1)
+    assert shop.ids() == [*ids, *later]
+
+
 async def test_recovery_waits_for_a_job_that_wrote_while_the_table_was_omitted(shop):
     source = shop.source
     await shop.succeeds("init", "--yes")
