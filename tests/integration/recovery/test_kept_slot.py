@@ -25,7 +25,7 @@ from tests.integration.recovery.test_recover import (
     recover,
 )
 from tests.relays import warm
-from tests.relays.harness import Relay
+from tests.relays.harness import OPERATOR, Relay
 from tests.relays.process import one_leads
 from tests.relays.to_file import FileRelay
 from tests.servers.postgres import OUTBOX, connect
@@ -134,6 +134,7 @@ async def test_rows_that_the_slot_has_under_a_partitions_name_are_published(shop
     )
     ids.append(await source.insert_event())
 
+    assert "3 events" in await shop.output("destroy", "--yes", code=OPERATOR)
     assert "The slot is kept" in await shop.succeeds("recover", "--yes")
 
     later = await shop.run_once(1)
@@ -386,19 +387,62 @@ async def test_early_transaction_id_does_not_reorder_a_key(shop, table, is_omitt
     assert shop.ids() == [*ids, *later]
 
 
-async def test_early_timestamp_does_not_reorder_a_key(shop):
+@pytest.mark.parametrize("is_omitted", [False, True])
+async def test_early_timestamp_does_not_reorder_a_key(shop, is_omitted):
     """Without a sequence, the rows are sorted by the start of their transaction."""
     source = shop.source
     await source.execute(OUTBOX)
     await shop.succeeds("init", "--yes")
     await delivered(shop)
     async with transaction(source) as slow:
-        ids = [await omitted_event(source), await emit(slow)]
+        if is_omitted:
+            ids = [await source.insert_event()]
+            await source.execute(REMOVE)
+            ids.append(await emit(slow))
+            await source.execute(ADD)
+        else:
+            ids = [await omitted_event(source), await emit(slow)]
 
     await shop.succeeds("recover", "--yes")
 
     later = await shop.run_once(1)
     assert shop.ids() == [*ids, *later]
+
+
+async def test_numbers_that_are_reserved_in_blocks_do_not_reorder_a_key(shop):
+    source = shop.source
+    await source.execute(f"{SERIAL}; ALTER SEQUENCE outbox_number_seq CACHE 50")
+    await shop.succeeds("init", "--yes")
+    await delivered(shop)  # this session now has the first block
+    async with await connect(source.dsn) as other:
+        await source.execute(REMOVE)
+        ids = [await emit(other)]
+    await source.execute(ADD)
+    ids.append(await source.insert_event())
+
+    await shop.succeeds("recover", "--yes")
+
+    later = await shop.run_once(1)
+    assert shop.ids() == [*ids, *later]
+
+
+async def test_job_across_the_gap_does_not_reorder_other_keys(shop):
+    source = shop.source
+    await shop.succeeds("init", "--yes")
+    await delivered(shop)
+    async with transaction(source) as job:
+        own = [await emit(job, key="job")]
+        await source.execute(REMOVE)
+        own.append(await emit(job, key="job"))
+        ids = [await source.insert_event()]
+        await source.execute(ADD)
+        ids.append(await source.insert_event())
+
+    await shop.succeeds("recover", "--yes")
+
+    later = await shop.run_once(1)
+    assert [one for one in shop.ids() if one not in own] == [*ids, *later]
+    assert sorted(shop.ids()) == sorted([*own, *ids, *later])
 
 
 async def test_backlog_of_two_tables_keeps_its_order(shop):
