@@ -4,5 +4,11 @@ from tests.integration.sources.polling.relays import initialized
 
 
 @pytest.fixture
-async def relay(source_of, tmp_path):
-    return await initialized(await source_of("18"), tmp_path)
+def major():
+    """The Postgres version. A module overrides this to run on several."""
+    return "18"
+
+
+@pytest.fixture
+async def relay(source_of, major, tmp_path):
+    return await initialized(await source_of(major), tmp_path)

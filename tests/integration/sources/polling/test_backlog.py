@@ -20,6 +20,7 @@ from slots.postgres import Target
 from slots.postgres.connecting import connect_pooled
 from tests.integration.sources.polling.relays import initialized, insert
 from tests.servers.postgres import connect
+from tests.versions import with_oldest_and_newest
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.postgres
@@ -40,7 +41,12 @@ SELECT max(rows / calls) FROM pg_stat_statements WHERE query LIKE 'COPY%%'
 """
 
 
-@pytest.mark.parametrize("version", ["15", "18"])
+@pytest.fixture(params=with_oldest_and_newest("18"))
+def major(request):
+    return request.param
+
+
+@pytest.mark.parametrize("version", with_oldest_and_newest("15", "18"))
 async def test_reading_a_poll_in_pages_gives_the_same_frames_as_a_single_query(
     source_of, tmp_path, monkeypatch, version
 ):

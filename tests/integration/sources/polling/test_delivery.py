@@ -10,6 +10,7 @@ from tests.integration.sources.polling.relays import initialized, insert, pollin
 from tests.relays.to_file import FileRelay
 from tests.servers.pgbouncer import pgbouncer
 from tests.servers.postgres import OUTBOX, connect
+from tests.versions import with_oldest_and_newest
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.postgres
@@ -18,6 +19,11 @@ HELD_SNAPSHOTS = """
 SELECT count(*) FROM pg_stat_activity WHERE datname = current_database()
    AND application_name LIKE 'walferry%' AND backend_xmin IS NOT NULL
 """
+
+
+@pytest.fixture(params=with_oldest_and_newest("18"))
+def major(request):
+    return request.param
 
 
 async def becomes(source, query, expected, deadline_s=30):
@@ -69,8 +75,9 @@ async def test_database_may_have_another_date_style(relay):
     assert relay.ids() == ids
 
 
-async def test_both_sources_publish_the_same_records(source_of, tmp_path):
-    source, table = await source_of("15"), '"Sh%op"."out{box}"'
+@pytest.mark.parametrize("major", with_oldest_and_newest("15"))
+async def test_both_sources_publish_the_same_records(source_of, major, tmp_path):
+    source, table = await source_of(major), '"Sh%op"."out{box}"'
     await source.execute(f"""
         CREATE SCHEMA "Sh%op"; CREATE DOMAIN blob AS bytea;
         CREATE TABLE {table} (id bigserial, aggregatetype text, aggregateid char(4),
@@ -115,11 +122,12 @@ async def test_both_sources_publish_the_same_records(source_of, tmp_path):
 
 
 @pytest.mark.kafka
+@pytest.mark.parametrize("major", with_oldest_and_newest("15"))
 async def test_ordinary_role_delivers_exactly_once_through_pgbouncer(
-    private_postgres, source_of, kafka, topics, topic, tmp_path
+    private_postgres, source_of, major, kafka, topics, topic, tmp_path
 ):
-    server = private_postgres("15", settings={"wal_level": "replica"})
-    source = await source_of("15", server=server)
+    server = private_postgres(major, settings={"wal_level": "replica"})
+    source = await source_of(major, server=server)
     await source.execute("CREATE ROLE relay LOGIN")
     await topics.create(topic, partitions=1)
     relay = polling_relay(source=source, path=tmp_path, name=topic)
@@ -157,9 +165,9 @@ async def test_ordinary_role_delivers_exactly_once_through_pgbouncer(
 
 @pytest.mark.kafka
 async def test_stalled_sink_raises_the_alarm_and_holds_no_snapshot(
-    source_of, kafka, topics, topic, tmp_path
+    source_of, major, kafka, topics, topic, tmp_path
 ):
-    source = await source_of("18")
+    source = await source_of(major)
     stalled = {
         "CDC_NAME": topic,
         "CDC_SINK": "kafka",
@@ -185,10 +193,10 @@ async def test_stalled_sink_raises_the_alarm_and_holds_no_snapshot(
 
 
 async def test_frozen_leader_is_replaced_and_publishes_nothing_more(
-    source_of, tmp_path
+    source_of, major, tmp_path
 ):
     to_stdout = {"CDC_JSONL__PATH": "-", "CDC_POLLING__LEASE_S": "3"}
-    relay = await initialized(await source_of("18"), tmp_path, **to_stdout)
+    relay = await initialized(await source_of(major), tmp_path, **to_stdout)
     async with relay.process(**to_stdout) as leader:
         await leader.streaming()
         async with relay.process(
@@ -207,8 +215,8 @@ async def test_frozen_leader_is_replaced_and_publishes_nothing_more(
         await leader.shows("walferry_events_published_total", 1)
 
 
-async def test_retention_deletes_published_rows_only(source_of, tmp_path):
-    source = await source_of("18")
+async def test_retention_deletes_published_rows_only(source_of, major, tmp_path):
+    source = await source_of(major)
     await source.execute(OUTBOX)
     before = await source.insert_event()
     relay = await initialized(source, tmp_path)
@@ -221,8 +229,8 @@ async def test_retention_deletes_published_rows_only(source_of, tmp_path):
         await becomes(source, "SELECT count(*) FROM walferry_poll", 1)
 
 
-async def test_first_snapshot_publishes_existing_rows_once(source_of, tmp_path):
-    source = await source_of("18")
+async def test_first_snapshot_publishes_existing_rows_once(source_of, major, tmp_path):
+    source = await source_of(major)
     await source.execute(OUTBOX)
     ids = [await source.insert_event()]
     relay = await initialized(source, tmp_path, CDC_SNAPSHOT="outbox")

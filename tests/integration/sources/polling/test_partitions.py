@@ -18,6 +18,7 @@ from slots.postgres.connecting import connect_pooled
 from tests.integration.retention.attaching import PARTITIONED, ROWS, attach, load, prune
 from tests.integration.sources.polling.relays import COPY, initialized, insert
 from tests.servers.postgres import connect
+from tests.versions import with_oldest_and_newest
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.postgres
@@ -25,9 +26,14 @@ pytestmark = pytest.mark.postgres
 IS_WAITING = "SELECT EXISTS (SELECT FROM pg_locks WHERE pid = %s AND NOT granted)"
 
 
+@pytest.fixture(params=with_oldest_and_newest("18"))
+def major(request):
+    return request.param
+
+
 @pytest.fixture
-async def source(source_of):
-    source = await source_of("18")
+async def source(source_of, major):
+    source = await source_of(major)
     await source.execute(PARTITIONED)
     return source
 
@@ -101,9 +107,9 @@ async def test_resumed_poll_includes_a_partition_that_was_detached_and_reattache
 
 
 async def test_partition_key_may_have_a_type_that_the_role_cannot_name(
-    private_postgres, source_of, tmp_path
+    private_postgres, source_of, major, tmp_path
 ):
-    source = await source_of("18", server=private_postgres("18"))
+    source = await source_of(major, server=private_postgres(major))
     await source.execute("""
         CREATE SCHEMA private; CREATE TYPE private.age AS ENUM ('old', 'new');
         CREATE TABLE outbox (

@@ -10,6 +10,7 @@ from psycopg.conninfo import make_conninfo
 from cdc.relay.lock import key_of
 from tests.integration.sources.polling.relays import initialized
 from tests.servers.pgbouncer import pgbouncer
+from tests.versions import with_oldest_and_newest
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.postgres
@@ -22,6 +23,11 @@ WAITERS = """
 SELECT virtualtransaction FROM pg_locks WHERE NOT granted AND relation = %s::regclass
    AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
 """
+
+
+@pytest.fixture(params=with_oldest_and_newest("18"))
+def major(request):
+    return request.param
 
 
 async def test_leader_keeps_its_lock_without_blocking_a_pgbouncer_pause(relay):
@@ -56,13 +62,13 @@ async def test_leader_keeps_its_lock_without_blocking_a_pgbouncer_pause(relay):
 
 @pytest.mark.parametrize("table", ["outbox", "pg_catalog.pg_sequence"])
 async def test_transactions_waiting_for_a_locked_table_time_out(
-    source_of, private_postgres, tmp_path, table
+    source_of, private_postgres, major, tmp_path, table
 ):
     """A starting relay reads ``pg_sequence`` through the client library."""
     # After autovacuum has invalidated the relation cache's init file, a new backend
     # opens every catalog during startup, where no timeout applies.
-    server = private_postgres(settings={"autovacuum": "off"})
-    source = await source_of(server=server)
+    server = private_postgres(major, settings={"autovacuum": "off"})
+    source = await source_of(major, server=server)
     relay = await initialized(source, tmp_path)
 
     async def waiters():

@@ -10,9 +10,9 @@ from tests.relays.to_file import FileRelay
 pytestmark = pytest.mark.postgres
 
 
-@pytest.fixture
-async def shop_on_19(source_of, tmp_path):
-    source = await source_of("19", "pgoutput")
+@pytest.fixture(params=["19"])
+async def shop_on_19(request, source_of, tmp_path):
+    source = await source_of(request.param, "pgoutput")
     await source.execute("CREATE PUBLICATION everything FOR ALL TABLES")
     overrides = {"CDC_SLOT__PUBLICATION": "everything"}
     return FileRelay(source=source, path=tmp_path / "events", overrides=overrides)

@@ -25,16 +25,17 @@ if TYPE_CHECKING:
 pytestmark = [pytest.mark.postgres, pytest.mark.matrix]
 
 
-@pytest.fixture
+@pytest.fixture(params=["19"])
 async def source(
+    request: pytest.FixtureRequest,
     private_postgres: Callable[..., LocalPostgres],
     source_of: Callable[..., Awaitable[Source]],
 ) -> Source:
     """A database of a server with the default ``wal_level``."""
     server = await asyncio.to_thread(
-        private_postgres, "19", settings={"wal_level": "replica"}
+        private_postgres, request.param, settings={"wal_level": "replica"}
     )
-    return await source_of("19", "pgoutput", server=server)
+    return await source_of(request.param, "pgoutput", server=server)
 
 
 async def test_relay_runs_with_wal_level_replica(source: Source) -> None:
