@@ -50,10 +50,15 @@ def uv_environment(settings):
     return found
 
 
+def settings_of(pip):
+    """Ask pip for its settings."""
+    listing = subprocess.check_output([*pip, "config", "list"], text=True, timeout=60)
+    return pip_settings(listing)
+
+
 def install_with_uv(pip, pins, target, *, compiles):
     """Return whether uv has installed the target."""
-    listing = subprocess.check_output([*pip, "config", "list"], text=True, timeout=60)
-    settings = pip_settings(listing)
+    settings = settings_of(pip)
     if "no-index" in settings:
         return False
     if not importlib.util.find_spec("uv") and subprocess.call(
@@ -65,6 +70,17 @@ def install_with_uv(pip, pins, target, *, compiles):
     command += ["--reinstall-package=walferry", *["--compile-bytecode"] * compiles]
     environment = os.environ | uv_environment(settings)
     return not subprocess.call([*command, *pins, *target], env=environment)
+
+
+def new_environment(folder, python, *arguments):
+    """Create a virtual environment, and run ``uv pip install`` in it."""
+    uv = [sys.executable, "-m", "uv", "--quiet"]
+    variables = os.environ | uv_environment(settings_of([sys.executable, "-m", "pip"]))
+    for command in (
+        ["venv", "--relocatable", "--allow-existing", "--python", python, folder],
+        ["pip", "install", "--python", folder / "bin/python", *arguments],
+    ):
+        subprocess.run([*uv, *command], env=variables, check=True, timeout=240)
 
 
 def pip_command(base_python):
