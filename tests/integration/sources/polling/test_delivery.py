@@ -124,7 +124,7 @@ async def test_both_sources_publish_the_same_records(source_of, major, tmp_path)
 @pytest.mark.kafka
 @pytest.mark.parametrize("major", with_oldest_and_newest("15"))
 async def test_ordinary_role_delivers_exactly_once_through_pgbouncer(
-    private_postgres, source_of, major, kafka, topics, topic, tmp_path
+    private_postgres, source_of, *, major, kafka, topics, topic, tmp_path
 ):
     server = private_postgres(major, settings={"wal_level": "replica"})
     source = await source_of(major, server=server)

@@ -335,7 +335,7 @@ def test_resnapshot_resumed_with_other_bounds_stays_marked_on_later_attempts():
 def test_updating_one_field_keeps_all_other_stored_fields():
     before = position().with_polling(poll=PollId(2, 1_000_000))
 
-    after = before.with_polling(recounts=3)
+    after = before.with_polling(numbering=3)
 
     old, new = (json.loads(one.document()) for one in (before, after))
     assert new == old | {"recounts": 3}
