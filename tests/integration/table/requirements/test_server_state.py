@@ -272,6 +272,7 @@ async def test_standby_fails_before_16_and_warns_from_16(
     try:
         await asyncio.to_thread(standby.start)
         found = await stage.finding("postgres.primary")
+        assert int(major) < 16 or "replication lag" in found.detail
         await asyncio.to_thread(promote, standby)
         done = await init(stage.target, stage.wanted())
         async with (
