@@ -382,6 +382,8 @@ def test_invalid_slot_of_a_promoted_server_is_no_repeated_loss(reason) -> None:
     promoted = replace(restarted, timeline=2, switches={1: Lsn(2000)})
 
     assert disagreement(known, restarted).diagnosis.is_repeated
+    names_feedback = "hot_standby_feedback" in disagreement(known, restarted).hint
+    assert names_feedback == (reason == "rows_removed")
     assert not disagreement(known, promoted).diagnosis.is_repeated
     assert "max_slot_wal_keep_size" not in str(disagreement(known, promoted))
 
