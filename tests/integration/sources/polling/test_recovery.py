@@ -438,10 +438,12 @@ async def test_row_deleted_from_an_unfinished_poll_stops_the_relay_with_a_remedy
     reason, remedy = await relay.stops()
     assert "counted 3 events" in reason
     assert relay.ids() == []
+    numbering = relay.position().polling.numbering
     await relay.follow(remedy)
     ids += await relay.run_once(1)
 
     assert relay.ids() == ids
+    assert relay.position().polling.numbering != numbering
     assert "nothing to adopt" in (await relay.cdc("adopt"))[2]
 
 
