@@ -5,6 +5,7 @@ any of them.
 """
 
 import asyncio
+import subprocess
 import sys
 from pathlib import Path
 
@@ -30,15 +31,24 @@ for file in [*site.glob("cdc/**/*.py"), *site.glob("slots/**/*.py")]:
     if not {"demo", "local", "testing", "__main__"} & set(parts):
         importlib.import_module(".".join(parts).removesuffix(".__init__"))
 """
+EXTEND_CONFIG = r"""
+import tomllib
+from cdc.settings.writing import as_toml
+existing = "[outbox.columns]\nid = 'a'\n[log]\nlevel = 'info'\n[outbox]\ntopic = 'a'\n"
+new = {"CDC_OUTBOX__TABLES": "events", "CDC_OUTBOX__COLUMNS__KEY": "k"}
+outbox = tomllib.loads(as_toml(new, existing))["outbox"]
+assert outbox == {"columns": {"id": "a", "key": "k"}, "topic": "a", "tables": "events"}
+"""
 
 
-@pytest.fixture
-def lowest(tmp_path):
+@pytest.fixture(scope="module")
+def lowest(tmp_path_factory):
     """An environment's programs. Some of those versions need Python 3.11."""
     is_oldest = sys.version_info < (3, 12)
     python = sys.executable if is_oldest else programs("python", "3.11") / "python3"
-    folder = tmp_path / "lowest"
-    new_environment(folder, python, "--resolution=lowest-direct", f"{ROOT}[{EXTRAS}]")
+    folder = tmp_path_factory.mktemp("lowest")
+    options = "--resolution=lowest-direct", "--reinstall-package=walferry"
+    new_environment(folder, python, *options, f"{ROOT}[{EXTRAS}]")
     return folder / "bin"
 
 
@@ -68,4 +78,18 @@ async def test_relay_delivers_and_serves_http(lowest, source_of, tmp_path):
     assert page.status_code == 200
     assert status.json()["state"] == "streaming"
     assert "walferry_events_published_total" in metrics.text
-    await asyncio.to_thread(run, [str(lowest / "python"), "-I", "-c", IMPORT_ALL])
+
+
+@pytest.mark.parametrize(
+    "script", [IMPORT_ALL, EXTEND_CONFIG], ids=["import", "config"]
+)
+def test_other_commands_and_sinks_have_what_they_need(lowest, script):
+    done = subprocess.run(
+        [lowest / "python", "-I", "-c", script],
+        capture_output=True,
+        text=True,
+        timeout=120,
+        check=False,
+    )
+
+    assert done.returncode == 0, done.stderr
