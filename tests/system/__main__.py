@@ -13,6 +13,9 @@ from pathlib import Path
 from tests.system.runner import coverage, run_all
 from tests.system.scenario import Scenario, setting, shrink
 from tests.system.servers import Servers
+from tests.system.steps import STEPS
+
+_DRAWS_PER_SEED = 1000
 
 
 def main():
@@ -21,6 +24,14 @@ def main():
     add("settings", nargs="*", metavar="NAME=VALUE", help="for example sink=kafka")
     add("--seeds", type=int, default=200, help="how many (default: 200)")
     add("--first", type=int, default=secrets.randbelow(10**9), help="the first seed")
+    add(
+        "--with",
+        dest="steps",
+        action="append",
+        choices=STEPS,
+        metavar="STEP",
+        help="only seeds that contain this step, or another that is named",
+    )
     add("--jobs", type=int, default=6, help="concurrent runs (default: 6)")
     add("--replay", action="append", metavar="SCENARIO", help="as a failure prints it")
     add("--shrink", action="store_true", help="simplify each failure")
@@ -42,8 +53,14 @@ def _scenarios(options):
         lines = enumerate(options.replay, 1)
         return {f"replay-{number}": Scenario.parse(line) for number, line in lines}
     fixed = dict(map(setting, options.settings))
-    seeds = range(options.first, options.first + options.seeds)
-    return {f"seed-{seed}": Scenario.draw(seed, fixed) for seed in seeds}
+    wanted, found = set(options.steps or STEPS), {}
+    for seed in range(options.first, options.first + options.seeds * _DRAWS_PER_SEED):
+        scenario = Scenario.draw(seed, fixed)
+        if any(step.name in wanted for step in scenario.steps):
+            found[f"seed-{seed}"] = scenario
+        if len(found) == options.seeds:
+            return found
+    raise ValueError("too few seeds have these steps; check the settings they need")
 
 
 async def _soak(scenarios, servers, options):

@@ -35,6 +35,7 @@ CREATE TABLE outbox_0 PARTITION OF outbox FOR VALUES FROM ('2020-01-01') TO (MAX
 }
 _AGGREGATES = "abc"
 _WRITERS = 3
+_BUSY_ROUNDS = 60
 _EXCEED_DECODING_MEMORY = (
     "SELECT pg_logical_emit_message(true, 'job', repeat('x', 66000))"
 )
@@ -49,6 +50,7 @@ class Application:
         self._connection = self.open_transaction = None
         self._locks = {name: asyncio.Lock() for name in _AGGREGATES}
         self._turn = self._locks["a"]  # a single writer holds it for every aggregate
+        self._is_busy = False
         self.table_without_type = None
         self.tables = ["outbox"]
         self.topics = ["orders"]
@@ -76,7 +78,7 @@ class Application:
 
     async def write(self, rng):
         """Run a few transactions; some roll back, wholly or to a savepoint."""
-        if self._settings["writers"] == "several":
+        if self._settings["writers"] == "several" or self._is_busy:
             rngs = [random.Random(rng.random()) for _ in range(_WRITERS)]  # noqa: S311
             await asyncio.gather(*map(self._write_concurrently, rngs))
             return
@@ -88,6 +90,34 @@ class Application:
                 for _ in range(rng.randint(1, 4)):
                     events += await self._write_event(rng, connection, table)
             self._commit([] if rolls_back else events)
+
+    @contextlib.asynccontextmanager
+    async def busy(self, rng):
+        """Keep several writers going during the block, or its first seconds."""
+        rng = random.Random(rng.random())  # noqa: S311
+
+        async def keep_writing():
+            for _ in range(_BUSY_ROUNDS):
+                if not self._is_busy:
+                    return
+                await self.write(rng)
+                await asyncio.sleep(rng.uniform(0, 0.3))
+
+        self._is_busy = True
+        writing = asyncio.create_task(keep_writing())
+        try:
+            yield
+        finally:
+            self._is_busy = False
+            await writing
+
+    @contextlib.asynccontextmanager
+    async def paused(self):
+        """Let the writers end their transactions, and insert nothing in the block."""
+        async with contextlib.AsyncExitStack() as stack:
+            for lock in self._locks.values():
+                await stack.enter_async_context(lock)
+            yield
 
     async def _write_concurrently(self, rng):
         """Begin before locking an aggregate, so that ids are not in commit order."""

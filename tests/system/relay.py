@@ -9,6 +9,7 @@ from cdc.local import cleanup
 from tests.relays.process import RelayProcess
 
 _STATES = {"standby", "waiting", "retrying"}
+_RESUMED = {"streaming", "standby"}
 _NOISE = {"event", "timestamp", "relay", "slot", "logger", "level", "runbook"}
 
 
@@ -19,6 +20,7 @@ class Relay(RelayProcess):
         super().__init__(settings, with_http=with_http)
         self.state = "starting"
         self.failure = {}
+        self.resnapshots = 0
         self.exit_code = None
         self._on_interruption = on_interruption
         self._note = note
@@ -51,13 +53,14 @@ class Relay(RelayProcess):
         self._note(f"  relay {self.pid}: exit {self.exit_code}")
 
     def _on_line(self, line):
-        if self.failure:
+        if self.failure and line.get("state", line.get("event")) not in _RESUMED:
             return  # the same again, as a screen
-        event = line["event"]
+        event, self.failure = line["event"], {}
         if event == "giving_up":
             self.failure = line
         elif event == "state" or event in _STATES:
             self.state = line.get("state", event)
+            self.resnapshots += self.state == "resnapshot"
             self._on_interruption()
         facts = [f"{name}={one}" for name, one in line.items() if name not in _NOISE]
         self._note(f"  relay {self.pid}: {event} {' '.join(facts)}")

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
+from functools import partial
 
 from tests.system.waiting import Violation, until
 
@@ -86,7 +88,7 @@ async def _recover(system, failure, remedy):
             raise Violation("false alarm", failure)
         await resnapshot(system, "--all")
     elif system.may_doubt(reason):
-        _note_unverified_history(system)
+        note_unverified_history(system)
         await resnapshot(system, "--all")
     elif not accept and _RECOVER in remedy and not _NEEDS_NEW_SLOT.search(reason):
         await _accept_other_history(system, failure)
@@ -190,7 +192,7 @@ async def _note_reset_txids(system):
         system.history.committed[number].has_sequence = False
 
 
-def _note_unverified_history(system):
+def note_unverified_history(system):
     """A server that cannot be verified counts as another one: no short id matches."""
     if system.database.unverified_until:
         system.history.unmatchable |= system.history.committed.keys()
@@ -203,14 +205,15 @@ async def resnapshot(system, *options):
         try:
             await run_to_end(system, "resnapshot", *options, may_crash=True)
         except Undecided:
-            _note_unverified_history(system)
+            note_unverified_history(system)
             await run_to_end(system, "resnapshot", "--all")
 
 
 async def run_to_end(system, *words, may_crash=False):
     """Repeat a command that publishes, parking each event that stops it."""
     if may_crash and system.rng.random() < 0.3:
-        await system.cdc(*words, "--yes", kill_after_s=system.rng.uniform(0.1, 1.5))
+        pause = partial(asyncio.sleep, system.rng.uniform(0.1, 1.5))
+        await system.cdc(*words, "--yes", kill_when=pause)
     # A switch refuses restored rows until their txid is reset.
     codes = (0, _REJECTED, _REQUIREMENT) if words[0] == "switch" else (0, _REJECTED)
     for _ in range(_MAX_STOPS):

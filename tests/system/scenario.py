@@ -9,6 +9,7 @@ from typing import NamedTuple
 from tests.system import (  # noqa: F401 - they add steps
     delayed,
     deploys,
+    live_recovery,
     long_outage,
     losses,
     maintenance,
