@@ -31,6 +31,10 @@ CREATE TABLE {table} (LIKE {old} INCLUDING ALL EXCLUDING INDEXES, PRIMARY KEY (i
 {move_seq}
 ALTER TABLE {table} ATTACH PARTITION {old} FOR VALUES WITH (MODULUS 1, REMAINDER 0)
 """
+_IDENTITY_COLUMNS = (
+    "SELECT attname FROM pg_attribute"
+    " WHERE attrelid = %s::regclass AND attidentity <> '' AND NOT attisdropped"
+)
 # A partition may not have an identity column of its own.
 _MOVE_SEQ = """
 SELECT setval(pg_get_serial_sequence('{table}', 'seq'),
@@ -60,7 +64,8 @@ async def partition_outbox(system):
     if await system.database.sql(kind) != ["r"]:
         return
     names = {"table": table, "old": f"attached_{max(system.history.committed)}"}
-    move_seq = _MOVE_SEQ.format(**names) * application.has_sequence
+    has_identity = await system.database.sql(_IDENTITY_COLUMNS, table)
+    move_seq = _MOVE_SEQ.format(**names) if has_identity else ""
     async with _incident(system), application.busy(system.rng):
         await _change(system, _ATTACH.format(move_seq=move_seq, **names), pauses=True)
         system.history.renumbered |= system.history.committed.keys()
