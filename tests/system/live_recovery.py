@@ -67,6 +67,8 @@ async def partition_outbox(system):
     has_identity = await system.database.sql(_IDENTITY_COLUMNS, table)
     move_seq = _MOVE_SEQ.format(**names) if has_identity else ""
     async with _incident(system), application.busy(system.rng):
+        if system.rng.random() < 0.3:
+            await system.stop_relays()  # so that the slot keeps the new table's rows
         await _change(system, _ATTACH.format(move_seq=move_seq, **names), pauses=True)
         system.history.renumbered |= system.history.committed.keys()
         await _meet_requirements(system, "init")
@@ -116,7 +118,7 @@ async def kill_recovery(system):
             await system.create_missing_topics()
             await _replace_stopped_relays(system)
         await system.catch_up()
-        absent = system.history.committed.keys() - earlier - await _arrived(system)
+        absent = system.history.committed.keys() - await _arrived(system)
         system.history.overtaken |= absent
         if missing := await _missing(system, earlier):
             await _require_alarm(system, missing)
@@ -158,8 +160,8 @@ async def _change(system, statements, *, pauses=False):
     to a savepoint they hold only the sequence's lock, and so can deadlock with it.
     """
     system.note(f"  {' '.join(statements.split())}")
-    await asyncio.sleep(system.rng.choice([0, 0.3]))
     async with system.application.paused() if pauses else contextlib.nullcontext():
+        await asyncio.sleep(system.rng.choice([0, 0.7]))  # enough for an empty poll
         await system.database.sql(statements)
     await system.write()
     await asyncio.sleep(system.rng.choice([0, 1]))
