@@ -69,7 +69,12 @@ async def partition_outbox(system):
     async with _incident(system), application.busy(system.rng):
         if system.rng.random() < 0.3:
             await system.stop_relays()  # so that the slot keeps the new table's rows
-        await _change(system, _ATTACH.format(move_seq=move_seq, **names), pauses=True)
+        # After a rollback to a savepoint, a writer holds only the sequence's lock. It
+        # can then deadlock with a migration that locks the table and the sequence.
+        async with application.paused():
+            await _migrate(system, _ATTACH.format(move_seq=move_seq, **names))
+            await _note_waiting_events(system)
+        await _write_on(system)
         system.history.renumbered |= system.history.committed.keys()
         await _meet_requirements(system, "init")
         async with application.paused():
@@ -153,16 +158,30 @@ async def _incident(system):
             await system.stop_relays()
 
 
-async def _change(system, statements, *, pauses=False):
-    """Run a migration, and write before the operator reacts.
+async def _note_waiting_events(system):
+    """These may arrive after the new table's events, except in a compacted topic."""
+    history = system.history
+    waiting = await system.application.rows(tables=system.application.tables[:1])
+    waiting -= await _arrived(system)
+    waiting -= {
+        n for n in waiting if history.committed[n].topic in history.compacted_topics
+    }
+    history.replaced_tables.append((waiting, set(history.committed)))
 
-    One that locks the table and its sequence has to pause the writers: after a rollback
-    to a savepoint they hold only the sequence's lock, and so can deadlock with it.
-    """
+
+async def _change(system, statements):
+    await _migrate(system, statements)
+    await _write_on(system)
+
+
+async def _migrate(system, statements):
+    await asyncio.sleep(system.rng.choice([0, 0.7]))  # enough for an empty poll
     system.note(f"  {' '.join(statements.split())}")
-    async with system.application.paused() if pauses else contextlib.nullcontext():
-        await asyncio.sleep(system.rng.choice([0, 0.7]))  # enough for an empty poll
-        await system.database.sql(statements)
+    await system.database.sql(statements)
+
+
+async def _write_on(system):
+    """Write before the operator reacts."""
     await system.write()
     await asyncio.sleep(system.rng.choice([0, 1]))
     await system.write()
