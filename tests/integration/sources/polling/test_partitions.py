@@ -17,12 +17,13 @@ from slots.postgres import Target
 from slots.postgres.connecting import connect_pooled
 from tests.integration.retention.attaching import PARTITIONED, ROWS, attach, load, prune
 from tests.integration.sources.polling.relays import COPY, initialized, insert
-from tests.servers.postgres import connect
+from tests.servers.postgres import OUTBOX, connect
 from tests.versions import with_oldest_and_newest
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.postgres
 
+REQUIREMENT = 3
 IS_WAITING = "SELECT EXISTS (SELECT FROM pg_locks WHERE pid = %s AND NOT granted)"
 
 
@@ -216,3 +217,36 @@ async def test_attach_that_adds_rows_to_a_half_read_transaction_raises_a_mismatc
         await source.execute(attach(2000))
         with pytest.raises(PollMismatch):
             await pages.after(2)
+
+
+async def test_idle_relay_notices_that_its_outbox_has_become_a_partition(
+    source_of, major, tmp_path
+):
+    source = await source_of(major)
+    await source.execute(
+        f"{OUTBOX}; ALTER TABLE outbox ADD seq bigserial,"
+        " ADD txid xid8 NOT NULL DEFAULT pg_current_xact_id()"
+    )
+    relay = await initialized(source, tmp_path)
+    async with relay.process() as process:
+        await relay.has(await source.insert_event())
+        await eventually(
+            lambda: source.value(
+                "SELECT count(*) FROM pg_stat_activity WHERE pid <> pg_backend_pid()"
+                " AND datname = current_database() AND query ~ 'SELECT EXISTS .*ONLY'"
+            ),
+            what="the relay is idle",
+        )
+        await source.execute(
+            "ALTER TABLE outbox RENAME TO outbox_old;"
+            " CREATE TABLE outbox (LIKE outbox_old INCLUDING DEFAULTS)"
+            " PARTITION BY RANGE (created_at); CREATE INDEX ON outbox (txid);"
+            " ALTER TABLE outbox ATTACH PARTITION outbox_old DEFAULT"
+        )
+
+        assert await process.exited() == REQUIREMENT
+
+    later = await source.insert_event()
+    await relay.succeeds("init", "--upgrade", "--yes")
+    async with relay.process():
+        await relay.has(later)
