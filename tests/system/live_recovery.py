@@ -193,6 +193,8 @@ async def _gap(system):
     if system.source == "polling":
         yield
         await _change(system, "DELETE FROM walferry_poll")
+        # As after a restore, a numeric id no longer matches its record.
+        system.history.unmatchable |= await _arrived(system)
         return
     table = system.application.tables[0]
     await _change(system, f"ALTER PUBLICATION walferry DROP TABLE {table}")
@@ -223,20 +225,26 @@ async def _meet_requirements(system, *words):
     """Run a command; if it prints a statement for the publication, apply that first."""
     result = await system.cdc(*words, codes=(0, _REQUIREMENT))
     if result.code:
-        if not (statement := _STATEMENT.search(result.out + result.err)):
+        # Any earlier statements are those that the command has run itself.
+        if not (statements := _STATEMENT.findall(result.out + result.err)):
             raise Violation("no remedy", result.out + result.err)
-        await _change(system, statement[0])
+        await _change(system, statements[-1])
         await system.cdc(*words)
 
 
 async def _plan(system):
     """Ask for the plan, and return the options that the command turns out to need."""
+    options = []
     try:
-        await _meet_requirements(system, "recover", "--dry-run")
+        if remedies.stops_at_rejects(system):
+            codes = 0, _REQUIREMENT, _REJECTED
+            result = await system.cdc("recover", "--dry-run", codes=codes)
+            options = ["--park"] if result.code == _REJECTED else []
+        await _meet_requirements(system, "recover", "--dry-run", *options)
     except Undecided:
         remedies.note_unverified_history(system)
-        return ["--all"]
-    return []
+        options.append("--all")
+    return options
 
 
 async def _recover(system):

@@ -28,9 +28,9 @@ async def apply_remedy(system, failure):
     system.stops += 1
     if system.stops > _MAX_STOPS:
         raise Violation("remedy does not help", failure)
-    if (command := _PARK_ALL.search(remedy)) and _stops_at_rejects(system):
+    if (command := _PARK_ALL.search(remedy)) and stops_at_rejects(system):
         await system.cdc(*command[1].split(), unblocks=True)
-    elif remedy.endswith("CDC_ON_REFUSED=park") and _stops_at_rejects(system):
+    elif remedy.endswith("CDC_ON_REFUSED=park") and stops_at_rejects(system):
         await _run_once(system, {"CDC_ON_REFUSED": "park"})
     elif failure.get("exit_code") == _REJECTED:
         await _park(system, remedy)
@@ -127,7 +127,7 @@ async def may_lack_proof(system):
     return settings["ids"] != "uuid4" or not streamed <= await system.application.rows()
 
 
-def _stops_at_rejects(system):
+def stops_at_rejects(system):
     return system.has_rejected_event and system.settings["rejected"] == "stop"
 
 
@@ -145,7 +145,7 @@ async def _run_once(system, settings):
 
 async def _park(system, remedy):
     command = _PARK.search(remedy)
-    if not command or not _stops_at_rejects(system):
+    if not command or not stops_at_rejects(system):
         raise Violation("stopped at a rejected event", remedy)
     await system.cdc(*command[1].split())
 
@@ -227,7 +227,7 @@ async def run_to_end(system, *words, may_crash=False):
                 raise Violation("no remedy", result.err)
             await system.database.sql(statement[0])
             await _note_reset_txids(system)
-        elif (command := _PARK_ALL.search(result.err)) and _stops_at_rejects(system):
+        elif (command := _PARK_ALL.search(result.err)) and stops_at_rejects(system):
             words = [word for word in command[1].split() if word != "--yes"]
         else:
             await _park(system, result.err)
