@@ -262,6 +262,7 @@ async def test_rabbitmq(service_on, consumer, database, rabbitmq, topic):
     settings = {"CDC_RABBITMQ__URL": rabbitmq.url, "CDC_RABBITMQ__EXCHANGE": topic}
     relay = Relay(source=database, overrides={"CDC_SINK": "rabbitmq", **settings})
     page = (ROOT / "docs" / "rabbitmq.md").read_text("utf-8")
+    page = page.partition("### A second service")[0]
     instructions = page if consumer == "rabbitmq" else PROGRAMS[consumer]()
     (command,) = re.findall(r"cdc (init --queue \w+ --[\w-]+)", instructions)
     await relay.succeeds(*shlex.split(re.sub("billing|orders", topic, command)))
