@@ -154,7 +154,9 @@ async def test_restored_volume_with_extra_events_before_the_position_is_refused(
         await relay.streaming()
         for _ in range(20):
             await shop.source.fetch(FOREIGN_WAL)
-        end = Lsn.parse(await shop.source.value("SELECT pg_current_wal_lsn()::text"))
+        # The messages may still be in the WAL buffers, beyond pg_current_wal_lsn().
+        inserted = await shop.source.value("SELECT pg_current_wal_insert_lsn()::text")
+        end = Lsn.parse(inserted)
 
         async def has_followed() -> bool:
             await shop.source.fetch(FOREIGN_WAL)
