@@ -5,6 +5,7 @@ import re
 from pathlib import Path
 
 import griffe
+import pytest
 
 import cdc.embedded
 import walferry
@@ -32,6 +33,15 @@ def test_exported_names_and_those_that_the_guides_import_are_listed():
 
     assert [one for one in expected if one.rpartition(".")[2] not in last_parts] == []
     assert all(pkgutil.resolve_name(name) for name in expected)
+
+
+@pytest.mark.parametrize("page", ["api.md", "api-sinks.md"])
+def test_every_listed_name_can_be_imported(page):
+    listed = re.findall(r"(?m)^::: (\S+)", (ROOT / "docs" / page).read_text("utf-8"))
+
+    assert listed
+    for name in listed:
+        pkgutil.resolve_name(name)
 
 
 def test_roles_become_links_to_the_names_in_scope():
