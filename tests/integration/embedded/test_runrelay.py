@@ -85,7 +85,8 @@ async def test_warning_leads_to_a_relay_that_delivers_waiting_tasks(
     private_postgres, tmp_path
 ):
     server = private_postgres(settings={"wal_level": "replica"})
-    with LocalRedis() as broker, redis.Redis.from_url(broker.url) as client:
+    stock = LocalRedis({"appendonly": "no"})
+    with stock as broker, redis.Redis.from_url(broker.url) as client:
         project = Project(tmp_path, server.dsn(), broker.url)
         assert (await project.manage("migrate")).returncode == 0
 
@@ -115,6 +116,22 @@ async def test_own_settings_and_an_existing_slot_take_precedence(source_of, tmp_
 
     assert (shown["CDC_SOURCE"], shown["CDC_SINK"]) == ("slot", "jsonl")
     assert source.database in shown["CDC_POSTGRES__DSN"]
+
+
+@pytest.mark.postgres
+@pytest.mark.parametrize("debug", [True, False])
+async def test_only_debug_accepts_a_redis_without_persistence(
+    source_of, tmp_path, debug
+):
+    project = Project(tmp_path, (await source_of()).dsn, "redis://cache/1")
+    manage = tmp_path / "manage.py"
+    manage.write_text(manage.read_text().replace("DEBUG=True", f"DEBUG={debug}"))
+
+    shown = json.loads((await project.manage("cdc", "config", "--json")).stdout)
+
+    assert (
+        str(shown["CDC_REDIS__REQUIRE_PERSISTENCE"]).lower() == str(not debug).lower()
+    )
 
 
 async def test_project_without_an_outbox_broker_is_told_what_to_set(tmp_path):

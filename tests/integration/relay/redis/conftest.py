@@ -86,7 +86,10 @@ async def shop_on(source_of):
             await source.create_outbox()
             server = stack.enter_context(redis_server(flavor, settings))
             client = await stack.enter_async_context(Redis.from_url(server.url))
-            return Shop(source=source, server=server, client=client)
+            shop = Shop(source=source, server=server, client=client)
+            if server.settings["appendonly"] == "no":
+                shop.overrides["CDC_REDIS__REQUIRE_PERSISTENCE"] = "false"
+            return shop
 
         yield make
 

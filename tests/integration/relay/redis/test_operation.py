@@ -43,6 +43,40 @@ async def test_unusable_server_is_refused_by_name(shop_on, flavor, settings, nam
         assert named in await shop.output("check", code=3)
 
 
+@pytest.fixture
+async def stock(shop_on):
+    """A relay with its defaults, on a Redis without an append-only file."""
+    shop = await shop_on("redis", {"appendonly": "no"})
+    del shop.overrides["CDC_REDIS__REQUIRE_PERSISTENCE"]
+    return shop
+
+
+async def test_first_start_refuses_a_redis_without_persistence(stock):
+    await stock.commit(3)
+
+    assert "appendonly" in await stock.output("check", code=3)
+    said = await stock.output("run", code=3)
+    await stock.output("run", code=3)  # a refused start does not count as one
+    assert await stock.client.dbsize() == 0
+
+    await stock.client.execute_command(re.search(r"CONFIG SET [\w ]+", said)[0])
+    async with stock.process():
+        await stock.has_each_once()
+
+
+async def test_relay_that_has_run_is_only_warned_of_missing_persistence(stock):
+    async with stock.process(CDC_REDIS__REQUIRE_PERSISTENCE="false") as relay:
+        await relay.streaming()
+        assert await relay.stop() == 0
+    await stock.commit(3)
+
+    async with stock.process() as relay:
+        await stock.has_each_once()
+        assert "appendonly" in await stock.output("check")
+
+    assert "redis_not_durable" in relay.stderr
+
+
 async def test_unknown_database_number_names_the_setting(shop):
     url = shop.server.url.removesuffix("/0") + "/99"
 

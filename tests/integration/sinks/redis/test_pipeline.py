@@ -30,7 +30,9 @@ class Link:
     source: Target
 
     def settings(self, **options):
-        return RedisSettings(url=f"redis://{self.way.address}", **options)
+        return RedisSettings(
+            url=f"redis://{self.way.address}", require_persistence=False, **options
+        )
 
     def sink(self, *, is_leader=True, **options):
         sink = from_settings(

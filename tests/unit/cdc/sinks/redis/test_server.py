@@ -7,9 +7,11 @@ from pydantic import TypeAdapter
 
 from cdc.errors import RequirementMissing, SinkDenied, SinkUnavailable
 from cdc.sinks.redis.address import Address, Tls, parse_url
+from cdc.sinks.redis.checks import first_start_refusal
 from cdc.sinks.redis.keys import check_key, keys_of, state_key
 from cdc.sinks.redis.replies import error_of
 from cdc.sinks.redis.server import Durability, Server
+from cdc.sinks.redis.settings import RedisSettings
 from cdc.sinks.redis.watermark import Watermark
 
 
@@ -199,6 +201,29 @@ def test_only_online_replicas_count():
 def test_rows_cannot_write_to_the_relays_own_redis_keys():
     assert all(map(check_key, (*keys_of("shop"), state_key("shop", "1"), "")))
     assert check_key("orders:{eu} ü") is None
+
+
+@pytest.mark.parametrize(
+    ("fields", "settings", "is_refused"),
+    [
+        ({"aof_enabled": 0, "connected_slaves": 0}, {}, True),
+        ({"aof_enabled": 0}, {"require_persistence": False}, False),
+        ({"aof_enabled": 0}, {"min_replicas": 1}, False),
+        ({"aof_enabled": 0, "connected_slaves": 1}, {}, False),
+        ({"aof_enabled": 1}, {}, False),
+        ({}, {}, False),  # a hosted server that does not say
+    ],
+)
+def test_first_start_needs_persistence(fields, settings, is_refused):
+    refusal = first_start_refusal(server(**fields), RedisSettings(**settings))
+
+    assert (refusal is not None) == is_refused
+
+
+def test_watermark_is_new_until_a_server_or_a_write_is_recorded():
+    assert Watermark(state_id="a").is_new
+    assert not Watermark(state_id="a", run_id="b").is_new
+    assert not Watermark(state_id="a").after(1, ["orders"]).rewound(0).is_new
 
 
 def test_topics_of_appends_that_redis_lost_are_reported_once():
