@@ -298,7 +298,7 @@ async def test_replay_of_unproven_rows_leaves_pending_events_to_the_relay(
 async def test_replay_takes_a_list_of_ids_and_reports_absent_ones(shop, tmp_path):
     ids = [await shop.source.insert_event() for _ in range(3)]
     path = tmp_path / "ids"
-    path.write_text(f"{ids[2]}\r\n\r\n", "utf-16")
+    path.write_text(f"{ids[2]}\r\n\r\n", "utf-8-sig")
 
     code, _out, err = await shop.cdc("replay", "--id", ids[0], "--id", "'\x1b", "--yes")
     assert (code, "\x1b" in err, shop.ids()) == (5, False, [ids[0]])

@@ -28,7 +28,7 @@ async def connector(project, tmp_path):
         "value.converter=org.apache.kafka.connect.storage.StringConverter\n"
         "transforms=outbox\n"
         "transforms.outbox.type=io.debezium.transforms.outbox.EventRouter\n",
-        "utf-16",
+        "utf-8-sig",
     )
     return file
 
@@ -52,7 +52,7 @@ async def test_init_prompts_for_an_unknown_converter_and_saves_no_secret(
 
 async def test_unsupported_option_changes_nothing(project, connector, tmp_path):
     avro = "key.converter=io.confluent.connect.avro.AvroConverter\n"
-    connector.write_text(connector.read_text("utf-16") + avro)
+    connector.write_text(connector.read_text("utf-8-sig") + avro)
 
     report = await project.cdc(*COMMAND, "--yes", code=2)
 
@@ -64,7 +64,9 @@ async def test_unsupported_option_changes_nothing(project, connector, tmp_path):
 async def test_remedy_for_the_option_on_empty_arrays_keeps_them(
     project, connector, tmp_path
 ):
-    expanding = connector.read_text("utf-16").replace("storage.String", "json.Json") + (
+    expanding = connector.read_text("utf-8-sig").replace(
+        "storage.String", "json.Json"
+    ) + (
         "value.converter.schemas.enable=false\n"
         "key.converter=org.apache.kafka.connect.storage.StringConverter\n"
         "transforms.outbox.table.expand.json.payload=true\n"

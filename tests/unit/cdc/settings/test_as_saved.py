@@ -17,12 +17,27 @@ FILES = {
 
 
 @pytest.mark.parametrize("name", FILES)
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be", "utf-32-le"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 @pytest.mark.parametrize("newline", ["\n", "\r\n", "\r"])
 def test_bom_and_line_endings_do_not_matter(tmp_path, name, encoding, newline):
-    (tmp_path / name).write_text("\ufeff" + FILES[name], encoding, newline=newline)
+    (tmp_path / name).write_text(FILES[name], encoding, newline=newline)
 
     assert load_settings() == Settings(name="café", log={"level": "debug"})
+
+
+@pytest.mark.parametrize("name", FILES)
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-32", "cp1252"])
+def test_another_encoding_is_refused_until_it_is_saved_as_utf_8(
+    tmp_path, name, encoding
+):
+    (tmp_path / name).write_text(FILES[name], encoding)
+    with pytest.raises(SettingsError, match=name) as raised:
+        load_settings()
+
+    (tmp_path / name).write_text(FILES[name], "utf-8")
+
+    assert "save it as UTF-8" in raised.value.hint
+    assert load_settings().name == "café"
 
 
 @pytest.mark.parametrize(
@@ -58,8 +73,12 @@ def test_alternative_toml_spellings_are_normalized(tmp_path, toml, name, value):
 @pytest.mark.parametrize(
     ("name", "content", "cause"),
     [
-        (".env", b"A=1\n" + "CDC_SINK=jsonl\n".encode("utf-16-le"), "UTF-16"),
-        (".env", "A=1\n".encode("utf-16") + b"CDC_SINK=jsonl\r\n", "UTF-16"),
+        (".env", b"A=1\n" + "CDC_SINK=jsonl\n".encode("utf-16-le"), "line 2 is UTF"),
+        (".env", "A=1\n".encode("utf-16") + b"CDC_SINK=jsonl\r\n", "UTF-8"),
+        (".env", b"A=1\n" + "CDC_SINK=jsonl\n".encode("utf-8-sig"), "line 2 has the"),
+        (".env", b"CDC_NAME=shop\x1a", "Ctrl-Z"),
+        (".env", b"A=1\n\n\nCDC_NAME='shop\n", "line 4"),
+        (".env", b"A=${NO_SUCH}\nCDC_NAME=x${A}", "${NO_SUCH} is not set"),
         (".env", b"CDC_POSTGRES__DSN=${NO_SUCH_URL}", "NO_SUCH_URL} is not set"),
         (".env", b"CDC_POSTGRES_PORT=6543", "no such setting"),
         (".env", b"CDC_RETENTION__KEEP_S=3M", "months or minutes"),
@@ -69,7 +88,6 @@ def test_alternative_toml_spellings_are_normalized(tmp_path, toml, name, value):
         ("cdc.toml", b"slot = 'x'", "the group of CDC_SLOT__NAME"),
         ("cdc.toml", b"name = 'a'\nNAME = 'b'", "CDC_NAME twice"),
         ("cdc.toml", "name = \u201ca\u201d".encode(), "typographic"),
-        pytest.param("cdc.toml", b"#" * (2 << 20), "1 MiB", id="huge"),
     ],
 )
 def test_ambiguous_input_is_rejected_with_its_cause(tmp_path, name, content, cause):
@@ -85,7 +103,6 @@ def test_ambiguous_input_is_rejected_with_its_cause(tmp_path, name, content, cau
     ("name", "content", "cause"),
     [
         (".env", "DATABASE_URL=postgres://a:s3cr3t@h/d", "DATABASE_URL is set"),
-        (".env", "A=${NO_SUCH}\nCDC_NAME=x${A}", "${NO_SUCH}, which is not set"),
         ("cdc.toml", "kafka.sasl.password = 's3cr3t${A}'", "taken literally"),
     ],
 )

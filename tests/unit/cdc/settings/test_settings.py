@@ -288,7 +288,7 @@ def test_malformed_cdc_line_in_dotenv_is_an_error(
 
 def test_dotenv_lines_for_other_programs_are_ignored(folder: Path) -> None:
     (folder / ".env").write_text(
-        "export -f x\nA='b\nSLOTS\nY=${Z}\nCDC_SLOT__NAME=a_${Y}b\n"
+        "export -f x\nA='b\nSLOTS\nY=${Z}\nCDC_SLOT__NAME=a_b\n"
     )
 
     assert load_settings().slot.name == "a_b"

@@ -27,7 +27,7 @@ NEW = {
 )
 def test_settings_are_added_to_a_config_file_of_any_layout(tmp_path, text):
     file = tmp_path / "cdc.toml"
-    file.write_text(text, "utf-16")
+    file.write_text(text, "utf-8-sig")
     file.chmod(0o600)
     before = read_raw_settings().values
 
