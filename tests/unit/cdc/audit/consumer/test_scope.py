@@ -2,13 +2,24 @@
 
 import pytest
 
-from cdc.audit.consumer.scope import Route, Scope
+from cdc.audit.consumer.scope import Scope
+from cdc.outbox.routes import Route
 
 PLACED, VIEWED = Route("OrderPlaced", "orders"), Route("OrderViewed", "views")
 
 
 def misspelt(scope):
     return {str(name): name.is_misspelt for name in scope.unmatched()}
+
+
+def test_topic_is_unread_until_any_of_its_events_is_recorded():
+    scope = Scope(["OrderShipped"], [])
+
+    scope.select(VIEWED, is_recorded=False)
+    assert scope.unread({"views"}) == []
+    scope.select(PLACED, is_recorded=True)
+
+    assert scope.unread({"orders", "views"}) == ["views"]
 
 
 @pytest.mark.parametrize(
@@ -31,8 +42,9 @@ def test_row_must_match_both_options(types, topics, selected):
 
 def test_name_without_rows_is_rare_until_the_consumer_records_other_events():
     scope = Scope(["OrderPlaced", "Refunded"], [])
-    scope.select(PLACED, is_recorded=True)
     scope.select(VIEWED, is_recorded=False)
+    assert scope.unread({"views"}) == []
+    scope.select(PLACED, is_recorded=True)
     assert misspelt(scope) == {"--type Refunded": False}
 
     scope.select(Route("", "refunds"), is_recorded=True)
