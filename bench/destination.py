@@ -80,6 +80,7 @@ class _Relay:
             "CDC_POSTGRES__DSN": lane.dsn,
             "CDC_NAME": lane.slot,
             "CDC_SLOT__NAME": lane.slot,
+            "CDC_SNAPSHOT": "never",
             "CDC_OUTBOX__TOPIC": f"{lane.prefix}.{{aggregatetype}}",
         }
         return cdc([action], settings | {**self.settings})

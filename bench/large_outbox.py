@@ -167,6 +167,7 @@ class _Relay:
         self._settings = {
             "CDC_POSTGRES__DSN": source.dsn,
             "CDC_SOURCE": kind,
+            "CDC_SNAPSHOT": "never",
             "CDC_NAME": self._name,
             "CDC_SLOT__NAME": self._name,
             "CDC_KAFKA__BOOTSTRAP_SERVERS": broker,

@@ -48,6 +48,7 @@ class Walferry:
             "CDC_NAME": lane.slot,
             "CDC_SLOT__NAME": lane.slot,
             **_source(lane.plugin),
+            "CDC_SNAPSHOT": "never",
             "CDC_KAFKA__BOOTSTRAP_SERVERS": lane.bootstrap_servers,
             "CDC_OUTBOX__TOPIC": f"{lane.prefix}.{{aggregatetype}}",
             **self._settings,
@@ -78,6 +79,7 @@ async def init(
         "CDC_NAME": slot,
         "CDC_SLOT__NAME": slot,
         **_source(plugin),
+        "CDC_SNAPSHOT": "never",
         "CDC_KAFKA__BOOTSTRAP_SERVERS": bootstrap_servers,
     }
     with fresh_folder() as folder:
