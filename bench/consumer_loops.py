@@ -122,7 +122,9 @@ def connect(loop: Loop, address: str, queue: str, stack: ExitStack) -> Any:
 def _consume(loop: Loop, consumer: Any, pool: Any, bill: _Billing) -> None:
     inbox, size = Inbox("billing"), loop.batch_size
     if loop.method == RUN:
-        inbox.run(consumer, pool, {"Placed": bill}, batch_size=size, stop=bill.done)
+        inbox.run(
+            consumer, pool, {"Placed": bill, "*": None}, batch_size=size, stop=bill.done
+        )
         return
     with pool.connection() as connection:
         connection.autocommit = size == 1

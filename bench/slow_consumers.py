@@ -150,7 +150,11 @@ def _run(progress: _Progress, dsn: str, address: str, queue: str) -> None:
         pool.wait()
         source = connect(Loop(work.broker), address, queue, stack)
         Inbox(progress.name).run(
-            source, pool, {"Placed": bill}, concurrency=work.workers, stop=stop
+            source,
+            pool,
+            {"Placed": bill, "*": None},
+            concurrency=work.workers,
+            stop=stop,
         )
 
 

@@ -11,7 +11,7 @@ from typing import Any
 
 import asyncpg
 
-from walferry import Inbox, Message
+from walferry import Inbox, Message, hold
 from walferry.inbox import RabbitQueue
 
 inbox = Inbox("billing")
@@ -28,7 +28,7 @@ async def main() -> None:
     """Consume until SIGTERM or Ctrl-C."""
     queue = RabbitQueue(os.environ["RABBITMQ"], "billing")
     async with asyncpg.create_pool(os.environ["DATABASE_URL"], min_size=0) as pool:
-        await inbox.run(queue, pool, {"OrderPlaced": bill})
+        await inbox.run(queue, pool, {"OrderPlaced": bill, "*": hold})
 
 
 if __name__ == "__main__":

@@ -14,7 +14,7 @@ from sqlalchemy.ext.asyncio import (
     create_async_engine,
 )
 
-from walferry import Inbox, Message
+from walferry import Inbox, Message, hold
 
 sessions = async_sessionmaker(create_async_engine(os.environ["DATABASE_URL"]))
 inbox = Inbox("billing")
@@ -37,7 +37,7 @@ async def main() -> None:
         auto_offset_reset="earliest",  # "latest" skips earlier events
     )
     # run() starts the consumer, because start() would fail on a missing topic.
-    await inbox.run(consumer, sessions, {"OrderPlaced": bill})
+    await inbox.run(consumer, sessions, {"OrderPlaced": bill, "*": hold})
 
 
 if __name__ == "__main__":

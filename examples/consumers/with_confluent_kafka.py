@@ -10,7 +10,8 @@ import psycopg
 from confluent_kafka import Consumer
 from psycopg_pool import ConnectionPool
 
-from walferry import Inbox, Message
+from walferry import Inbox, Message, hold
+from walferry.inbox import confluent_settings
 
 inbox = Inbox("billing")
 
@@ -24,15 +25,8 @@ def bill(connection: psycopg.Connection, event: Message) -> None:
 
 def main() -> None:
     """Consume until SIGTERM or Ctrl-C."""
-    consumer = Consumer(
-        {
-            "bootstrap.servers": os.environ["KAFKA"],
-            "group.id": "billing",
-            "enable.auto.commit": False,  # would commit unprocessed records
-            "enable.auto.offset.store": False,  # so would a bare commit()
-            "auto.offset.reset": "earliest",  # "latest" skips earlier events
-        }
-    )
+    settings = {"bootstrap.servers": os.environ["KAFKA"], "group.id": "billing"}
+    consumer = Consumer(confluent_settings(settings))  # its defaults lose events
     consumer.subscribe(["outbox.event.order"])
     # Unlike a connection, a pool survives a restart of the database.
     pool = ConnectionPool(
@@ -42,7 +36,7 @@ def main() -> None:
         open=False,
     )
     with pool, closing(consumer):  # closing hands over the partitions at once
-        inbox.run(consumer, pool, {"OrderPlaced": bill})
+        inbox.run(consumer, pool, {"OrderPlaced": bill, "*": hold})
 
 
 if __name__ == "__main__":

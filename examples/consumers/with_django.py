@@ -11,7 +11,8 @@ from confluent_kafka import Consumer
 from django.core.management.base import BaseCommand
 from django.db import connection
 
-from walferry import Inbox, Message
+from walferry import Inbox, Message, hold
+from walferry.inbox import confluent_settings
 
 
 def bill(connection: Any, event: Message) -> None:
@@ -25,13 +26,7 @@ class Command(BaseCommand):  # type: ignore[misc]
     """Consumes until SIGTERM or Ctrl-C."""
 
     def handle(self, *_args: object, **_options: object) -> None:
-        settings = {
-            "bootstrap.servers": os.environ["KAFKA"],
-            "group.id": "billing",
-            "enable.auto.commit": False,  # would commit unprocessed records
-            "enable.auto.offset.store": False,  # so would a bare commit()
-            "auto.offset.reset": "earliest",  # "latest" skips earlier events
-        }
-        with closing(Consumer(settings)) as consumer:
+        settings = {"bootstrap.servers": os.environ["KAFKA"], "group.id": "billing"}
+        with closing(Consumer(confluent_settings(settings))) as consumer:
             consumer.subscribe(["outbox.event.order"])
-            Inbox("billing").run(consumer, connection, {"OrderPlaced": bill})
+            Inbox("billing").run(consumer, connection, {"OrderPlaced": bill, "*": hold})

@@ -13,7 +13,7 @@ from fastapi import FastAPI, Response
 from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncConnection, create_async_engine
 
-from walferry import Inbox, Message
+from walferry import Inbox, Message, hold
 
 engine = create_async_engine(os.environ["DATABASE_URL"])
 inbox = Inbox("billing")
@@ -33,7 +33,8 @@ async def lifespan(_app: FastAPI) -> AsyncIterator[None]:
         enable_auto_commit=False,  # would commit unprocessed records
         auto_offset_reset="earliest",  # "latest" skips earlier events
     )
-    task = asyncio.create_task(inbox.run(consumer, engine, {"OrderPlaced": bill}))
+    running = inbox.run(consumer, engine, {"OrderPlaced": bill, "*": hold})
+    task = asyncio.create_task(running)
     yield
     task.cancel()
     await asyncio.wait([task])

@@ -21,7 +21,7 @@ from sqlalchemy.ext.asyncio import (
     create_async_engine,
 )
 
-from walferry import Inbox, Message
+from walferry import Inbox, Message, hold
 
 sessions = async_sessionmaker(create_async_engine(os.environ["DATABASE_URL"]))
 inbox = Inbox("billing", park_without_id=True)
@@ -40,7 +40,7 @@ async def bill(session: AsyncSession, event: Message) -> None:
     await session.execute(invoice, {"id": order["id"], "total": order["total"]})
 
 
-HANDLERS = {"OrderPlaced": bill}
+HANDLERS = {"OrderPlaced": bill, "*": hold}
 
 
 async def retry() -> None:

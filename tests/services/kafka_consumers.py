@@ -66,12 +66,12 @@ def _sizes(options):
 
 def run_sync(inbox, consumer, dsn, handler, **options):
     with ConnectionPool(dsn, open=True, **_sizes(options)) as pool:
-        inbox.run(consumer, pool, {"Placed": handler}, **options)
+        inbox.run(consumer, pool, {"Placed": handler, "*": None}, **options)
 
 
 async def run_async(inbox, consumer, dsn, handler, **options):
     async with AsyncConnectionPool(dsn, open=False, **_sizes(options)) as pool:
-        await inbox.run(consumer, pool, {"Placed": handler}, **options)
+        await inbox.run(consumer, pool, {"Placed": handler, "*": None}, **options)
 
 
 @asynccontextmanager

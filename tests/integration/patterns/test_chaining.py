@@ -32,7 +32,7 @@ async def test_crashes_and_redeliveries_repeat_nothing(
     programs = Programs(PAGE, ["billing.py"], tmp_path, billing)
     rows = min(batch_size, 2)
     if batch_size > 1:
-        programs.edit("billing.py", "bill})", f"bill}}, batch_size={batch_size})")
+        programs.edit("billing.py", "handlers)", f"handlers, batch_size={batch_size})")
 
     async with shop.process(), billing.process():
         await place(shop, [(f"o{number % 5}", number) for number in range(20)])

@@ -442,8 +442,11 @@ async def test_documented_receiver_applies_each_event_once(shop, receiver, monke
             await source.insert_event(type="OrderSnapshot", payload={"order": None})
             await shop.has(2)
             assert await post(receiver.requests[0]._replace(body=b"{}")) == 401
+            assert len(receiver.requests) == 3
+            example["IGNORED_TYPES"].clear()
+            statuses = [await post(seen) for seen in receiver.requests]
     finally:
         await example["engine"].dispose()
 
-    assert len(receiver.requests) == 3
+    assert sorted(statuses) == [204, 204, 503]
     assert await source.fetch("SELECT total FROM invoice") == [{"total": 7}]

@@ -20,7 +20,7 @@ from sqlalchemy import text
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 
 from docs.lists import ROOT
-from tests.guides import concurrent_consumer
+from tests.guides import blocks, concurrent_consumer
 from tests.services.transactions import uri
 from tests.waiting import eventually
 from walferry import Inbox, UsageError
@@ -59,7 +59,7 @@ async def test_documented_consumer_commits_before_it_acknowledges(database, sess
     async def bill(session, event):
         await session.execute(text("INSERT INTO invoice VALUES (:total)"), event.json())
 
-    names = {"Inbox": Inbox, "sessions": sessions, "bill": bill}
+    names = {"Inbox": Inbox, "sessions": sessions, "handlers": {"*": bill}}
     exec(block("inbox = Inbox("), names)  # noqa: S102 - the guide's example
     for name in "aab":
         headers, body = {"type": "OrderPlaced"}, b'{"total": 12}'
@@ -71,15 +71,18 @@ async def test_documented_consumer_commits_before_it_acknowledges(database, sess
 
 @pytest.mark.postgres
 @pytest.mark.kafka
+@pytest.mark.parametrize("page", ["README.md", "docs/inbox.md"])
 async def test_documented_kafka_consumer_bills_and_a_new_name_rebuilds(
-    database, kafka, topics, topic
+    database, kafka, topics, topic, page
 ):
     await database.execute("CREATE TABLE invoice (total int)")
     await topics.create(topic)
     async with AIOKafkaProducer(bootstrap_servers=kafka.bootstrap_servers) as producer:
-        headers = [("id", b"a"), ("type", b"OrderPlaced")]
-        await producer.send_and_wait(topic, b'{"total": 12}', headers=headers)
-    program = block("import os").replace("outbox.event.order", topic)
+        for kind in b"OrderShipped", b"OrderRefunded", b"OrderPlaced":
+            headers = [("id", kind), ("type", kind)]
+            await producer.send_and_wait(topic, b'{"total": 12}', headers=headers)
+    (program,) = (one for one in blocks(page, "python") if "import Consumer" in one)
+    program = program.replace("outbox.event.order", topic)
     settings = {"KAFKA": kafka.bootstrap_servers, "DATABASE_URL": database.dsn}
 
     for name in (topic, f"{topic}-v2"):
@@ -93,6 +96,8 @@ async def test_documented_kafka_consumer_bills_and_a_new_name_rebuilds(
         finally:
             process.terminate()
         assert await process.wait() == 0
+    held = await database.fetch("SELECT DISTINCT event_id FROM walferry_inbox_failed")
+    assert held == [{"event_id": "OrderRefunded"}]
 
 
 @pytest.mark.postgres

@@ -90,7 +90,7 @@ def test_permanent_error_waits_for_an_operator(db, error):
 
 
 def test_mapping_skips_other_types_but_drops_nothing_parked_or_untyped(db):
-    inbox, handlers = Inbox("billing", attempts=1), {"Placed": succeed}
+    inbox, handlers = Inbox("billing", attempts=1), {"Placed": succeed, "*": None}
     inbox.process(db, event("a", b"Paid"), raising(KeyError))
 
     assert inbox.process(db, event("b", b"Paid"), handlers) == "skipped"
@@ -101,9 +101,9 @@ def test_mapping_skips_other_types_but_drops_nothing_parked_or_untyped(db):
     assert inbox.process(db, event("b", b"Paid"), succeed) == "applied"
 
 
-def test_each_skipped_type_is_logged_once(db, caplog):
-    for name in "Paid", "Sent", "Paid":
-        INBOX.process(db, event("a", name.encode()), {"Placed": succeed})
+def test_each_skipped_type_is_logged_once_unless_it_is_named(db, caplog):
+    for name in "Paid", "Sent", "Viewed", "Paid":
+        INBOX.process(db, event("a", name.encode()), {"Viewed": None, "*": None})
 
     assert [record.args[1] for record in caplog.records] == ["Paid", "Sent"]
 

@@ -21,7 +21,7 @@ from aiokafka import ConsumerRebalanceListener
 from psycopg_pool import ConnectionPool
 from sqlalchemy import create_engine, text
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
-from walferry import Inbox, Message
+from walferry import Inbox, Message, hold
 from walferry.inbox.offsets import OffsetInbox
 
 inbox, session, sessions = Inbox("billing"), AsyncSession(), async_sessionmaker()
@@ -32,7 +32,7 @@ messages: list[Message] = []
 async def bill(session: AsyncSession, event: Message) -> None: ...
 async def refund(db: AsyncSession, message: Message) -> None: ...
 def count(connection: Any, event: Message) -> int: return 1
-handlers = {"OrderPlaced": bill, "OrderCancelled": refund}
+handlers = {"OrderPlaced": bill, "OrderCancelled": refund, "Seen": None, "*": hold}
 
 async def results() -> None:
     assert_type(await inbox.retry_due(sessions, handlers), int)

@@ -241,6 +241,7 @@ def deserializing(shop, function):
             "bootstrap.servers": shop.servers,
             "group.id": shop.topic,
             "enable.auto.commit": False,
+            "enable.auto.offset.store": False,
             "auto.offset.reset": "earliest",
             "value.deserializer": lambda value, _context: function(value),
         }

@@ -7,7 +7,7 @@ from django.core.management.base import BaseCommand
 from django.db import connection
 
 from shop.models import Invoice
-from walferry import Inbox, Message
+from walferry import Inbox, Message, hold
 from walferry.inbox import RedisStream
 
 
@@ -25,4 +25,5 @@ class Command(BaseCommand):
         """Run the consumer, which waits for Redis whenever it is down."""
         client = redis.Redis.from_url(os.environ["SHOP_BROKER"], socket_timeout=10)
         orders = RedisStream(client, "outbox.event.order")
-        Inbox("billing").run(orders, connection, {"OrderPlaced": write_invoice})
+        handlers = {"OrderPlaced": write_invoice, "*": hold}
+        Inbox("billing").run(orders, connection, handlers)
