@@ -81,14 +81,19 @@ def without(api):
     return respond
 
 
-async def test_cluster_without_transactions_gets_at_least_once(gateway, topics, topic):
+async def test_cluster_without_transactions_needs_at_least_once(gateway, topics, topic):
     gateway.respond = without(ADD_PARTITIONS)
-    relay = Relay(await prepared(gateway.address, topic))
+    settings = await prepared(gateway.address, topic)
 
     with pytest.raises(FenceUnsupported):
-        await publish(relay, event(topic, 1))
-    assert not await publish(relay, event(topic, 1))
-    assert values(await topics.read_to_end(topic)) == [b"1"]
+        await KafkaSink(settings).make()
+    with pytest.raises(FenceUnsupported):
+        await publish(Relay(settings), event(topic, 1))
+
+    chosen = settings.model_copy(update={"delivery": "at_least_once"})
+    assert await KafkaSink(chosen).make() == []
+    assert not await publish(Relay(chosen), event(topic, 2))
+    assert values(await topics.read_to_end(topic)) == [b"2"]
 
 
 async def test_transient_metadata_error_is_not_a_missing_topic(gateway, topic):
