@@ -39,6 +39,7 @@ async def receiver():
     Celery(broker="memory://", amqp="walferry.celery:OutboxAMQP").send_task("a")
 
 unittest.FunctionTestCase(transaction.atomic(lambda: async_to_sync(receiver)())).debug()
+async_to_sync(receiver)()
 """
 
 
@@ -49,6 +50,7 @@ unittest.FunctionTestCase(transaction.atomic(lambda: async_to_sync(receiver)()))
         ("asgiref.sync", "executors"),
         ("celery.app.task", "replaced_task_nesting"),
         ("django.db.backends.base.base", "_thread_ident"),
+        ("django.db.backends.base.base", "run_and_clear_commit_hooks"),
         ("django.db.backends.base.creation", "serialize_db_to_string"),
         ("django.db.models.base", "_save_table"),
         ("django.db.transaction", "_from_testcase"),

@@ -34,6 +34,7 @@ TESTS = [
     "celery_workers",
     "django_tasks",
     "dramatiq",
+    "on_commit",
     "session_hooks",
     "close_guard",
     "delayed",
