@@ -68,8 +68,8 @@ class Project:
         )
 
     @contextmanager
-    def relay(self, errors=None):
-        command = [sys.executable, "manage.py", "runrelay"]
+    def relay(self, errors=None, arguments=()):
+        command = [sys.executable, "manage.py", "runrelay", *arguments]
         with subprocess.Popen(command, cwd=self._folder, stderr=errors) as process:
             try:
                 yield
