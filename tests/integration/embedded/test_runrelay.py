@@ -8,7 +8,7 @@ import signal
 import ssl
 import subprocess
 import sys
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from types import SimpleNamespace
 
 import pytest
@@ -17,6 +17,7 @@ from celery import Celery, current_app
 from kombu.transport import TRANSPORT_ALIASES, resolve_transport
 from psycopg.conninfo import conninfo_to_dict
 
+from cdc.errors import CdcError
 from cdc.local import LocalRedis, PortLease
 from cdc.settings.loading import validated
 from cdc.sinks.redis.connection import connect
@@ -147,6 +148,14 @@ async def test_project_without_an_outbox_broker_is_told_what_to_set(tmp_path):
     ("options", "expected"),
     [
         ({"broker_url": "redis://cache"}, {"REDIS__URL": "redis://cache/"}),
+        *(
+            (options, {"REDIS__URL": "rediss://cache/"})
+            for options in [
+                {"broker_url": "rediss://cache"},
+                {"broker_url": "rediss://cache", "broker_use_ssl": {}},
+                {"broker_url": "rediss://cache;rediss://spare?ssl_cert_reqs=none"},
+            ]
+        ),
         (
             {"broker_url": "rediss://:p%40ss@cache:6380/2?ssl_ca_certs=/ca.pem"},
             {"REDIS__URL": "rediss://:p%40ss@cache:6380/2", "REDIS__CAFILE": "/ca.pem"},
@@ -160,6 +169,21 @@ async def test_project_without_an_outbox_broker_is_told_what_to_set(tmp_path):
             {
                 "RABBITMQ__URL": "amqps://mq/shop",
                 "RABBITMQ__CERTFILE": "/c.pem",
+                "RABBITMQ__TLS_VERIFY": "full",
+            },
+        ),
+        (
+            {"broker_url": "amqps://mq/shop"},
+            {"RABBITMQ__URL": "amqps://mq/shop", "RABBITMQ__TLS_VERIFY": "full"},
+        ),
+        (
+            {
+                "broker_url": "amqps://mq/shop",
+                "broker_use_ssl": {"ca_certs": "/ca.pem"},
+            },
+            {
+                "RABBITMQ__URL": "amqps://mq/shop",
+                "RABBITMQ__CAFILE": "/ca.pem",
                 "RABBITMQ__TLS_VERIFY": "certificate",
             },
         ),
@@ -259,7 +283,7 @@ async def test_runrelay_delivers_past_a_subclass_and_says_so(
 
 
 @pytest.mark.redis
-async def test_relay_reaches_each_redis_address_that_celery_does(tmp_path):
+async def test_relay_reaches_celerys_redis_unless_nothing_vouches_for_it(tmp_path):
     certificate, before = make_certificate(tmp_path), current_app._get_current_object()
     with PortLease() as lease:
         server = LocalRedis(
@@ -275,6 +299,7 @@ async def test_relay_reaches_each_redis_address_that_celery_does(tmp_path):
         trusting = {"ssl_ca_data": certificate.chain}
         with server:
             for broker, tls in [
+                (url, None),
                 (url, {"ssl_cert_reqs": ssl.CERT_NONE}),
                 (f"{url}?ssl_cert_reqs=CERT_NONE", None),
                 (url, trusting | {"ssl_min_version": ssl.TLSVersion.TLSv1_3}),
@@ -286,8 +311,11 @@ async def test_relay_reaches_each_redis_address_that_celery_does(tmp_path):
                     settings = validated(broker_settings()).redis
                 finally:
                     before.set_current()
-                async with connect(settings):
-                    assert settings.address.database == 1
+                is_bare = (broker, tls) == (url, None)
+                refused = pytest.raises(CdcError, match="certificate")
+                with refused if is_bare else nullcontext():
+                    async with connect(settings):
+                        assert settings.address.database == 1
 
 
 @pytest.mark.postgres
