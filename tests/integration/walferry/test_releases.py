@@ -24,6 +24,8 @@ OLDEST = [
 ]
 TESTS = [
     "emit",
+    "emit_many",
+    "flushing",
     "tables",
     "upgrade",
     "inbox",
