@@ -72,6 +72,15 @@ async def test_file_inherits_permissions_of_the_events_file(events: Path) -> Non
     assert parked.stat().st_mode & 0o777 == 0o664
 
 
+async def test_payloads_are_private_without_an_events_file(events):
+    events.unlink(missing_ok=True)
+    events.parent.chmod(0o755)
+
+    await FileParking(str(events)).append([("a", b"{}")])
+
+    assert events.with_name("events.jsonl.parked").stat().st_mode & 0o777 == 0o640
+
+
 async def test_nothing_is_appended_after_the_slot_is_lost(events: Path) -> None:
     place = FileParking(str(events))
 

@@ -172,7 +172,7 @@ async def test_file_inherits_permissions_of_the_events_file(
 
     events.unlink()
     await SidecarPositions(str(events)).write(kept(2))
-    assert sidecar.stat().st_mode & 0o777 == 0o600
+    assert sidecar.stat().st_mode & 0o777 == 0o640
 
 
 async def test_directory_sets_permissions_before_events_exist(

@@ -18,6 +18,7 @@ import pytest
 from cdc.check_result import Status
 from cdc.errors import SettingsError, SinkUnavailable, SinkUncertain
 from cdc.outbox import Event, EventBatch
+from cdc.sinks import StoredPosition
 from cdc.sinks.jsonl.sink import JsonlSink, OutputClosed
 from tests.waiting import Stopwatch, eventually
 
@@ -235,6 +236,53 @@ async def test_stdout_is_unbuffered_and_left_open() -> None:
     finally:
         os.close(reading)
         os.close(writing)
+
+
+@pytest.fixture(params=[0o022, 0o077])
+def umask(request):
+    before = os.umask(request.param)
+    yield request.param
+    os.umask(before)
+
+
+def access(path):
+    return path.stat().st_mode & 0o777, path.stat().st_gid
+
+
+@pytest.mark.parametrize("is_prepared", [False, True])
+async def test_first_file_is_not_readable_by_every_user(path, umask, is_prepared):
+    path.parent.chmod(0o777)
+    sink = JsonlSink(str(path))
+    if is_prepared:
+        await sink.positions.write(StoredPosition("shop", 0, b"{}"))
+
+    async with sink:
+        assert access(path)[0] == 0o640 & ~umask
+
+
+@pytest.mark.usefixtures("umask")
+@pytest.mark.parametrize("mode", [0o600, 0o644, 0o660])
+@pytest.mark.parametrize("is_running", [True, False])
+async def test_rotation_keeps_the_mode_and_the_group(path, mode, is_running):
+    sink = JsonlSink(str(path))
+    group = max([os.getgid(), *os.getgroups()]) if os.getuid() else 4711
+    async with sink:
+        await sink.positions.write(StoredPosition("shop", 1, b"{}"))
+        path.chmod(mode)
+        os.chown(path, -1, group)
+        if is_running:
+            path.rename(path.with_suffix(".1"))
+            with pytest.raises(SinkUncertain):
+                await sink.publish(batch(event()))
+        else:
+            await sink.positions.write(StoredPosition("shop", 1, b"{}"))
+    if not is_running:
+        path.rename(path.with_suffix(".1"))
+        sink = JsonlSink(str(path))
+        await sink.positions.write(StoredPosition("shop", 2, b"{}"))
+
+    async with sink:
+        assert access(path) == (mode, group)
 
 
 async def test_closed_pipe_ends_the_run() -> None:
