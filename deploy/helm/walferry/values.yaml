@@ -36,7 +36,7 @@ secretSettings: {}
 # Settings that name a file. The Secret's key is mounted, and the setting is its path.
 # A password file can be rotated without a restart.
 secretFiles: {}
-#  CDC_KAFKA__SSL__CAFILE: {name: kafka-ca, key: ca.crt}
+#  CDC_KAFKA__SSL__CAFILE: {name: kafka-ca, key: ca.crt}  # with the protocol SSL or SASL_SSL
 
 # A Job that creates the outbox table, publication, slot and position store if they are
 # missing. It runs again whenever its image or settings change.

@@ -5,7 +5,9 @@ import json
 import pytest
 import yaml
 
+from cdc.settings.loading import validated
 from cdc.setup.debezium import translate
+from cdc.sinks.kafka.client.options import client_arguments
 from tests.unit.cdc.setup.debezium.test_files import CONNECTOR
 
 PRIVATE = {"trustedCertificates": [{"secretName": "ca", "pattern": "*.crt"}]}
@@ -45,3 +47,17 @@ def test_connector_overrides_the_workers_login():
     assert inherited["CDC_KAFKA__SASL__USERNAME"] == "shop"
     assert inherited["CDC_KAFKA__SASL__MECHANISM"] == "SCRAM-SHA-512"
     assert own["CDC_KAFKA__SASL__MECHANISM"] == "PLAIN"
+
+
+@pytest.mark.parametrize(
+    ("login", "protocol"),
+    [(SCRAM, "SSL"), (SCRAM, "PLAINTEXT"), ({"type": "tls"}, "PLAINTEXT")],
+)
+def test_login_that_the_connectors_protocol_ignores_is_not_imported(login, protocol):
+    override = {"producer.override.security.protocol": protocol}
+
+    settings, lines = imported(PRIVATE, login, override)
+
+    client_arguments(validated(settings).kafka, "test")  # the relay accepts them
+    assert "CDC_KAFKA__SASL__" not in "".join(lines)
+    assert ("CDC_KAFKA__SSL__" in "".join(lines)) == (protocol == "SSL")
