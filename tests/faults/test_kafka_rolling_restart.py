@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from cdc.sinks.kafka.client.cluster import KafkaClient
+from cdc.sinks.kafka.client.topic_creation import create_topics
 from cdc.sinks.kafka.replica_check import check_replicas
 from cdc.sinks.kafka.sink import KafkaSink
 from tests.conftest import KAFKA_VERSION
@@ -70,7 +71,7 @@ async def test_broker_that_is_down_does_not_lower_replication(cluster, topic):
 
 async def test_printed_command_adds_the_missing_replicas(cluster, topic):
     async with KafkaClient(options(cluster.bootstrap_servers)) as client:
-        await client.create_topics([topic], partitions=2, replicas=1)
+        await create_topics(client, [topic], partitions=2, replicas=1)
         await client.await_topic(topic)
 
         async def has_all_brokers():

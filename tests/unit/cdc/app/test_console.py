@@ -36,7 +36,7 @@ FIELDS = set(
     alarm alarm_level changes compiled deleted detail error events exc_info exit_code
     failed grace_s host kind lag_s lasted_s meaning of partition path plugin port
     position published bytes rate reason remedy retry_in_s rows rows_per_s runbook
-    event_id queue read_back server sink
+    event_id queue read_back server sink partitions replicas min_in_sync
     slot source state table tables topic trouble version waits_s was what window
     """.split()  # noqa: SIM905 - as many lines otherwise
 )
