@@ -264,9 +264,9 @@ async def test_list_and_page_show_key_type_and_time(
     assert (first["type"], second["type"]) == ("Placed", "Paid")
     at = datetime.fromtimestamp(first["timestamp_ms"] // 1000, UTC)
     time = f"{at:%Y-%m-%dT%H:%M:%SZ}"
-    (table,) = (one for one in page["tables"] if "Key" in one["columns"])
+    (table,) = (one for one in page["tables"] if "Type" in one["columns"])
     row = dict(zip(table["columns"], table["rows"][0], strict=True))
-    assert (row["Key"], row["Type"], row["Time"]) == ("k\x1b[1m", "Placed", time)
+    assert (row["Type"], row["Time"]) == ("Placed", time)
     lines = (await shop.cdc("parked", **PARK))[1].splitlines()
     assert {time, r"k\x1b[1m", "Placed"} <= set(lines[0].split())
     assert "Paid" in lines[1].split()

@@ -29,3 +29,12 @@ def test_code_decides(code, kind):
     assert isinstance(error, SinkUnavailable) == (kind is not Invalid)
     assert str(error).isprintable()
     assert kind is not BadCredentials or "token" not in str(error)
+
+
+def test_message_group_is_not_quoted():
+    said = "Value ann@example.org for parameter MessageGroupId is invalid. Reason: no."
+
+    error = error_of("InvalidParameterValue", said, action="sqs:Send", subject="q")
+
+    assert "ann@" not in str(error)
+    assert "MessageGroupId is invalid. Reason: no." in str(error)
