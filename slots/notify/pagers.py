@@ -7,6 +7,7 @@ An all-clear would then resolve nothing, or another alarm's incident.
 from __future__ import annotations
 
 import enum
+import re
 from typing import Any, Final
 
 
@@ -44,6 +45,9 @@ _PAGERS: Final = {
 _TITLE_LIMITS: Final = {"opsgenie": 130, "jira": 130}
 """Apprise cuts these titles short of the limit that its plugins declare."""
 
+_PRIORITIES: Final = {"opsgenie": 1, "jira": 1}
+"""P1. These services route by priority, and Apprise's default, P3, is "moderate"."""
+
 
 def paging_of(scheme: str, plugin: Any) -> Paging:
     """Return how the incidents of an Apprise plugin are resolved."""
@@ -57,6 +61,12 @@ def title_limit_of(scheme: str, plugin: Any) -> int:
     """Return how many characters of a title a service keeps; 0 if it has no titles."""
     limit: int = plugin.title_maxlen
     return min(limit, _TITLE_LIMITS.get(scheme, limit))
+
+
+def set_priority(scheme: str, plugin: Any, url: str) -> None:
+    """Give incidents the highest priority, unless the URL has its own."""
+    if scheme in _PRIORITIES and not re.search(r"(?i)[?&;]priority=[^&;]", url):
+        plugin.priority = _PRIORITIES[scheme]
 
 
 def set_incident(scheme: str, plugin: Any, key: str) -> None:

@@ -69,6 +69,27 @@ async def test_update_joins_an_unresolved_incident_but_the_next_alarm_does_not(
     assert len(services.incidents) == 2
 
 
+@each(BY_ALIAS)
+@pytest.mark.parametrize(
+    ("option", "priority"),
+    [
+        ("tags=a", "P1"),
+        ("priority=", "P1"),
+        ("priority=P2", "P2"),
+        ("Priority=3", "P3"),
+    ],
+)
+async def test_critical_alarm_is_p1_unless_the_url_has_a_priority(
+    services, pager, option, priority
+):
+    url = SecretStr(f"{pager.url}{'&' if '?' in pager.url else '?'}{option}")
+    async with Notifier(url, "relay", page_after_s=0) as notifier:
+        await tell(notifier, BILLING)
+
+    (incident,) = services.incidents.values()
+    assert f"'priority': '{priority}'" in incident
+
+
 @each([*SHARED, *MANUAL])
 async def test_long_page_keeps_its_problem_and_its_way_out(services, pager):
     command = "cdc parked park 0000-0000000001753448-00000000"
