@@ -18,7 +18,7 @@ DRIVERS = {
 FAULTS = (
     *("kill", "freeze", "rolling_update", "racing_retries"),
     *("database_outage", "stop_during_outage", "cut_database_connections"),
-    "dependency_outage",
+    *("dependency_outage", "pause"),
 )
 """Those of every broker; ``Broker.faults`` has the others."""
 

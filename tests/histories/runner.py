@@ -115,6 +115,10 @@ class Process:
         if not self._is_ending and self._popen.poll() is not None:
             self._fail(f"has exited by itself, with {self._popen.returncode}")
 
+    def paused_loops(self):
+        log = self._log.read_text()
+        return log.count("is paused by an operator") - log.count("' resumes")
+
     def require_no_deadlock(self):
         if _DEADLOCK in self._log.read_text():
             self._fail("has met a deadlock")
@@ -263,6 +267,38 @@ class Run(AsyncExitStack):
         await asyncio.sleep(3)
         await self._shop.execute("DELETE FROM dependency_outage")
         await self._retry_parked()
+
+    async def pause(self):
+        """Kill a paused consumer, perhaps in a database outage, and start it again."""
+        victim = await self._busy()
+        await self._operate("pause", program.INBOX, "--for", "1h")
+        await eventually(self._are_all_paused, _PATIENCE_S, what="all are paused")
+        before = await self._shop.value("SELECT count(*) FROM effect")
+        await self._send(self._traffic.events(_BURST))
+        await self._fix(self._cause)
+        self._current[victim].kill()
+        if self._chance.random() < 0.5:
+            async with self._database_down():
+                await self._start(victim)
+        else:
+            await self._start(victim)
+        await eventually(self._are_all_paused, _PATIENCE_S, what="all are paused")
+        ends_itself = self._chance.random() < 0.5
+        await asyncio.sleep(2)
+        if more := await self._shop.value("SELECT count(*) FROM effect") - before:
+            raise Failure(f"{more} events were applied during a pause")
+        ending = ("pause", "--for", "1s") if ends_itself else ("resume",)
+        await self._operate(*ending, program.INBOX)
+
+    def _are_all_paused(self):
+        self._require_no_exit()
+        sources = self._history.sources
+        return all(one.paused_loops() == sources for one in self._current.values())
+
+    async def _operate(self, *words):
+        command = ["inbox", *words, "--dsn", self._shop.dsn]
+        if errors := await asyncio.to_thread(_run_quietly, command):
+            raise Failure(f"walferry inbox {words[0]} has failed: {errors}")
 
     async def take_turns(self):
         """Leave each consumer alone with failing events that the other has stored."""

@@ -65,7 +65,10 @@ class Consumer:
 
     async def discard(self, event_id):
         self.park(event_id)
-        command = ["inbox", "discard", self.name, event_id]
+        await self.operate("discard", event_id)
+
+    async def operate(self, verb, *options):
+        command = ["inbox", verb, self.name, *options]
         await asyncio.to_thread(main, [*command, "--dsn", self.shop.source.dsn])
 
     async def forget(self, event_id):

@@ -129,7 +129,9 @@ def test_messages_parked_without_an_id_are_deduplicated_once_they_have_one(db):
 
 @pytest.mark.parametrize("driver", ["psycopg", "asyncpg", "psycopg2"])
 def test_commands_list_and_discard(database, db, capsys, monkeypatch, driver):
-    monkeypatch.setattr(program, "find_spec", lambda name: name == driver or None)
+    monkeypatch.setattr(
+        "walferry.cli.database.find_spec", lambda name: name == driver or None
+    )
 
     def command(*words):
         code = program.main(["inbox", *words, "--dsn", uri(database.dsn)])

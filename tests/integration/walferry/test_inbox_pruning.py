@@ -115,7 +115,9 @@ async def test_command_works_with_only_asyncpg(
     filled: Source, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Runs in a thread of this process, because psycopg cannot be uninstalled."""
-    monkeypatch.setattr(program, "find_spec", lambda name: name == "asyncpg" or None)
+    monkeypatch.setattr(
+        "walferry.cli.database.find_spec", lambda name: name == "asyncpg" or None
+    )
     arguments = ["inbox", "prune", "--keep", "30d", "--dsn", uri(filled.dsn)]
 
     assert await asyncio.to_thread(program.main, arguments) == 0
@@ -160,7 +162,9 @@ async def test_command_prunes_through_pgbouncer(
     driver: str,
 ) -> None:
     """Many services point DATABASE_URL at PgBouncer."""
-    monkeypatch.setattr(program, "find_spec", lambda name: name == driver or None)
+    monkeypatch.setattr(
+        "walferry.cli.database.find_spec", lambda name: name == driver or None
+    )
     async with pgbouncer(*filled.host_and_port) as port:
         dsn = uri(make_conninfo(filled.dsn, host="127.0.0.1", port=port))
         arguments = ["inbox", "prune", "--keep", "30d", "--dsn", dsn]

@@ -9,6 +9,7 @@ _MAX_WAITING = 1000
 _MAX_BACKOFF_S = 10
 _OUTAGE_S = 60
 _RETRY_PAUSE_S = 4
+_NOTICE_S = 5.01
 
 
 def violations(run):
@@ -61,7 +62,8 @@ def broker_is_kept_alive(run):
 
 def backoff_grows(run):
     scenario = run.scenario
-    if scenario.rebalances or scenario.outage_s:  # a new copy, or tries that we miss
+    # A new copy, tries that we miss, or a longer wait.
+    if scenario.rebalances or scenario.outage_s or scenario.pause_s:
         return
     times = _stalled_tries(run, are_retries=False)
     for number, (earlier, later) in enumerate(pairwise(times)):
@@ -87,8 +89,10 @@ def _stalled_tries(run, *, are_retries):
 
 
 def lasting_stall_shows(run):
-    # It starts again with the last rebalance, within 20 s.
-    since = _OUTAGE_S + 5 + 20 * bool(run.scenario.rebalances)
+    # It starts again with the last rebalance, within 20 s, or only after a pause.
+    scenario = run.scenario
+    pause_ends = scenario.pause_s and scenario.pause_at + scenario.pause_s
+    since = _OUTAGE_S + 5 + max(20 * bool(scenario.rebalances), pause_ends)
     for at, state, _ in run.samples:
         if since < at < run.scenario.stall_s and state != "waiting":
             yield f"the state was {state} after a stall of {at:.0f} s"
@@ -113,6 +117,14 @@ def retries_leave_workers_for_new_messages(run):
             yield f"{running} retries ran at {at:.0f} s, beside a backlog"
 
 
+def no_handler_starts_in_a_pause(run):
+    scenario = run.scenario
+    since = scenario.pause_at and scenario.pause_at + _NOTICE_S
+    for this in run.database.tries:
+        if since <= this.began < scenario.pause_at + scenario.pause_s:
+            yield f"{this.event_id} was tried at {this.began:.1f} s"
+
+
 RULES = (
     everything_is_applied,
     keys_keep_their_order,
@@ -124,4 +136,5 @@ RULES = (
     retry_pauses_after_a_transient_error,
     lasting_stall_shows,
     retries_leave_workers_for_new_messages,
+    no_handler_starts_in_a_pause,
 )

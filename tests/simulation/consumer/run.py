@@ -70,6 +70,12 @@ class Run:
         await asyncio.sleep(self.scenario.outage_s)
         self.database.is_down = False
 
+    async def _pause(self):
+        scenario = self.scenario
+        if scenario.pause_at:
+            await asyncio.sleep(scenario.pause_at)
+        self.database.paused_until = scenario.pause_at + scenario.pause_s
+
     async def _rebalance(self):
         for _ in range(self.scenario.rebalances):
             await asyncio.sleep(self._chance.uniform(0, 5))
@@ -91,10 +97,12 @@ class Run:
     async def drain(self):
         loop = self._loop(stop := asyncio.Event())
         async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._pause())
             for work in self._produce, self._interrupt_database, self._rebalance:
                 tasks.create_task(work())
             tasks.create_task(loop.run())
-            while not self.is_complete() and time.monotonic() < _LIMIT_S:
+            limit_s = _LIMIT_S + self.scenario.pause_s
+            while not self.is_complete() and time.monotonic() < limit_s:
                 await asyncio.sleep(1)
                 [source] = loop.status()
                 backlog = len(self.broker.backlog)

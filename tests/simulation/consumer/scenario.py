@@ -18,6 +18,8 @@ class Scenario:
         parked: how many events are parked at the start, for keys of their own.
         retry_s: the duration of their handler.
         rebalances: how often the broker revokes all unacknowledged messages.
+        pause_s: for how long an operator pauses the consumer.
+        pause_at: when that begins.
 
     """
 
@@ -34,6 +36,8 @@ class Scenario:
     parked: int = 0
     retry_s: float = 0.1
     rebalances: int = 0
+    pause_s: float = 0
+    pause_at: float = 0
 
 
 def scenario_of(seed):
@@ -56,4 +60,6 @@ def scenario_of(seed):
         parked=sometimes(5, 40),
         retry_s=chance.choice([0.01, 5]),
         rebalances=sometimes(1, 4),
+        pause_s=sometimes(8, 40),
+        pause_at=chance.choice([0, 1, 4.9, 12]),
     )

@@ -24,7 +24,9 @@ DSNS = [
 @pytest.mark.parametrize("driver", ["psycopg", "psycopg2", "asyncpg"])
 @pytest.mark.parametrize("dsn", DSNS)
 def test_driver_s_error_is_masked(driver, dsn, monkeypatch, capsys):
-    monkeypatch.setattr(program, "find_spec", lambda name: name == driver or None)
+    monkeypatch.setattr(
+        "walferry.cli.database.find_spec", lambda name: name == driver or None
+    )
     monkeypatch.setenv("PGHOST", "/nowhere")
 
     assert program.main(["inbox", "parked", "--dsn", dsn]) == 1

@@ -1,0 +1,207 @@
+"""Each command of the guide to operating a consumer works as it is printed."""
+
+import asyncio
+import os
+import re
+import sys
+import textwrap
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+import psycopg
+import pytest
+
+from tests.guides import is_shown, section
+from tests.relays.harness import Relay
+from tests.servers.redis import redis_server
+from tests.services.queues import Redis
+from tests.services.transactions import uri
+from tests.waiting import eventually
+from walferry import Inbox, PermanentError, emit
+from walferry.testing import make_message
+
+pytestmark = [pytest.mark.postgres, pytest.mark.redis]
+
+PAGE = "docs/operating-a-consumer.md"
+BILLED = "SELECT coalesce(array_agg(total ORDER BY number), '{}') FROM invoice"
+
+
+def commands(heading):
+    found = re.findall(r"(?s)```(?:sh|console)\n(.*?) *```", section(PAGE, heading))
+    return [textwrap.dedent(block) for block in found]
+
+
+@dataclass(kw_only=True)
+class RedisRelay(Relay):
+    url: str
+
+    def sink_settings(self):
+        return {"CDC_SINK": "redis", "CDC_REDIS__URL": self.url}
+
+
+class Shop:
+    """An outbox, a relay, and billing's database."""
+
+    def __init__(self, relay, folder):
+        self.relay, self.database, self._folder = relay, relay.source, folder
+        self.stream = Redis(relay.url, "outbox.event.order")
+        self.broken = set()
+
+    async def type_in(self, block, code=0, **variables):
+        """Run a block in a shell, and compare the output that it shows."""
+        command, shown = block, None
+        if block.startswith("$ "):
+            command, _, shown = block[2:].partition("\n")
+        programs = sys.executable, self.database.server._path("pg_dump")
+        folders = [str(Path(program).parent) for program in programs]
+        variables |= {
+            "DATABASE_URL": uri(self.database.dsn),
+            "PATH": os.pathsep.join([*folders, os.environ["PATH"]]),
+        }
+        process = await asyncio.create_subprocess_shell(
+            command,
+            cwd=self._folder,
+            env=self.relay.settings() | variables,
+            stdin=asyncio.subprocess.DEVNULL,
+            stdout=asyncio.subprocess.PIPE,
+            stderr=asyncio.subprocess.PIPE,
+        )
+        out, err = await asyncio.wait_for(process.communicate(), 90)
+        assert process.returncode == code, (out + err).decode()
+        assert shown is None or is_shown(out.decode(), shown), out.decode()
+
+    def emit(self, kind, *totals):
+        with psycopg.connect(self.database.dsn) as connection:
+            return [emit(connection, "order", n, kind, n) for n in totals]
+
+    async def bill(self, connection, event):
+        if event.json() in self.broken:
+            raise PermanentError("no VAT number")
+        await connection.execute("INSERT INTO invoice VALUES (%s)", [event.json()])
+
+    @asynccontextmanager
+    async def billing(self, *types, database=None):
+        inbox, stop = Inbox("billing"), asyncio.Event()
+        handlers = dict.fromkeys(types, self.bill) | {"*": None}
+        dsn = (database or self.database).dsn
+        async with (
+            await psycopg.AsyncConnection.connect(dsn) as connection,
+            self.stream.source(is_async=True) as source,
+        ):
+            task = asyncio.create_task(
+                inbox.run(source, connection, handlers, stop=stop)
+            )
+            try:
+                yield inbox
+            finally:
+                stop.set()
+                await asyncio.wait_for(task, 60)
+
+    def has_billed(self, *totals, database=None):
+        async def is_so():
+            assert await (database or self.database).value(BILLED) == list(totals)
+            return True
+
+        return eventually(is_so, 60)
+
+
+@pytest.fixture
+async def shop(database, tmp_path):
+    await database.execute("CREATE TABLE invoice (total int, number serial)")
+    with redis_server() as server:
+        relay = RedisRelay(source=database, url=server.url)
+        await relay.succeeds("init", "--yes")
+        async with relay.process() as process:
+            await process.streaming()
+            yield Shop(relay, tmp_path)
+
+
+async def test_status_shows_a_consumer_that_stands_still(database, tmp_path):
+    shop = Shop(RedisRelay(source=database, url="redis://unused.invalid"), tmp_path)
+    status, check = commands("What is it doing?")
+    with psycopg.connect(database.dsn, autocommit=True) as connection:
+        for name in "billing", "shipping":
+            Inbox(name).process(connection, make_message("A", {}), lambda *_: None)
+    await shop.type_in(check)
+    await database.execute(
+        "UPDATE walferry_inbox SET taken_at = now() - interval '12m'"
+        " WHERE consumer = 'billing'"
+    )
+
+    await shop.type_in(status)
+    await shop.type_in(check, code=4)
+
+
+async def test_planned_pause(shop):
+    pause, resume = commands("A planned pause")
+    shop.emit("OrderPlaced", 1)
+
+    async with shop.billing("OrderPlaced") as inbox:
+        await shop.has_billed(1)
+        await shop.type_in(pause)
+        await eventually(lambda: inbox.status().state == "paused")
+        shop.emit("OrderPlaced", 2, 3)
+        await eventually(lambda: shop.stream.left() == 2)
+        await shop.has_billed(1)
+        await shop.type_in(resume)
+        await shop.has_billed(1, 2, 3)
+
+
+async def test_new_handler_gets_earlier_events_once(shop):
+    (replay,) = commands("A new handler for last month's events")
+    shop.emit("OrderShipped", 1, 2)
+    shop.emit("OrderPlaced", 3)
+    async with shop.billing("OrderPlaced"):
+        await shop.has_billed(3)
+
+    async with shop.billing("OrderPlaced", "OrderShipped") as inbox:
+        shop.emit("OrderShipped", 4)
+        await shop.has_billed(3, 4)
+        await shop.type_in(replay)
+        await eventually(lambda: shop.stream.left() == 0)
+        await shop.has_billed(3, 4, 1, 2)
+        assert inbox.status().duplicates == 1
+
+
+async def test_forgotten_events_are_applied_once_more(shop):
+    listing, forget, replay = commands("Applying events again")
+    shop.broken = {3, 4}
+    *_, discarded = shop.emit("OrderRefunded", 1, 2, 3, 4)
+    shop.emit("OrderPlaced", 5)
+
+    async with shop.billing("OrderPlaced", "OrderRefunded"):
+        await shop.has_billed(1, 2, 5)
+        await shop.type_in(f"walferry inbox discard billing {discarded}")
+        shop.broken = set()
+        for command in listing, forget, replay:
+            await shop.type_in(command)
+        shop.emit("OrderPlaced", 6)
+        await shop.has_billed(1, 2, 5, 1, 2, 6)
+
+
+async def test_moved_inbox_keeps_its_ids_its_pause_and_its_stored_events(
+    shop, source_of
+):
+    pause, copy, resume = commands("Moving an inbox")
+    new = await source_of()
+    variables = {"NEW_DATABASE_URL": uri(new.dsn)}
+    shop.broken = {1}
+    shop.emit("OrderPlaced", 1, 2)
+    async with shop.billing("OrderPlaced") as inbox:
+        await shop.has_billed(2)
+        await shop.type_in(pause)
+        await eventually(lambda: inbox.status().state == "paused")
+    shop.broken = set()
+    shop.emit("OrderPlaced", 1, 3)  # the first must wait behind the parked one
+
+    await shop.type_in(copy, **variables)
+    async with shop.billing("OrderPlaced", database=new) as inbox:
+        await eventually(lambda: inbox.status().state == "paused")
+        await shop.type_in("cdc replay --key 2 --since 1h")
+        await shop.type_in(resume, **variables)
+        await eventually(lambda: inbox.status().duplicates == 1)
+        await shop.has_billed(2, 3, database=new)
+        retry = 'walferry inbox retry billing --dsn "$NEW_DATABASE_URL"'
+        await shop.type_in(retry, **variables)
+        await shop.has_billed(2, 3, 1, 1, database=new)

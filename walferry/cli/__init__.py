@@ -1,0 +1,1 @@
+"""The parts of the ``walferry`` command, which ``__main__.py`` puts together."""
