@@ -20,6 +20,7 @@ from bench.audit import audit
 from bench.batch_jobs import BATCH_JOBS
 from bench.broker import Broker
 from bench.catch_up import catch_up
+from bench.commands import commands
 from bench.concurrency import concurrency
 from bench.consumer import consumer
 from bench.cost import cost
@@ -61,6 +62,7 @@ SCENARIOS: Final[Mapping[str, Callable[[Session], Awaitable[None]]]] = {
     "links": links,
     "large-outbox": large_outbox,
     "recovery": recovery,
+    "commands": commands,
     "polling": polling,
     "delayed": delayed,
     "library": library,

@@ -76,8 +76,8 @@ async def large_outbox(session: Session) -> None:
         ) as of_polling,
     ):
         await _insert_cost(session, source)
-        slot = _Relay("slot", source, broker.address, of_slot)
-        relays = slot, _Relay("polling", source, broker.address, of_polling)
+        slot = Relay("slot", source, broker.address, of_slot)
+        relays = slot, Relay("polling", source, broker.address, of_polling)
         for relay in relays:
             await relay.command("init", "--yes")
         for rows, days_ago in (small, 2 * _DAYS_PER_LOAD), (9 * small, _DAYS_PER_LOAD):
@@ -156,22 +156,22 @@ async def _insert_cost(session: Session, source: Source) -> None:
         )
 
 
-class _Relay:
+class Relay:
     """Runs and measures the commands of one relay."""
 
     def __init__(self, kind: str, source: Source, broker: str, topics: Ends) -> None:
         self.kind = kind
-        self._name = f"large_{kind}"
+        self.name = f"large_{kind}"
         self._source = source
         self._topics = topics
         self._settings = {
             "CDC_POSTGRES__DSN": source.dsn,
             "CDC_SOURCE": kind,
             "CDC_SNAPSHOT": "never",
-            "CDC_NAME": self._name,
-            "CDC_SLOT__NAME": self._name,
+            "CDC_NAME": self.name,
+            "CDC_SLOT__NAME": self.name,
             "CDC_KAFKA__BOOTSTRAP_SERVERS": broker,
-            "CDC_OUTBOX__TOPIC": f"{self._name}.{{aggregatetype}}",
+            "CDC_OUTBOX__TOPIC": f"{self.name}.{{aggregatetype}}",
             "CDC_RETENTION__KEEP_S": "7d",
             "CDC_STATUS_INTERVAL_S": "1",
         }
@@ -215,14 +215,14 @@ class _Relay:
 
     async def resnapshot(self) -> Cost:
         """Lose the slot, and measure the recovery of the rows written after that."""
-        await self._source.drop(self._name)
+        await self._source.drop(self.name)
         await self._source.append(_RECENT)
         return await self._measure(
             ["resnapshot", "--yes"], {"published": _RECENT.count}
         )
 
-    async def command(self, *words: str) -> str:
-        """Run a command that must succeed; return its output."""
+    async def command(self, *words: str, expected: int = 0) -> str:
+        """Run a command that must exit with ``expected``; return its output."""
         with fresh_folder() as folder:
             child = Child(cdc(list(words), self._settings), folder, "out")
             try:
@@ -230,7 +230,7 @@ class _Relay:
                     await asyncio.sleep(_POLL_S)
             finally:
                 code = await asyncio.to_thread(child.stop)
-            if code:
+            if code != expected:
                 raise RuntimeError(f"cdc {words[0]} failed: {child.last_words()}")
             return (folder / "out").read_text("utf-8")
 

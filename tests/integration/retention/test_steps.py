@@ -2,6 +2,7 @@
 
 import pytest
 
+from cdc.retention import Retention
 from tests.integration.retention.pruning import INSERT, certain, count, pruned
 from tests.servers.postgres import OUTBOX
 
@@ -47,3 +48,31 @@ async def test_dry_run_counts_each_row_of_a_large_table_once(source):
 
     assert done.deleted + done.unacknowledged == await count(source) == 30_000
     assert done.unacknowledged >= 15_000
+
+
+RECORD_BATCHES = """
+CREATE TABLE batches (deleted int);
+CREATE FUNCTION record() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+    INSERT INTO public.batches SELECT count(*) FROM gone;
+    RETURN NULL;
+END $$;
+CREATE TRIGGER record AFTER DELETE ON outbox REFERENCING OLD TABLE AS gone
+    EXECUTE FUNCTION record();
+"""
+
+
+@pytest.mark.parametrize("index", ["CREATE INDEX ON outbox (created_at)", ""])
+@pytest.mark.parametrize("limit", [150, 20_000])
+async def test_batches_grow_up_to_their_limit_and_miss_no_row(source, index, limit):
+    await source.execute("ALTER TABLE outbox SET (fillfactor = 10);" + index)
+    await source.execute(RECORD_BATCHES)
+    for age in "2 hours", "1 minute", "2 hours":
+        await source.execute(INSERT, age, 1500)
+    position = await certain(source)
+    await source.execute(INSERT, "2 hours", 700)
+
+    done = await pruned(source, position, Retention(keep_s=3600, batch_rows=limit))
+
+    assert (done.deleted, done.unacknowledged) == (3000, 700)
+    assert await count(source) == 2200
+    assert 100 < await source.value("SELECT max(deleted) FROM batches") <= limit

@@ -102,7 +102,12 @@ async def test_terminal_ends_with_the_problems_and_a_count(project):
     async with Terminal("check", settings=project.settings) as terminal:
         assert await terminal.exited() == 3
 
-    *lines, count = terminal.text.splitlines()
-    assert lines[len(passed) :] == ["", *problems, ""]
+    *_, shown, count = terminal.text.split("\n\n")
+    assert shown.split() == " ".join(problems).split()
+    # As the terminal wraps it, no word is cut, and a remedy has no line break.
+    rows = [row for line in shown.splitlines() for row in re.findall(".{1,80}", line)]
+    assert " ".join(rows).split() == shown.split()
+    remedies = [line.split() for line in shown.splitlines() if "-> " in line]
+    assert remedies == [line[line.index("-> ") :].split() for line in problems]
     numbers = [int(number) for number in re.findall(r"\d+", count)]
     assert numbers == [len(passed), len(problems) - failures, failures]
