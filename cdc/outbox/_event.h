@@ -205,7 +205,7 @@ add_member(Draft *draft, const Mapping *mapping, Text name, const Cell *value)
 static int
 add_column(Draft *draft, const Mapping *mapping, Text text)
 {
-    if (SKIP(&text, "null"))
+    if (SKIP(&text, "null") || SKIP(&text, "[]") || SKIP(&text, "\"\""))
         return text.at == text.end;
     if (!skip_token(&text, '{'))
         return 0;

@@ -3,6 +3,7 @@
 import json
 
 from tests.relays.process import RelayProcess, cdc, environment
+from tests.waiting import eventually
 
 TABLE = """
 CREATE DOMAIN document AS jsonb;
@@ -80,7 +81,7 @@ async def test_records_are_the_same_when_streamed_retried_or_resnapshotted(
     assert await published() == sorted(expected * 2)
 
 
-async def test_autodetected_headers_column_never_stops_the_relay(
+async def test_event_is_parked_rather_than_published_without_its_headers(
     source_of, kafka, topics, topic
 ):
     source = await source_of("18", "pgoutput")
@@ -90,15 +91,22 @@ async def test_autodetected_headers_column_never_stops_the_relay(
         source,
         CDC_KAFKA__BOOTSTRAP_SERVERS=kafka.bootstrap_servers,
         CDC_OUTBOX__TOPIC=topic,
+        CDC_KAFKA__PARKED_TOPIC=f"{topic}-parked",
+        CDC_ON_REFUSED="park",
     )
+    assert (await cdc("init", "--yes", settings=settings))[0] == 0
     columns = ["text", {"a": "x" * 20_000}, {"a": "x" * 2_000_000}, {"a": "b"}]
 
     async with RelayProcess(settings) as relay:
         await relay.streaming()
-        for column in columns:
-            await source.execute(INSERT, 1, "a", json.dumps(column), None)
-        records = await topics.read(topic, len(columns))
-        await relay.logged(event="ignored_change", what="invalid_headers")
-        await relay.logged(event="headers_dropped")
+        for number, column in enumerate(columns):
+            await source.execute(INSERT, number, str(number), json.dumps(column), None)
+        (record,) = await topics.read(topic, 1)
 
-    assert [content(one)[-1] for one in records] == [[], [], [], [("a", b"b")]]
+        async def all_are_parked():
+            _, listed, _ = await cdc("parked", "list", "--json", settings=settings)
+            return len(json.loads(listed)) == 3
+
+        await eventually(all_are_parked, 60)
+
+    assert content(record)[-1] == [("a", b"b")]

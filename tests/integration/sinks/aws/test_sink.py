@@ -8,7 +8,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from cdc.errors import RecordRefused, SettingsError, SinkUnavailable, StreamLost
-from cdc.outbox.event import batch_of, with_detected_headers
+from cdc.outbox.event import batch_of
 from cdc.settings.loading import validated
 from cdc.sinks.sns.settings import SnsSettings
 from cdc.sinks.sns.sink import SnsSink
@@ -119,19 +119,18 @@ async def test_large_events_are_split_into_requests_that_fit(gateway, queue):
     assert gateway.batches == [2] * 5
 
 
-async def test_own_size_limit_of_a_queue_drops_only_detected_headers(gateway, queue):
+async def test_own_size_limit_of_a_queue_counts_the_headers(gateway, queue):
     gateway.size_limit = 1024
     large = event(headers=[("note", b"x" * 1024)])
 
     async with sqs_sink(gateway, queue.name) as sink:
-        await deliver(sink, with_detected_headers(2)(*large))
         with pytest.raises(RecordRefused, match="1024"):
             await deliver(sink, large)
     gateway.size_limit = 2048
     async with sink:
         await deliver(sink, large)
 
-    assert [got.header("note") for got in await queue.messages()] == [None, "x" * 1024]
+    assert [got.header("note") for got in await queue.messages()] == ["x" * 1024]
 
 
 async def test_replaced_relay_sends_no_queued_batch(gateway, queue):

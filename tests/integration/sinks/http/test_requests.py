@@ -12,7 +12,6 @@ from standardwebhooks import Webhook
 
 from cdc.errors import RecordRefused, SinkUnavailable, SinkUncertain
 from cdc.outbox import batch_of
-from cdc.outbox.event import with_detected_headers
 from cdc.sinks.http import client
 from cdc.sinks.http.settings import HttpSinkSettings
 from cdc.sinks.http.sink import HttpSink
@@ -106,37 +105,19 @@ async def test_retry_after_header_delays_the_retry_and_the_idempotency_key_is_ke
     assert len({one.headers["idempotency-key"] for one in receiver.requests}) == 1
 
 
-@pytest.mark.parametrize("size", [3000, 7500])
-async def test_large_header_is_dropped_if_autodetected_and_rejected_if_configured(
-    receiver, size
-):
-    async def strict(seen):
-        return web.Response(
-            status=431 if "walferry-header-big" in seen.headers else 200
-        )
-
-    receiver.respond, header = strict, ("big", b"x" * size)
-    async with sink_for(receiver.url) as sink:
-        with pytest.raises(RecordRefused):
-            await sink.send(event(header))
-        await sink.send(with_detected_headers(2)(*event(header)))
-
-    assert receiver.ids == ["e1"]
-    assert "walferry-position" in receiver.requests[-1].headers
-
-
-@pytest.mark.parametrize("status", [400, 413, 414, 422])
-async def test_headers_are_dropped_for_no_other_reason(receiver, status):
+@pytest.mark.parametrize("status", [400, 413, 414, 422, 431])
+@pytest.mark.parametrize("size", [4, 7500])
+async def test_refused_event_is_not_sent_without_its_headers(receiver, status, size):
     async def refuse(_seen):
         return web.Response(status=status)
 
     receiver.respond = refuse
     async with sink_for(receiver.url) as sink:
         with pytest.raises((RecordRefused, SinkUncertain)):
-            await sink.send(with_detected_headers(2)(*event(("tenant", b"acme"))))
+            await sink.send(event(("tenant", b"x" * size)))
 
     (seen,) = receiver.requests
-    assert seen.headers["walferry-header-tenant"] == "acme"
+    assert seen.headers["walferry-header-tenant"] == "x" * size
 
 
 async def test_endless_body_is_cut_off_and_invalid_response_is_an_unknown_outcome():

@@ -8,7 +8,7 @@ from pamqp import commands
 
 from cdc.errors import RecordRefused, SinkUnavailable, SinkUncertain
 from cdc.outbox import batch_of
-from cdc.outbox.event import position_of, with_detected_headers
+from cdc.outbox.event import position_of
 from cdc.sinks.rabbitmq.connection import request
 from cdc.sinks.rabbitmq.destination import destination
 from tests.integration.sinks.rabbitmq.events import batch, event, numbers, sink_to
@@ -87,14 +87,6 @@ async def test_unusual_rows_are_delivered_or_rejected(rabbitmq, queues, topic):
     assert await outcomes(delivered) == ["delivered"] * len(delivered)
     assert await outcomes(rejected) == ["rejected"] * len(rejected)
     assert set(await outcomes(by_version)) <= {"delivered", "rejected"}
-
-
-async def test_invalid_header_of_a_detected_column_is_dropped(rabbitmq, queues, topic):
-    await queues.create(topic)
-    given = with_detected_headers(2)(*with_header("CC", b"ann@example.com"))
-
-    assert await outcome(sink_to(rabbitmq.url, topic), given) == "delivered"
-    assert "CC" not in dict((await queues.read(topic, 3))[1].headers)
 
 
 async def test_returned_message_with_unusual_properties_waits(rabbitmq, queues, topic):

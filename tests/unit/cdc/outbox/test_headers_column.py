@@ -43,7 +43,7 @@ def test_headers_keep_their_order_and_json_text(
     [
         "",
         " ",
-        "[]",
+        "[1]",
         '"text"',
         "1",
         "{",
@@ -72,7 +72,7 @@ def test_non_object_is_rejected(column: str) -> None:
 @pytest.mark.parametrize(
     ("column", "words"),
     [
-        ("[]", "not a JSON object"),
+        ("[1]", "not a JSON object"),
         ('{"a":1} x', "after the object at character 9"),
         ("{1: 2}", "name is missing at character 2"),
         ('{"a" 1}', "':' is missing at character 6"),

@@ -8,11 +8,10 @@ import pytest
 from aiokafka.record.memory_records import MemoryRecords
 from hypothesis import given
 from hypothesis import strategies as st
-from structlog.testing import capture_logs
 
 from cdc.errors import RecordRefused
 from cdc.outbox import Event
-from cdc.outbox.event import ColumnTime, with_detected_headers
+from cdc.outbox.event import ColumnTime
 from cdc.sinks.kafka.client.packer import Packer, spread
 from cdc.sinks.kafka.client.topics import Topic
 from cdc.sinks.kafka.partitioner import partition_of
@@ -190,16 +189,10 @@ def test_missing_partition_is_rejected_after_everything_before_it():
     assert [(one.partition, one.count) for one in packed] == [(2, 2), (0, 1)]
 
 
-def test_detected_headers_are_dropped_instead_of_rejecting_the_event():
+def test_headers_count_towards_the_size_limit():
     headers = [("id", b"1"), ("large", b"x" * 2000), ("cdc.last", b"1")]
     configured = event(b"a", b"1")._replace(headers=headers)
 
-    with capture_logs() as logs:
-        (batch,) = packing([with_detected_headers(1)(*configured)])
-
-    assert values([batch]) == [b"1"]
-    assert batch._headers(0) == headers[::2]
-    assert [line["event"] for line in logs] == ["headers_dropped"]
     with pytest.raises(RecordRefused, match="too large"):
         list(packing([configured]))
 
