@@ -6,6 +6,7 @@ from collections import Counter
 
 from tests.system.database import TIME_ZONE
 from tests.system.oracle import anomalies
+from tests.system.remedies import WITHHELD
 from tests.system.waiting import Violation
 
 READABLE_SINKS = ("kafka", "jsonl", "redis")
@@ -22,6 +23,7 @@ _ALARMS = {
     "rows_deleted": "deleted before being polled",
     "retention": "has not been pruned",
     "parked": " parked",
+    "withheld": WITHHELD,
     "backlog": "waiting, the oldest for",
 }
 
@@ -132,8 +134,7 @@ async def status(system, *, is_healed=False):
             raise Violation("wrong exit code", f"{result.code} for {shown['problems']}")
         alarms = {_alarm_of(one) for one in shown["problems"]}
         due, allowed = set(system.due_alarms), set(system.allowed_alarms)
-        if system.has_rejected_event and not is_healed:
-            allowed.add("parked")
+        allowed |= set() if is_healed else _awaiting_decision(system, shown)
         if system.missing_topics:
             due.add("waiting")
             allowed.add("backlog")
@@ -153,6 +154,13 @@ async def status(system, *, is_healed=False):
         return not wrong
 
     await system.operate_until(agrees, "cdc status agrees with the oracle")
+
+
+def _awaiting_decision(system, shown):
+    """Return the alarms that may last until the operator has healed the system."""
+    may_withhold = system.history.compacted_topics and shown["skipped_events"]
+    causes = {"parked": system.has_rejected_event, "withheld": may_withhold}
+    return {alarm for alarm, holds in causes.items() if holds}
 
 
 async def _parked(system):

@@ -8,13 +8,14 @@ from functools import partial
 
 from tests.system.waiting import Violation, until
 
+WITHHELD = "a recovery has withheld"
 _PARK = re.compile(r"cdc (parked park [\w-]+)")
 _PARK_ALL = re.compile(r"cdc ([\w -]+ --park)")
 _ACCEPT_GAP = re.compile(r"cdc (adopt --accept-gap [0-9A-F]+/[0-9A-F]+)")
 _NEEDS_NEW_SLOT = re.compile("has not finished|only a new one has a snapshot")
 _RECOVER = "cdc recover"
 _STATEMENT = re.compile(r"(?:INSERT INTO|UPDATE) [^;]+;(?: SELECT [^;]+;)*")
-_UNPROVEN = "cdc recover --yes"
+_UNPROVEN = "cdc recover --all"
 _REQUIREMENT, _REJECTED = 3, 5
 _MAX_STOPS = 40
 

@@ -94,7 +94,7 @@ async def _heal(system):
     system.rng = random.Random(0)  # noqa: S311
     await system.unblock()
     await _prove_rows(system)
-    if system.history.has_restarted_seq and system.history.compacted_topics:
+    if system.history.compacted_topics:
         await _decide_kept_rows(system)
     if system.has_rejected_event:
         await steps.raise_size_limit(system)
@@ -115,7 +115,11 @@ async def _prove_rows(system):
 
 
 async def _decide_kept_rows(system):
-    """Replay each kept row that is its key's newest value, and discard the others."""
+    """Replay each kept row that is its key's newest value, and discard the others.
+
+    Only a restart of ``seq`` excuses such a row. Otherwise it is just discarded, which
+    ends the alarm, and the oracle judges its absence.
+    """
     history = system.history
     await system.catch_up()
     state = [one for one in history.committed.values() if one.topic == "state"]
@@ -124,13 +128,13 @@ async def _decide_kept_rows(system):
         if "may hold a newer value" not in one["reason"]:
             continue
         event = next(e for e in state if (e.id, e.key) == (one["id"], one["key"]))
-        if event is newest[event.key]:
+        if event is newest[event.key] and history.has_restarted_seq:
             async with steps.new_runs(system, history.replays):
                 words = "replay", "--id", event.id, "--key", event.key, "--yes"
                 await system.cdc(*words)
         else:
             await system.cdc("parked", "discard", "--skipped", one["position"], "--yes")
-            history.discarded.add(event.number)
+            history.discarded |= {event.number} if history.has_restarted_seq else set()
 
 
 async def _verify(system):

@@ -132,6 +132,24 @@ class Covered(NamedTuple):
     gaps: tuple[Gap, ...]
 
 
+class OlderRows(NamedTuple):
+    """The rows that were unproven before an incident, and that its recovery leaves out.
+
+    See :mod:`cdc.position.older_rows`.
+
+    Attributes:
+        below: the incident's own rows have at least this xid; 0 if that is unknown.
+        covered: the tables that have such rows, each with its gaps.
+
+    """
+
+    below: int = 0
+    covered: tuple[Covered, ...] = ()
+
+
+NO_OLDER_ROWS: Final = OlderRows()
+
+
 class Attachment(NamedTuple):
     """A transaction that may have attached an existing table as a partition.
 
@@ -202,6 +220,10 @@ class PastResnapshot(NamedTuple):
     follows: int
 
 
+MAX_PAST_RESNAPSHOTS: Final = 16
+"""Limits the resnapshots that the position lists, because it is written often."""
+
+
 class SlotTakeover(NamedTuple):
     """Records that the relay took over another publisher's slot, such as Debezium's.
 
@@ -266,6 +288,8 @@ class Coverage:
         old_additions: the transactions that added a partition over two billion
             transactions ago. The catalog has only the low 32 bits of their xids, which
             will look recent again after a wraparound.
+        older_rows: the rows that an unfinished replay leaves out, so that a repeated
+            one does too; None if that is unknown.
 
     """
 
@@ -283,6 +307,7 @@ class Coverage:
     slot_takeover: SlotTakeover | None = None
     inherited: SlotTakeover | None = None
     old_additions: tuple[int, ...] = ()
+    older_rows: OlderRows | None = None
 
     @cached_property
     def by_table(self) -> Mapping[int, Covered]:

@@ -26,9 +26,9 @@ async def test_only_its_own_earlier_rows_are_reported(source_of, earlier):
         relay = Relay(source=database, overrides=settings)
         printed = await relay.succeeds("init", "--yes")
         later = await database.insert_event("order", "ours")
-        async with relay.process() as process:
+        async with relay.process(CDC_SNAPSHOT="") as process:
             await eventually(lambda: later in receiver.ids, 60)
             assert await process.stop() == 0
 
-    assert ("cdc recover" in printed) == (earlier == "ours")
+    assert ("skips them" in printed) == (earlier == "ours")
     assert ("rows_not_in_stream" in process.stderr) == (earlier == "ours")

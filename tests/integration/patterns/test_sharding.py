@@ -267,5 +267,5 @@ async def test_first_step_repeats_no_old_event_in_a_sink_without_read_back(sourc
         await relay.succeeds("recover", "--yes")
         assert receiver.ids == [old, backlog]
 
-        await relay.succeeds("recover", "--yes")  # which the page warns against
-        assert receiver.ids == [old, backlog, old]
+        await relay.succeeds("recover", "--yes")
+        assert receiver.ids == [old, backlog]

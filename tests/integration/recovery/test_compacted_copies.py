@@ -333,11 +333,11 @@ async def test_rows_left_to_the_operator_take_several_replays_if_too_many_to_rec
     await shop.stream()
     await shop.source.execute("DELETE FROM outbox WHERE type = 'old'")
 
-    for code in 4, 0:
+    for is_last in False, True:
         # Judging 10,000 rows can outlast the default deadline beside other workers.
         replay = "replay", "--unproven", "--yes"
         found, _, err = await cdc(*replay, settings=shop.settings(), deadline_s=120)
-        assert found == code, err
+        assert (found, "cannot be recorded" in err) == (4, not is_last), err
         listed = await shop.succeeds("parked", "list", "--skipped", "--json")
         ids.write_text("\n".join(one["id"] for one in json.loads(listed)))
         await shop.run(f"replay --ids-from {ids} --yes")

@@ -5,6 +5,7 @@ Each key gets its own random history, so that one recovery covers hundreds of th
 
 import json
 import random
+import re
 from collections import defaultdict
 from contextlib import nullcontext
 
@@ -13,6 +14,7 @@ import pytest
 from tests.integration.recovery.test_compacted_copies import switch
 from tests.integration.recovery.test_compacted_topic import shop
 from tests.servers.postgres import connect
+from tests.waiting import eventually
 
 __all__ = ["shop"]
 
@@ -175,11 +177,37 @@ async def test_operator_decides_if_the_order_depends_on_a_txid_that_may_be_copie
     await shop.source.drop_slot()
     older, newest = await overlap(shop, history, newest_first=True)
 
-    await shop.run("resnapshot --yes")
+    await shop.run("resnapshot --yes", 4)
     await shop.stream()
     await shop.run("prune --keep 0s --yes")
 
     listed = await shop.succeeds("parked", "list", "--skipped", "--json")
     assert [one["id"] for one in json.loads(listed)] == [newest]
     await shop.succeeds("replay", "--id", newest, "--yes")
+    assert await shop.values("k") == [older, newest]
+
+
+async def test_alarm_lasts_until_the_operator_has_decided(shop):
+    await shop.source.drop_slot()
+    older, newest = await overlap(shop, "savepoint", newest_first=True)
+
+    async def problems(relay):
+        found = (await relay.status())["problems"]
+        return [one for one in found if "withheld" in one["reason"]]
+
+    async with shop.process(CDC_ON_SLOT_LOSS="resnapshot") as relay:
+        await relay.streaming(60)
+        (problem,) = await problems(relay)
+        assert problem["reason"] in await shop.output("status", code=8)
+        assert "cdc replay --id ID" in await shop.run("recover --yes", 4)
+
+        await shop.follow(
+            re.search("cdc replay --id", problem["remedy"])[0] + f" {newest} --yes"
+        )
+
+        async def is_healthy():
+            return not await problems(relay)
+
+        await eventually(is_healthy, 30)
+        await shop.succeeds("recover", "--yes")
     assert await shop.values("k") == [older, newest]

@@ -284,9 +284,11 @@ async def test_busy_writers_leave_no_row_unproven(shop):
     assert await kept_rows(shop) == 0
 
 
-async def interrupt_recovery(shop, endpoint, number):
+async def interrupt_recovery(shop, endpoint, number, *options):
     endpoint.is_open.clear()
-    command = await warm.start("cdc.cli", ["recover", "--yes"], shop.settings())
+    command = await warm.start(
+        "cdc.cli", ["recover", "--yes", *options], shop.settings()
+    )
     await eventually(lambda: endpoint.requests, what="the recovery publishes")
     command.send_signal(number)
     await command.communicate()

@@ -158,7 +158,7 @@ async def test_rows_from_before_init_stay_unproven_on_a_new_cluster(moved):
     await relay.succeeds("recover", "--yes")
 
     assert (relay.ids(), await kept_rows(relay)) == ([], 1)
-    assert (await recover(relay, "--yes"))["published"] == 1
+    assert (await recover(relay, "--all", "--yes"))["published"] == 1
 
 
 @pytest.mark.parametrize("written_before_slot", [0, 2])
@@ -211,8 +211,7 @@ async def test_missing_events_are_skipped_only_on_request(shop):
     assert (await recover(shop, "--skip-missing", "--yes"))["skipped"] == 1
 
     later = await shop.run_once(1)
-    assert shop.ids() == later
-    await shop.succeeds("recover", "--yes")
+    await shop.follow(await shop.succeeds("recover", "--yes"))
     assert shop.ids() == [*later, skipped]
 
 
@@ -267,7 +266,7 @@ async def test_leader_and_standby_pause_for_a_recovery(source_of, tmp_path, sett
             await standby.standing_by()
             await relay.has(first := await source.insert_event())
 
-            await relay.succeeds("recover", "--yes")
+            await relay.succeeds("recover", "--all", "--yes")
 
             await relay.has(last := await source.insert_event())
             assert (await recover(relay))["steps"] == []
