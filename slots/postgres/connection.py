@@ -18,6 +18,7 @@ from contextlib import ExitStack, asynccontextmanager, contextmanager
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 
 import psycopg
+from psycopg import generators
 from psycopg.rows import TupleRow, class_row
 from psycopg.waiting import wait_async
 
@@ -49,6 +50,9 @@ no session queues behind us for long.
 
 PING_AFTER_S: Final = 10.0
 """Proxies close idle connections, and do not count TCP keepalives as traffic."""
+
+NO_ANSWER: Final = "no answer within"
+"""Part of the message of every client-side timeout."""
 
 _MARGIN_S: Final = 5.0
 """Leaves time for the server's timeout error to arrive."""
@@ -156,6 +160,20 @@ class Connection(psycopg.AsyncConnection[TupleRow]):
         async with self.within(limit_s):
             await self.execute(query, params)
 
+    async def text(self, query: bytes) -> str:
+        """Return the only value of a result as text, for a query that runs very often.
+
+        It needs about half the CPU time of :meth:`row`, because it has no cursor and no
+        parameters. Through a pooler, it runs without our settings.
+        """
+        async with self.lock:
+            with translated():
+                self.pgconn.send_query(query)
+                (result, *_) = await self.wait(generators.execute(self.pgconn))
+                if result.status != psycopg.pq.ExecStatus.TUPLES_OK:
+                    raise psycopg.errors.error_from_result(result)
+        return (result.get_value(0, 0) or b"").decode()
+
     async def configure(self, settings: Mapping[str, str]) -> dict[str, str]:
         """Change settings for all later statements; return their previous values.
 
@@ -180,7 +198,7 @@ class Connection(psycopg.AsyncConnection[TupleRow]):
                 raise
             cut(self)
             raise ServerUnavailable(
-                f"{self.address}: no answer within {limit_s:g} s"
+                f"{self.address}: {NO_ANSWER} {limit_s:g} s"
             ) from None
 
     def keep_alive(self) -> None:
@@ -236,9 +254,7 @@ class Connection(psycopg.AsyncConnection[TupleRow]):
         except psycopg.OperationalError as exc:
             if cutting is None or loop.time() < cutting.when():
                 raise
-            raise psycopg.OperationalError(
-                f"no answer within {self.limit_s:g} s"
-            ) from exc
+            raise psycopg.OperationalError(f"{NO_ANSWER} {self.limit_s:g} s") from exc
         except asyncio.CancelledError:
             await self._end_query(gen)
             raise

@@ -55,9 +55,9 @@ class Patroni:
             self._programs, self._folder = _patroni_programs(), self.postgres.folder
             self._ports = {name: self._port() for name in MEMBERS}
             self._apis = {name: self._port() for name in MEMBERS}
-            etcd = self._start_etcd()
+            self._etcd, self._members = self._start_etcd(), {}
             for name in MEMBERS:
-                self._start_member(name, etcd)
+                self.start_member(name)
             self._stack = stack.pop_all()
         return self
 
@@ -102,12 +102,13 @@ class Patroni:
         etcd.wait_ready(lambda: _answers(port, "/health"), 60)
         return port
 
-    def _start_member(self, name, etcd):
+    def start_member(self, name):
+        """Start a member, and wait until it has its initial role."""
         api, address = (f"127.0.0.1:{one[name]}" for one in (self._apis, self._ports))
         settings = {
             "scope": "shop",
             "name": name,
-            "etcd3": {"host": f"127.0.0.1:{etcd}"},
+            "etcd3": {"host": f"127.0.0.1:{self._etcd}"},
             "restapi": {"listen": api, "connect_address": api},
             "watchdog": {"mode": "off"},
             "bootstrap": {
@@ -140,13 +141,16 @@ class Patroni:
             account=self.postgres._account,
             end_signal=signal.SIGTERM,
         )
-        self._stack.callback(self._end_member, name, member)
+        self._members[name] = member
+        self._stack.callback(self.kill_member, name)
         role = "primary" if name == MEMBERS[0] else "synchronous"
         member.wait_ready(lambda: self.has_role(name, role), 120)
 
-    def _end_member(self, name, member):
+    def kill_member(self, name):
         """Kill Patroni, and then its Postgres, which is not its child."""
-        member.kill()
+        if name not in self._members:
+            return
+        self._members.pop(name).kill()
         with suppress(FileNotFoundError, psutil.NoSuchProcess):
             lock = (self._folder / name / "postmaster.pid").read_text()
             postmaster = psutil.Process(int(lock.split()[0]))

@@ -15,6 +15,7 @@ from tests.system import (  # noqa: F401 - they add steps
     maintenance,
     redis_steps,
     sqs_steps,
+    stalled_standby,
     tenant_down,
 )
 from tests.system.steps import STEPS

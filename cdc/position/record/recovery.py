@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import NamedTuple, Self
 
-from cdc.wal import xids
+from cdc.wal.visibility import Visibility
 from slots.lsn import ZERO, Lsn
 
 
@@ -35,11 +35,7 @@ class Overlap(NamedTuple):
         ``xid`` has 32 bits, as in the stream, and must be within two billion
         transactions of the snapshot.
         """
-        xmin, xmax, running = self.snapshot.split(":")
-        if not xids.precedes(xid, int(xmax)):
-            return False
-        full = xids.full_at_or_before(xid, int(xmax))
-        return full < int(xmin) or str(full) not in running.split(",")
+        return Visibility.parse(self.snapshot).shows(xid)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -10,12 +10,13 @@ from cdc.outbox import TableName
 from cdc.sources.polling.queries.messages import Framer
 from cdc.sources.polling.queries.outbox import ONE_QUERY_ROWS, count_in_steps, describe
 from cdc.sources.polling.queries.pages import Pages
-from cdc.sources.polling.queries.poll import BEFORE_ALL, Poll, Visibility
+from cdc.sources.polling.queries.poll import BEFORE_ALL, Poll
 from cdc.sources.polling.queries.receipt_store import ReceiptStore
 from cdc.sources.polling.queries.transactions import STEP_ROWS
 from cdc.sources.polling.queries.values import literal
 from cdc.sources.polling.streaming.reader import PollReader
 from cdc.table.catalog.tables import read_tables
+from cdc.wal.visibility import Visibility
 from slots.postgres import Target
 from slots.postgres.connecting import connect_pooled
 from tests.integration.sources.polling.relays import initialized, insert

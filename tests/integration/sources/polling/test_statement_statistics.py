@@ -10,10 +10,11 @@ from cdc.outbox import TableName
 from cdc.sources.polling.queries.messages import Framer
 from cdc.sources.polling.queries.outbox import count_in_steps, describe
 from cdc.sources.polling.queries.pages import Pages
-from cdc.sources.polling.queries.poll import BEFORE_ALL, Poll, Visibility
+from cdc.sources.polling.queries.poll import BEFORE_ALL, Poll
 from cdc.sources.polling.queries.receipt_store import ReceiptStore
 from cdc.sources.polling.streaming.reader import PollReader
 from cdc.table.catalog.tables import read_tables
+from cdc.wal.visibility import Visibility
 from slots.postgres import Target
 from slots.postgres.connecting import connect_pooled
 from tests.integration.sources.polling.relays import initialized

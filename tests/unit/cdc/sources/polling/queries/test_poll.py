@@ -21,10 +21,11 @@ from cdc.sources.polling.queries.messages import (
     insert_prefix,
     relation_message,
 )
-from cdc.sources.polling.queries.poll import Poll, Visibility
+from cdc.sources.polling.queries.poll import Poll
 from cdc.sources.switch_cutoff import CutoffFilter
 from cdc.wal import pgoutput
 from cdc.wal.changes import Begin, Commit
+from cdc.wal.visibility import Visibility
 from slots.lsn import Lsn
 from tests.unit.cdc.relay.parts import stored_position
 
