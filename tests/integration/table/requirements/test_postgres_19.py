@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import time
 from typing import TYPE_CHECKING
 
@@ -12,7 +13,7 @@ from cdc.check_result import Status
 from cdc.sources.slot.setup.init import init
 from slots.postgres import connect
 from tests.integration.table.requirements.stage import Stage
-from tests.relays.process import RelayProcess, environment
+from tests.relays.process import RelayProcess, cdc, environment
 from tests.servers.postgres import OUTBOX
 from tests.waiting import eventually
 
@@ -95,3 +96,31 @@ async def test_remedy_restores_an_outbox_excluded_by_an_except_clause(
     await stage.run(found.remedy)
 
     assert await stage.unmet() == []
+
+
+@pytest.mark.parametrize("command", [["check"], ["init", "--yes"], ["init", "--print"]])
+async def test_printed_remedy_keeps_the_other_exceptions_and_the_sequences(
+    source: Source, command: list[str]
+) -> None:
+    await source.execute(OUTBOX)
+    await source.execute(
+        'CREATE TABLE second (LIKE outbox); CREATE TABLE "Visits" (n int);'
+        ' CREATE TABLE child () INHERITS ("Visits"); CREATE PUBLICATION walferry FOR'
+        ' ALL TABLES EXCEPT (TABLE outbox, second, ONLY "Visits"), ALL SEQUENCES'
+    )
+    settings = environment(
+        source, CDC_SINK="jsonl", CDC_OUTBOX__TABLES="public.outbox,public.second"
+    )
+
+    _, out, err = await cdc(*command, settings=settings)
+    for remedy in re.findall("ALTER PUBLICATION [^;]*;", out + err):
+        await source.execute(remedy)
+
+    published = await source.fetch("SELECT tablename FROM pg_publication_tables")
+    names = {row["tablename"] for row in published}
+    assert names & {"outbox", "second", "child", "Visits"} == {
+        "outbox",
+        "second",
+        "child",
+    }
+    assert await source.value("SELECT puballsequences FROM pg_publication")

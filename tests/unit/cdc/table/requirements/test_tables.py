@@ -154,9 +154,32 @@ def test_postgres_19_all_tables_publication_may_have_exceptions() -> None:
         "publication.all_tables",
         "publication.exceptions",
     ]
-    (excepted,) = (
-        each
-        for each in judged(replace(table, is_published=False), version=190000)
-        if each.name == "publication.covers"
+
+
+@pytest.mark.parametrize(
+    ("others", "all_sequences", "kept"),
+    [
+        ([], False, ""),
+        ([["a", "B"]], True, ' EXCEPT (TABLE ONLY "a"."B"), ALL SEQUENCES'),
+    ],
+)
+def test_remedy_for_an_excluded_outbox_keeps_the_rest(others, all_sequences, kept):
+    table = replace(
+        GOOD,
+        all_tables=True,
+        all_sequences=all_sequences,
+        is_published=False,
+        exceptions=[["public", "outbox"], *others],
     )
-    assert excepted.remedy == 'ALTER PUBLICATION "walferry" SET ALL TABLES;'
+
+    (remedy,) = (
+        each.remedy for each in judged(table) if each.name == "publication.covers"
+    )
+
+    assert remedy == f'ALTER PUBLICATION "walferry" SET ALL TABLES{kept};'
+
+
+def test_unlogged_table_is_no_reason_to_redefine_an_all_tables_publication():
+    table = replace(GOOD, all_tables=True, is_published=False, persistence="u")
+
+    assert failures(judged(table)) == ["outbox.logged"]
