@@ -243,7 +243,7 @@ async def test_missing_parking_store_is_reported_at_startup(
     assert "CDC_ON_REFUSED=stop or skip" in relay.stderr
 
 
-async def test_list_and_page_show_key_type_and_time(
+async def test_list_and_page_show_type_and_time_but_only_the_list_the_key(
     source_of: Any, tmp_path: Path
 ) -> None:
     """For a row that cannot be mapped, and for an event that waits behind it."""
