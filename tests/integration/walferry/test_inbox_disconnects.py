@@ -4,12 +4,13 @@ import asyncio
 import random
 import threading
 import time
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 
 import asyncpg
 import psycopg
 import pytest
-from django.db import close_old_connections, connections
+from django.db import DatabaseError, close_old_connections, connections
+from django.db.transaction import atomic, mark_for_rollback_on_error
 from psycopg_pool import AsyncConnectionPool, ConnectionPool
 from sqlalchemy import create_engine, orm
 from sqlalchemy.ext import asyncio as aio
@@ -111,6 +112,27 @@ async def test_session_that_ends_at_a_random_moment_uses_no_attempt(
     with psycopg.connect(database.dsn) as connection:
         counts = connection.execute("SELECT count(*), count(DISTINCT id) FROM effect")
         assert counts.fetchone() == (sent, sent)
+
+
+def test_django_does_not_blame_a_swallowed_error_on_an_earlier_outage(database):
+    calls = []
+
+    def handler(connection, _message):
+        calls.append(None)
+        if len(calls) == 1:
+            with mark_for_rollback_on_error(alias):  # as in save()
+                connection.cursor().execute(
+                    "SELECT pg_terminate_backend(pg_backend_pid())"
+                )
+        with suppress(DatabaseError), atomic(alias, savepoint=False):  # bulk_create()
+            connection.cursor().execute("SELECT 1 / 0")
+
+    event, inbox = Message(headers=(("id", b"a"),)), Inbox("billing", attempts=1)
+    waits = {"retry_delay_s": 0.01, "transient_timeout_s": 5}
+    with known_to_django(database.dsn) as alias:
+        outcome = inbox.process(connections[alias], event, handler, **waits)
+
+    assert (outcome, len(calls)) == ("parked", 2)
 
 
 def test_django_handler_that_closes_its_connection_is_told_so(database):
