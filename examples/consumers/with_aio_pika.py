@@ -1,6 +1,6 @@
 """Bills each order once: aio-pika and asyncpg.
 
-Create the queue with ``cdc init --queue billing --single-active-consumer``.
+Create the queue with ``cdc init --queue billing``.
 
 DATABASE_URL=postgresql://... RABBITMQ=amqp://... python with_aio_pika.py
 """

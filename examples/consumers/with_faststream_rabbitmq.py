@@ -1,7 +1,7 @@
 r"""Bills each order once: FastStream with RabbitMQ, and SQLAlchemy.
 
-Two instances keep the order only if the queue has a single active consumer:
-``cdc init --queue billing --single-active-consumer``.
+Two instances keep the order only if the queue has a single active consumer, as from
+``cdc init --queue billing``.
 
 DATABASE_URL=postgresql+asyncpg://... RABBITMQ=amqp://... \
     python with_faststream_rabbitmq.py

@@ -8,7 +8,7 @@ from tests.relays.harness import Relay
 
 pytestmark = pytest.mark.postgres
 
-SINGLE = "--single-active-consumer"
+SINGLE, COMPETING = "--single-active-consumer", "--competing-consumers"
 
 
 @pytest.fixture
@@ -22,8 +22,18 @@ async def relay(source_of, rabbitmq, topic):
 
 
 @pytest.mark.rabbitmq
+async def test_new_queue_has_a_single_active_consumer(relay, topic):
+    assert COMPETING in await relay.succeeds("init", "--queue", topic)
+
+    checked = await relay.succeeds("check", "--queue", topic)
+    assert "has a single active consumer" in checked
+
+
+@pytest.mark.rabbitmq
 async def test_existing_queue_with_competing_consumers_needs_a_new_one(relay, topic):
-    await relay.succeeds("init", "--queue", topic)
+    await relay.succeeds("init", "--queue", topic, COMPETING)
+    assert "reorder" in await relay.succeeds("init", "--queue", topic)
+    assert "reorder" not in await relay.succeeds("init", "--queue", topic, COMPETING)
 
     code, _, error = await relay.cdc("init", "--queue", topic, SINGLE)
 

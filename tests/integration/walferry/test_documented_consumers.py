@@ -264,7 +264,7 @@ async def test_rabbitmq(service_on, consumer, database, rabbitmq, topic):
     page = (ROOT / "docs" / "rabbitmq.md").read_text("utf-8")
     page = page.partition("### A second service")[0]
     instructions = page if consumer == "rabbitmq" else PROGRAMS[consumer]()
-    (command,) = re.findall(r"cdc (init --queue \w+ --[\w-]+)", instructions)
+    (command,) = re.findall(r"cdc (init --queue [a-z]+)", instructions)
     await relay.succeeds(*shlex.split(re.sub("billing|orders", topic, command)))
 
     async with await connect(rabbitmq.url) as connection:

@@ -168,7 +168,7 @@ async def test_standby_counts_as_consuming_once_the_empty_queue_is_free(
         tag = channel.basic_consume(topic, print)
         async with shop.running(queue):
             await eventually(lambda: shop.inbox.status().state == "standing_by")
-            await eventually(lambda: "--single-active-consumer" in caplog.text)
+            await eventually(lambda: "single active consumer" in caplog.text)
             channel.basic_cancel(tag)
             await eventually(lambda: shop.inbox.status().state == "consuming")
             queue.send("a1")

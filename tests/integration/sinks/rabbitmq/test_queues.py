@@ -27,7 +27,7 @@ async def test_queue_is_created_once_and_gets_every_event(
 
     created, advice = await sink.make_queue(topic)
     assert created == f"queue {topic} created"
-    assert "--single-active-consumer" in advice
+    assert "--competing-consumers" in advice
     assert await sink.make_queue(topic) == []
 
     async with sink:
@@ -94,7 +94,7 @@ async def test_missing_queue_error_gives_the_create_command(
 ) -> None:
     found = await sink_to(rabbitmq.url, topic).check_queue(topic)
 
-    remedy = f"cdc init --queue {topic} --single-active-consumer"
+    remedy = f"cdc init --queue {topic}"
     assert (found.status, found.remedy) == (Status.FAILURE, remedy)
 
 
