@@ -5,6 +5,7 @@ The seeded histories add kills and restarts.
 
 import asyncio
 import json
+import shlex
 import time
 from contextlib import closing
 from dataclasses import fields
@@ -121,6 +122,35 @@ async def test_failure_delays_only_its_key_and_each_attempt_has_the_same_message
     assert all(one == attempts[0] for one in attempts[1:])
     assert shop.inbox.status().duplicates == 1
     await eventually(lambda: queue.left() == 0)
+
+
+@pytest.mark.redis
+@both_forms
+@pytest.mark.parametrize("is_fetched", [False, True])
+async def test_redis_entries_of_another_consumer_name_are_not_passed(
+    shop, redis_url, topic, is_fetched
+):
+    queue = Redis(redis_url, f"{topic} it's")
+    queue.send("a1")
+    with queue.client() as client:
+        async with shop.running(queue):
+            await shop.effects(1)
+            with client.pipeline() as together:
+                for name in "a2", "a3":
+                    fields = {"cdc.key": "a", "id": name, "type": "Placed"}
+                    together.xadd(queue.name, fields)
+                # With is_fetched, another instance has asked for the later one.
+                for name in ["worker-1", "main"][: 1 + is_fetched]:
+                    together.xreadgroup("billing", name, {queue.name: ">"}, 1)
+                together.execute()
+            await shop.waits_for("worker-1")
+            status = shop.inbox.status()
+            assert (status.state, status.applied) == ("waiting", 1)
+
+            command = shlex.split(status.reason.partition("redis-cli")[2])[2:]
+            client.execute_command(*command, parse_justid=True)
+
+            assert await shop.effects(3) == ["a1", "a2", "a3"]
 
 
 @pytest.mark.redis
@@ -279,19 +309,17 @@ async def test_rabbitmq_stream_is_refused(shop, rabbitmq, topic):
     "options", [{"protocol": 2}, {"protocol": 3, "decode_responses": True}]
 )
 async def test_redis_consumer_takes_over_pending_entries_and_recreates_its_group(
-    shop, redis_url, topic, options, caplog
+    shop, redis_url, topic, options
 ):
     queue = Redis(redis_url, topic, **options)
-    queue.send("trimmed1", "a1", "other1", "a2", value=b"\xff")
+    queue.send("trimmed1", "a1", "a2", value=b"\xff")
     with queue.client() as client:
         client.xgroup_create(topic, "billing", "0")
         client.xreadgroup("billing", "main", {topic: ">"}, 2)
-        client.xreadgroup("billing", "stranger", {topic: ">"}, 1)
-        client.xtrim(topic, 3, approximate=False)
+        client.xtrim(topic, 2, approximate=False)
 
         async with shop.running(queue):
             assert await shop.effects(2) == ["a1", "a2"]
-            assert "stranger" in caplog.text
             client.delete(topic)
             await shop.waits_for("does not exist")
             queue.send("a3")
