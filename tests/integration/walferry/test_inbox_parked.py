@@ -76,6 +76,28 @@ def test_retries_read_few_rows_although_their_plans_date_from_an_empty_table(db)
     assert rows_read_to_drain([f"b{n}" for n in range(100)]) < 100 * 10
 
 
+@pytest.mark.parametrize("sequence_at", [1, 3], ids=["below", "equal"])
+@pytest.mark.parametrize("park_key", [True, False])
+def test_order_survives_a_copy_of_the_rows_without_their_sequence(
+    db, topic, sequence_at, park_key
+):
+    inbox, seen = Inbox("billing", attempts=1, park_key=park_key), []
+    db.execute("ALTER TABLE walferry_inbox_failed ALTER number RESTART 3")
+    inbox.process(db, event("a1"), raising(KeyError))
+    db.execute(f"ALTER TABLE walferry_inbox_failed ALTER number RESTART {sequence_at}")
+    db.execute(
+        f'CREATE ROLE "{topic}"; GRANT SELECT, INSERT, UPDATE, DELETE'
+        f' ON walferry_inbox, walferry_inbox_failed TO "{topic}"; SET ROLE "{topic}"'
+    )
+
+    names = [f"a{number}" for number in range(1, 9)]
+    for name in names[1:]:
+        assert inbox.process(db, event(name), raising(KeyError)) == "parked"
+    inbox.retry_parked(db, lambda _, one: seen.append(one.id))
+
+    assert seen == names
+
+
 class Invalid(PermanentError):
     pass
 
