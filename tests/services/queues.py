@@ -4,6 +4,7 @@ An event's key is its id without the trailing digits, as in ``kafka_consumers.py
 """
 
 import asyncio
+import json
 import threading
 import warnings
 from contextlib import asynccontextmanager, contextmanager
@@ -102,6 +103,17 @@ class Sqs:
                     for one, text in (named | {"cdc.topic": "orders"}).items()
                 },
             )
+
+    def redrive(self, dead, count):
+        """Move a message to the queue ``dead`` after ``count`` receives."""
+        found = self.client.get_queue_attributes(
+            QueueUrl=dead.url, AttributeNames=["QueueArn"]
+        )
+        target = found["Attributes"]["QueueArn"]
+        policy = json.dumps({"deadLetterTargetArn": target, "maxReceiveCount": count})
+        self.client.set_queue_attributes(
+            QueueUrl=self.url, Attributes={"RedrivePolicy": policy}
+        )
 
     def left(self):
         names = ["ApproximateNumberOfMessages", "ApproximateNumberOfMessagesNotVisible"]

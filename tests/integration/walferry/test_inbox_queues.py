@@ -4,7 +4,6 @@ The seeded histories add kills and restarts.
 """
 
 import asyncio
-import json
 import shlex
 import time
 from contextlib import closing
@@ -352,14 +351,7 @@ async def test_redis_consumer_reports_the_server_s_error_until_it_is_granted_acc
 async def test_outage_beyond_the_visibility_timeout_sends_nothing_to_dead_letters(
     shop, sqs, topic
 ):
-    dead = Sqs(sqs, f"{topic}-dead")
-    found = sqs.get_queue_attributes(QueueUrl=dead.url, AttributeNames=["QueueArn"])
-    policy = {
-        "deadLetterTargetArn": found["Attributes"]["QueueArn"],
-        "maxReceiveCount": 1,
-    }
-    queue = Sqs(sqs, topic, VisibilityTimeout="3", RedrivePolicy=json.dumps(policy))
-    queue.send("a1", "a2")
+    queue, dead = Sqs(sqs, topic, VisibilityTimeout="3"), Sqs(sqs, f"{topic}-dead")
     calls = []
 
     def handler(connection, event):
@@ -368,27 +360,53 @@ async def test_outage_beyond_the_visibility_timeout_sends_nothing_to_dead_letter
             raise TransientError
         return apply(connection, event)
 
-    running = partial(shop.running, queue, handler)
-    async with running(), running():
+    running, other = partial(shop.running, queue, handler), Inbox("billing")
+    async with running(), running(other):
+        for inbox in shop.inbox, other:
+            await eventually(lambda inbox=inbox: inbox.status().state == "consuming")
+        queue.redrive(dead, 1)  # which run() refuses at its start
+        queue.send("a1", "a2")
         assert await shop.effects(2) == ["a1", "a2"]
 
     assert (queue.left(), dead.left()) == (0, 0)
 
 
 @pytest.mark.aws
-@pytest.mark.parametrize(("count", "is_low"), [(3, True), ("3", True), (100, False)])
-async def test_low_max_receive_count_is_named(shop, sqs, topic, caplog, count, is_low):
-    dead = Sqs(sqs, f"{topic}-dead")
-    found = sqs.get_queue_attributes(QueueUrl=dead.url, AttributeNames=["QueueArn"])
-    target = found["Attributes"]["QueueArn"]
-    policy = {"deadLetterTargetArn": target, "maxReceiveCount": count}
-    queue = Sqs(sqs, topic, RedrivePolicy=json.dumps(policy))
+@pytest.mark.parametrize("count", [9, "3"])
+async def test_low_max_receive_count_is_refused(shop, sqs, topic, count):
+    queue = Sqs(sqs, topic)
+    queue.redrive(Sqs(sqs, f"{topic}-dead"), count)
     queue.send("a1")
 
-    async with shop.running(queue):
-        await shop.effects(1)
+    with pytest.raises(UsageError, match="maxReceiveCount"):
+        async with shop.running(queue) as task:
+            await asyncio.wait([task], timeout=10)
 
-    assert caplog.text.count("maxReceiveCount") == is_low
+    assert shop.inbox.status().applied == 0
+
+
+@pytest.mark.parametrize(
+    "broker", [pytest.param(one, marks=MARKS[one]) for one in ("rabbit", "sqs")]
+)
+async def test_crash_loop_loses_nothing_to_the_delivery_limit(
+    shop, request, topic, broker
+):
+    if broker == "rabbit":
+        arguments = {"x-queue-type": "quorum", "x-delivery-limit": 12}
+        queue = Rabbit(request.getfixturevalue("rabbitmq").url, topic, arguments)
+    else:
+        queue = Sqs(sqs := request.getfixturevalue("sqs"), topic)
+        queue.redrive(Sqs(sqs, f"{topic}-dead"), 10)
+    names = [f"a{number}" for number in range(8)]
+    queue.send(*names)
+
+    for _ in range(14):
+        with pytest.raises(UsageError, match="commit"):
+            async with shop.running(queue, lambda db, _: db.execute("COMMIT")) as task:
+                await asyncio.wait([task], timeout=30)
+
+    async with shop.running(queue, batch_size=5):
+        assert await shop.effects(len(names)) == names
 
 
 @pytest.mark.aws
