@@ -13,6 +13,7 @@ from tests.integration.walferry.test_inbox_run import (  # noqa: F401 - a fixtur
 )
 from tests.services.kafka_consumers import EFFECTS, apply, send
 from tests.waiting import eventually
+from walferry import UsageError
 
 # ruff: noqa: F811 - fixtures
 pytestmark = [pytest.mark.postgres, pytest.mark.kafka]
@@ -49,19 +50,12 @@ async def test_listener_s_commit_passes_no_unfinished_record(shop, topics, optio
 
 
 @only_confluent
-@pytest.mark.parametrize("stores_offsets", [True, False])
-async def test_consumer_that_stores_offsets_is_warned_and_works(
-    shop, topics, caplog, stores_offsets
-):
-    await topics.create(shop.topic, partitions=1)
-    await shop.send("a1")
-    consumer = shop.consumer(enable_auto_offset_store=stores_offsets)
+async def test_consumer_that_stores_offsets_is_refused(shop):
+    consumer = shop.consumer(enable_auto_offset_store=True)
 
-    async with shop.running(apply, consumer):
-        await shop.applies("a1")
-
-    assert caplog.text.count("enable.auto.offset.store") == stores_offsets
-    assert await shop.committed() == 1
+    with pytest.raises(UsageError, match="confluent_settings"):
+        async with shop.running(apply, consumer):
+            pass
 
 
 @only_confluent

@@ -37,7 +37,7 @@ def mail(_connection, _event):
     ],
 )
 async def test_call_stops_before_it_acknowledges_what_another_handler_got(
-    database, redis_url, topic, batch_size, name, second, is_refused
+    database, redis_url, topic, *, batch_size, name, second, is_refused
 ):
     queue, first, stop = Redis(redis_url, topic), Inbox("shop"), threading.Event()
     calls = [(first, "a", bill), (Inbox(name) if name else first, "b", second)]

@@ -381,6 +381,7 @@ async def test_error_that_waiting_cannot_cure_is_raised_and_reported(shop):
     ("settings", "pool", "options", "remedy"),
     [
         ({"enable_auto_commit": True}, AsyncConnectionPool, {}, "commit=False"),
+        ({"auto_offset_reset": "latest"}, AsyncConnectionPool, {}, "earliest"),
         ({"group_id": None}, AsyncConnectionPool, {}, "group_id"),
         ({}, ConnectionPool, {}, "asynchronous"),
         ({}, AsyncConnectionPool, {"batch_size": 0}, "batch_size"),
@@ -388,7 +389,8 @@ async def test_error_that_waiting_cannot_cure_is_raised_and_reported(shop):
     ],
 )
 async def test_unsafe_call_is_refused(database, kafka, settings, pool, options, remedy):
-    settings = {"group_id": "g", "enable_auto_commit": False} | settings
+    safe = {"enable_auto_commit": False, "auto_offset_reset": "earliest"}
+    settings = {"group_id": "g", **safe, **settings}
     consumer = AIOKafkaConsumer(
         "t", bootstrap_servers=kafka.bootstrap_servers, **settings
     )
