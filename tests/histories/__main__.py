@@ -87,6 +87,7 @@ async def _passes(options, name, shared, slots, seed, workers):
             _say(f"FAILED {again}\n{traceback.format_exc()}")
             return False
     effects = f"{sum(applied.values())} effects, park_key={history.park_key}"
+    effects += ", with held events" * history.has_new_types
     _say(f"ok {again}: {effects}, {time.monotonic() - began:.0f} s")
     shutil.rmtree(logs)
     return True

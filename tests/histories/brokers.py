@@ -26,7 +26,7 @@ from tests.waiting import eventually
 TIMEOUT_S = 4
 """How long each broker but Redis waits for a consumer that has taken a message."""
 
-_MAX_RECEIVES = 3
+_MAX_RECEIVES = 10  # the lowest that run() accepts
 _PARTITIONS = 4
 _HIGH_WATERMARK = -1
 _PATIENCE_S = 120
@@ -241,7 +241,7 @@ class Sqs(Broker):
     """The emulator keeps nothing on disk, so it is made unreachable instead."""
 
     name = "sqs"
-    outage_s = (_MAX_RECEIVES + 0.5) * TIMEOUT_S
+    outage_s = 3.5 * TIMEOUT_S
 
     @staticmethod
     def new_server(_version):

@@ -10,7 +10,7 @@ given as ``passable``.
 from collections import Counter, defaultdict
 from typing import NamedTuple
 
-HANDLED_TYPES = ("Placed", "Paid")
+HANDLED_TYPES = ("Placed", "Paid", "Refunded")
 
 
 class Event(NamedTuple):

@@ -8,7 +8,7 @@ from random import Random
 from typing import NamedTuple
 from uuid import UUID
 
-from tests.histories.checker import HANDLED_TYPES, Event
+from tests.histories.checker import Event
 
 DRIVERS = {
     "any": ("psycopg", "async psycopg", "asyncpg"),
@@ -25,6 +25,10 @@ FAULTS = (
 BUG = "bug"
 """The cause of failure that is fixed only after the history's last check but one."""
 
+NEW_TYPE = "new type"
+"""The cause that holds up an event until a deploy names its type."""
+
+_USUAL_TYPES = ("Placed", "Paid")
 _MODES = (
     *({"batch_size": size} for size in (7, 100)),
     *({"concurrency": count} for count in (1, 2, 3, 4, 8, 16, 16)),
@@ -50,6 +54,7 @@ class History(NamedTuple):
     """Each consumer reads all ``sources`` under one inbox name, with a handler each.
 
     Without ``park_key``, busy keys have parked events that an operator keeps retrying.
+    With ``has_new_types``, some events are held through the first half of the faults.
     """
 
     seed: int
@@ -58,12 +63,13 @@ class History(NamedTuple):
     attempts: int = 3
     sources: int = 1
     park_key: bool = True
+    has_new_types: bool = False
 
     @classmethod
     def draw(cls, seed, broker, workers="any", length=None):
         """Return a history with ``length`` of the broker's faults, or all of them.
 
-        Every fourth seed has ``park_key=False``.
+        Every fourth seed has ``park_key=False``, and two in three have new types.
         """
         chance = Random(seed)
         modes = chance.choices(_MODES, k=2)
@@ -80,7 +86,8 @@ class History(NamedTuple):
             # With a single attempt, two instances on Redis can run a key's handlers at
             # once, as the manual says.
             attempts = 3 if broker.name == "redis" else min(attempts, 3)
-        return cls(seed, (first, second), tuple(faults), attempts, sources, park_key)
+        options = attempts, sources, park_key, seed % 3 != 0
+        return cls(seed, (first, second), tuple(faults), *options)
 
 
 class Traffic:
@@ -110,6 +117,16 @@ class Traffic:
                 self._keys[at] = f"order {len(self._made)}é"
         return events
 
+    def of_new_types(self):
+        """Return a key's events, of which the next release handles or ignores some."""
+        at = self._chance.randrange(_KEYS)
+        key = self._keys[at]
+        events = [self._event(key, "Refunded", cause=NEW_TYPE)]
+        events += [self._event(key, kind) for kind in ("Paid", "Noted", "Placed")]
+        if self._park_key:  # or all keys would soon be blocked
+            self._keys[at] = f"order {len(self._made)}é"
+        return events
+
     def failing_slowly(self):
         """Return several events each for a few busy keys, which fail until the end."""
         keys = [_HOT_KEY, *self._chance.sample(self._keys, 3)] * 4
@@ -129,7 +146,7 @@ class Traffic:
         return [self._event(key, "Placed") for key in keys]
 
     def hot(self, count, **payload):
-        kinds = self._chance.choices(HANDLED_TYPES, k=count)
+        kinds = self._chance.choices(_USUAL_TYPES, k=count)
         return [self._event(_HOT_KEY, kind, **payload) for kind in kinds]
 
     def _next(self):
@@ -140,7 +157,7 @@ class Traffic:
             return self._chance.choice(self._made[-100:])
         if draw < 0.08:
             return self._event(key, "Viewed")
-        kind = self._chance.choice(HANDLED_TYPES)
+        kind = self._chance.choice(_USUAL_TYPES)
         if draw > 0.97:
             return self._event(key, kind, sleep_s=0.03)
         return self._event(key, kind, is_flaky=draw < 0.09)

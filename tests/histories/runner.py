@@ -42,7 +42,7 @@ from tests.histories.checker import (
     missing,
     violations,
 )
-from tests.histories.history import BUG, Traffic
+from tests.histories.history import BUG, NEW_TYPE, Traffic
 from tests.relays.harness import Relay
 from tests.relays.process import UNCLEAN
 from tests.servers.postgres import Source
@@ -165,6 +165,7 @@ class Run(AsyncExitStack):
         self._note("setting up")
         await self._set_up()
         await asyncio.gather(self._start(0), self._start(1))
+        halfway = len(self._history.faults) // 2
         async with self._live_traffic(), self._impatient_operator():
             for number, fault in enumerate(self._history.faults):
                 self._note(fault)
@@ -172,8 +173,12 @@ class Run(AsyncExitStack):
                 self._live_until = len(self._sent) + _LIVE_PER_FAULT
                 await self._send(self._traffic.failing(BUG))
                 await self._send(self._traffic.failing(self._cause))
+                if self._history.has_new_types:
+                    await self._send(self._traffic.of_new_types())
                 await getattr(self, fault)()
                 await self._catch_up()
+                if self._history.has_new_types and number == halfway:
+                    await self._deploy_new_types()
                 await self._fix(self._cause)
         self._note("the last fixes")
         await self._catch_up()
@@ -314,6 +319,19 @@ class Run(AsyncExitStack):
             await self._catch_up()
             await self._start(storing)
 
+    async def _deploy_new_types(self):
+        """Release the held events without a command, while more of them arrive."""
+        self._note("deploying the new types")
+        await self._until_stored(one for one in self._sent if one.type == "Refunded")
+        self._fixed.add(NEW_TYPE)
+        for place in 0, 1:
+            old = self._current[place]
+            await self._start(place)
+            await self._send(self._traffic.of_new_types())
+            await self._busy()
+            await old.stop()
+        await self._catch_up()
+
     async def _lose_an_event(self):
         """Remove an event from the broker, and let a consumer apply the next one."""
         self._note("losing an event")
@@ -335,7 +353,8 @@ class Run(AsyncExitStack):
         self._note("auditing")
         command = ["audit", "--inbox", self._shop.dsn, "--consumer", program.INBOX]
         command += ["--grace", "0s", "--json"]
-        command += [f"--type={name}" for name in HANDLED_TYPES]
+        sent = {event.type for event in self._sent}
+        command += [f"--type={name}" for name in HANDLED_TYPES if name in sent]
 
         async def audit():
             code, out, err = await self._commands.cdc(*command)
@@ -406,6 +425,7 @@ class Run(AsyncExitStack):
             "number": number,
             "attempts": self._history.attempts,
             "park_key": self._history.park_key,
+            "knows_new_types": NEW_TYPE in self._fixed,
             "dsn": self._shop.dsn,
             "broker": self._broker.name,
             "address": self._broker.address,
