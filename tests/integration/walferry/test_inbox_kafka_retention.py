@@ -67,5 +67,4 @@ async def test_markers_and_deletions_behind_the_group_stop_nothing(shop, topics)
                 await eventually(lambda: has_committed(4))
                 await topics.delete_records(shop.topic, 0, 4)
         await shop.applies(*names)
-
-    assert await has_committed(8)
+        await eventually(lambda: has_committed(8))

@@ -388,6 +388,7 @@ async def test_low_max_receive_count_is_refused(shop, sqs, topic, count):
 @pytest.mark.parametrize(
     "broker", [pytest.param(one, marks=MARKS[one]) for one in ("rabbit", "sqs")]
 )
+@pytest.mark.usefixtures("rabbitmq_version")
 async def test_crash_loop_loses_nothing_to_the_delivery_limit(
     shop, request, topic, broker
 ):
