@@ -22,7 +22,8 @@ from bench.broker import Broker
 from bench.catch_up import catch_up
 from bench.commands import commands
 from bench.concurrency import concurrency
-from bench.consumer import consumer
+from bench.consumer import consumer, paused
+from bench.consumer_calls import consumer_calls
 from bench.cost import cost
 from bench.delayed import delayed
 from bench.distant import distant
@@ -67,6 +68,8 @@ SCENARIOS: Final[Mapping[str, Callable[[Session], Awaitable[None]]]] = {
     "delayed": delayed,
     "library": library,
     "consumer": consumer,
+    "consumer-calls": consumer_calls,
+    "paused-consumer": paused,
     "concurrency": concurrency,
     "catch-up": catch_up,
     "latency": latency,

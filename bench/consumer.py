@@ -13,19 +13,22 @@ import psycopg
 from bench.consumer_backlogs import (
     TOPIC,
     fill_kafka,
+    fill_new_topic,
     fill_rabbitmq,
     fill_redis,
     fill_sqs,
 )
 from bench.consumer_loops import KAFKA, NO_INBOX, PROCESS, RABBITMQ, REDIS, SQS, Loop
 from bench.figures import paired_ratio, spread
-from bench.process import Child, fresh_folder, python
-from bench.table import Table, around, mebibytes
+from bench.process import last_line_of, python
+from bench.table import Table, around, mebibytes, number
 from cdc.local import LocalPostgres, LocalRabbitmq, LocalRedis, LocalSqs
 from cdc.local.aws import aws_environment
 from walferry import Inbox
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from bench.report import Report
     from bench.session import Session
 
@@ -71,6 +74,11 @@ _TARGETS: Final = (
     ),
 )
 _GROWTH: Final = 4
+_PAUSED_GROWTH: Final = 20
+_PAUSED_METHOD: Final = (
+    "Resident memory, from when the state is `paused`. Synchronous clients and psycopg;"
+    " confluent-kafka prefetches at most 2 MB."
+)
 _METHOD: Final = (
     "confluent-kafka, pika, redis-py or boto3, and psycopg, on loopback, with fsync and"
     " synchronous commits. RabbitMQ has a quorum queue, and SQS is ElasticMQ's FIFO"
@@ -146,11 +154,38 @@ async def _measure(
         *(dsn, address, queue, str(events)),
         variables=aws_environment(address) if loop.broker == SQS else None,
     )
-    with fresh_folder() as folder:
-        child = Child(command, folder)
-        try:
-            if await asyncio.to_thread(child.wait, 600):
-                raise RuntimeError(f"{loop} failed: {child.last_words()}")
-        finally:
-            child.stop()
-        return _Result(*map(float, (folder / "log").read_text().split()[-2:]))
+    return _Result(*map(float, (await last_line_of(command, loop)).split()))
+
+
+async def paused(session: Session) -> None:
+    """Pause a consumer of each broker behind a backlog, and behind a longer one."""
+    backlog, seconds = max(200, session.options.events // 200), session.options.seconds
+    head = "broker", "backlog", "MiB at first", f"after {seconds} s", "% of a core"
+    table = Table(title="A paused consumer", head=head, notes=[_PAUSED_METHOD])
+
+    async def measure(broker: str, address: str, fill: Callable[[int], str]) -> None:
+        ends = []
+        for events in backlog, backlog * _PAUSED_GROWTH:
+            queue = await asyncio.to_thread(fill, events)
+            command = python(
+                *("-m", "bench.paused_consumer", broker, postgres.dsn()),
+                *(address, queue, str(seconds)),
+                variables=aws_environment(address) if broker == SQS else None,
+            )
+            first, last, share = json.loads(await last_line_of(command, broker))
+            sizes = mebibytes(first), mebibytes(last)
+            table.add(broker, f"{events:,}", *sizes, number(100 * share))
+            ends.append(last)
+        name = f"{broker}: paused memory, {_PAUSED_GROWTH} times the backlog"
+        session.report.target(name, ends[1] / ends[0], most=1.1)
+
+    with closing(LocalPostgres("18")) as postgres, session.report.table(table):
+        await asyncio.to_thread(postgres.start)
+        async with await psycopg.AsyncConnection.connect(postgres.dsn()) as connection:
+            await connection.execute(Inbox.create_table())
+        kafka = session.broker.address
+        await measure(KAFKA, kafka, partial(fill_new_topic, kafka))
+        for broker, (new_server, fill) in _QUEUES.items():
+            with closing(new_server()) as server:
+                await asyncio.to_thread(server.start)
+                await measure(broker, server.url, partial(fill, server))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import signal
 import subprocess
@@ -21,6 +22,7 @@ if TYPE_CHECKING:
 _INHERITED: Final = ("PATH", "HOME", "LANG", "VIRTUAL_ENV")
 _POLL_S: Final = 0.02
 _STOP_DEADLINE_S: Final = 30.0
+_RUN_DEADLINE_S: Final = 600.0
 
 
 def python(*arguments: str, variables: Mapping[str, str] | None = None) -> Command:
@@ -61,6 +63,18 @@ def fresh_folder() -> Iterator[Path]:
         yield folder
     finally:
         cleanup.remove_folder(folder)
+
+
+async def last_line_of(command: Command, name: object) -> str:
+    """Run a program to its end, and return its last line; raise if it fails."""
+    with fresh_folder() as folder:
+        child = Child(command, folder)
+        try:
+            if await asyncio.to_thread(child.wait, _RUN_DEADLINE_S):
+                raise RuntimeError(f"{name} failed: {child.last_words()}")
+        finally:
+            child.stop()
+        return (folder / "log").read_text().splitlines()[-1]
 
 
 class Child:

@@ -140,3 +140,17 @@ async def test_small_run_compares_every_target_of_concurrent_handlers(tmp_path):
     verdicts = [row[-1] for row in stored(tmp_path)["tables"][0]["rows"]]
     assert len(verdicts) == 26
     assert set(verdicts) <= {"met", "MISSED"}
+
+
+@pytest.mark.rabbitmq
+@pytest.mark.redis
+@pytest.mark.aws
+async def test_small_run_measures_each_driver_and_a_pause_on_each_broker(tmp_path):
+    async with running(tmp_path, "--only", "consumer-calls,paused-consumer") as process:
+        async with asyncio.timeout(DEADLINE_S):
+            printed, _ = await process.communicate()
+
+    assert process.returncode == 0, printed.decode()
+    targets, *tables = stored(tmp_path)["tables"]
+    assert {row[-1] for row in targets["rows"]} <= {"met", "MISSED"}
+    assert [len(table["rows"]) for table in tables] == [4, 8, 8]
