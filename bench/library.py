@@ -1,4 +1,4 @@
-"""What ``emit()`` and ``Inbox.take()`` cost, compared with the bare SQL."""
+"""What ``emit()``, ``emit_many()`` and ``Inbox.take()`` cost beside the bare SQL."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import asyncio
 import json
 import time
 from contextlib import closing
+from itertools import product
 from typing import TYPE_CHECKING, Any, Final
 from uuid import uuid4
 
@@ -20,7 +21,7 @@ from bench.events import PAYLOAD_BYTES
 from bench.figures import paired_ratio, spread
 from bench.source import Source
 from bench.table import Table, around
-from walferry import Inbox, Message, emit
+from walferry import Inbox, Message, emit, emit_many
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -54,6 +55,33 @@ _METHOD: Final = (
     f" (lowest..highest) of {_ROUNDS} alternating rounds."
 )
 
+_BULK_TARGET: Final = 1.3
+_BULK_SIZES: Final = (5, 500)
+# Real payloads have many short strings, and each of their quotes has to be escaped.
+_LINE: Final = {
+    "sku": "sku-1",
+    "quantity": 1,
+    "price": "12.50",
+    "name": "Blue shirt, size M",
+    "tax": 19,
+}
+_ORDER: Final = {"id": 4711, "lines": [_LINE] * 12}
+_BULK_INSERT: Final = (
+    "INSERT INTO outbox (id, aggregatetype, aggregateid, type, payload)"
+    " VALUES (%s, 'order', %s, 'Placed', %s)"
+)
+_BULK_HEAD: Final = (
+    "driver",
+    "events",
+    "emit_many(), us",
+    "executemany(), us",
+    "ratio",
+)
+_BULK_METHOD: Final = (
+    "The service's CPU time for one transaction, including the JSON encoding of its"
+    f" 1 KB events. Median (lowest..highest) of {_ROUNDS} alternating rounds."
+)
+
 
 async def library(session: Session) -> None:
     """Time each call and its hand-written equivalent in turn."""
@@ -78,12 +106,53 @@ async def library(session: Session) -> None:
                 if measure is not _inbox:
                     median = ratio.median if ratio else None
                     report.target(f"{name} / a plain INSERT", median, most=_TARGET)
+        await _bulk_table(session, source.dsn)
+
+
+async def _bulk_table(session: Session, dsn: str) -> None:
+    report = session.report
+    table = Table(title="Many events at once", head=_BULK_HEAD, notes=[_BULK_METHOD])
+    with report.table(table):
+        for driver, size in product(("psycopg", "Django"), _BULK_SIZES):
+            ours, bare = await asyncio.to_thread(_bulk, dsn, driver, size)
+            ratio = paired_ratio(ours, bare)
+            figures = map(around, (spread(ours), spread(bare), ratio))
+            table.add(driver, str(size), *figures)
+            name = f"emit_many(), {driver}, {size} events"
+            report.keep("library", {"call": name, "us": ours, "bare": bare})
+            if size == max(_BULK_SIZES):
+                median = ratio.median if ratio else None
+                report.target(f"{name} / executemany(), CPU", median, most=_BULK_TARGET)
+
+
+def _bulk(dsn: str, driver: str, size: int) -> Rounds:
+    def run(call: Call, turns: Sequence[int]) -> None:
+        for _ in turns:
+            with django.db.transaction.atomic() if is_django else db.transaction():
+                call(db)
+
+    def ours(db: Any) -> None:
+        emit_many(db, [("order", key, "Placed", _ORDER) for key in range(size)])
+
+    def bare(db: Any) -> None:
+        rows = [(uuid4(), str(key), json.dumps(_ORDER)) for key in range(size)]
+        with db.cursor() as cursor:
+            cursor.executemany(_BULK_INSERT, rows)
+
+    is_django = driver == "Django"
+    db = (
+        _django_connection(dsn) if is_django else psycopg.connect(dsn, options=_OPTIONS)
+    )
+    turns = range(max(1, 50 // size))
+    with closing(db):
+        return _rounds(run, (ours, bare), lambda: turns, clock=time.thread_time)
 
 
 def _rounds(
     run: Callable[[Call, Sequence[Any]], object],
     calls: tuple[Call, Call],
     inputs: Callable[[], Sequence[Any]],
+    clock: Callable[[], float] = time.perf_counter,
 ) -> Rounds:
     """Return the microseconds per transaction of each call; one round warms up.
 
@@ -93,9 +162,9 @@ def _rounds(
     for _ in range(_ROUNDS + 1):
         for call, times in zip(calls, taken, strict=True):
             given = inputs()
-            began = time.perf_counter()
+            began = clock()
             run(call, given)
-            times.append((time.perf_counter() - began) / len(given) * 1e6)
+            times.append((clock() - began) / len(given) * 1e6)
     return taken[0][1:], taken[1][1:]
 
 
@@ -128,13 +197,18 @@ def _django(dsn: str, count: int) -> Rounds:
             with django.db.transaction.atomic():
                 call(db)
 
-    parts = conninfo_to_dict(dsn, options=_OPTIONS)
-    engine = "django.db.backends.postgresql"
-    database = {"ENGINE": engine, "NAME": parts.pop("dbname"), "OPTIONS": parts}
-    django.conf.settings.configure(DATABASES={"default": database})
-    django.setup()
-    with closing(django.db.connection) as db:
+    with closing(_django_connection(dsn)) as db:
         return _rounds(run, (_emit, _insert), lambda: range(count))
+
+
+def _django_connection(dsn: str) -> Any:
+    if not django.conf.settings.configured:
+        parts = conninfo_to_dict(dsn, options=_OPTIONS)
+        engine = "django.db.backends.postgresql"
+        database = {"ENGINE": engine, "NAME": parts.pop("dbname"), "OPTIONS": parts}
+        django.conf.settings.configure(DATABASES={"default": database})
+        django.setup()
+    return django.db.connection
 
 
 def _sqlalchemy(dsn: str, count: int) -> Rounds:

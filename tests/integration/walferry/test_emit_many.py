@@ -47,6 +47,21 @@ async def test_rows_equal_those_of_single_calls(database, library):
         await database.execute(f"DELETE FROM {table}")
 
 
+@pytest.mark.parametrize("library", LIBRARIES)
+async def test_text_that_looks_like_array_syntax_stays_text(database, library):
+    texts = ["", " a ", "NULL", "null", '"', "\\", '\\"', '","', "{a,b}", "'", "%s\n$1"]
+
+    async with opened(library, database.dsn) as connection:
+        events = [("order", text, text, [text], {"note": text}) for text in texts]
+        await result(emit_many(connection, events))
+
+    rows = await database.fetch(
+        "SELECT aggregateid, type, payload ->> 0 AS payload, headers ->> 'note' AS note"
+        " FROM outbox ORDER BY seq"
+    )
+    assert [set(row.values()) for row in rows] == [{text} for text in texts]
+
+
 async def test_many_events_take_one_statement_and_keep_their_order(database):
     events = (("order", key, "Placed", {}) for key in range(20_000))
     async with opened("Django", database.dsn) as connection:
