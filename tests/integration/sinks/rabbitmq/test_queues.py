@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import shlex
 from typing import TYPE_CHECKING, Any
+from urllib.parse import urlsplit
 
+import aio_pika
 import pytest
 from pamqp import commands
 
@@ -13,6 +15,7 @@ from cdc.check_result import Status
 from cdc.errors import RequirementMissing, SinkDenied
 from tests.integration.sinks.rabbitmq.events import batch, numbers, sink_to
 from tests.servers.rabbitmq import Queues
+from tests.waiting import eventually
 
 if TYPE_CHECKING:
     from cdc.local import LocalRabbitmq
@@ -77,6 +80,66 @@ async def test_lossy_queue_is_reported(
     assert found.remedy.startswith(f"cdc init --queue {topic}-safe")
     is_single = "x-single-active-consumer" in arguments
     assert ("--single-active-consumer" in found.remedy) == is_single
+
+
+LIMITED = {"x-max-length": 100, "x-overflow": "reject-publish"}
+
+
+@pytest.mark.parametrize("kind", [{}, {"x-queue-type": "classic"}])
+async def test_classic_queue_that_rejects_fails(rabbitmq, queues, topic, kind):
+    await queues.create(topic, arguments=LIMITED | kind)
+
+    found = await sink_to(rabbitmq.url, topic).check_queue(topic)
+
+    assert found.status is Status.FAILURE
+    assert found.remedy.startswith(f"cdc init --queue {topic}-safe")
+
+
+@pytest.mark.slow
+async def test_queue_of_the_default_type_is_not_taken_for_a_classic_one(
+    rabbitmq, rabbitmq_version, topic
+):
+    if not rabbitmq_version:
+        pytest.skip("RabbitMQ 3.10 has no default queue type")
+    for command in [
+        ("add_vhost", topic, "--default-queue-type", "quorum"),
+        ("set_permissions", "-p", topic, urlsplit(rabbitmq.url).username, *[".*"] * 3),
+    ]:
+        await asyncio.to_thread(rabbitmq.control, *command)
+    url = urlsplit(rabbitmq.url)._replace(path=topic).geturl()
+    async with Queues(url, topic) as queues:
+        await queues.create_exchange()
+        await queues.create(topic, arguments=LIMITED | {"x-delivery-limit": -1})
+
+    assert (await sink_to(url, topic).check_queue(topic)).status is Status.OK
+
+
+@pytest.mark.slow
+async def test_full_quorum_queue_keeps_the_order(rabbitmq, queues, topic):
+    await queues.create(topic, arguments=LIMITED | {"x-queue-type": "quorum"})
+    sink = sink_to(rabbitmq.url, topic)
+    assert (await sink.check_queue(topic)).status is not Status.FAILURE
+
+    async def publish():
+        batches = (batch(*range(start, start + 100)) for start in range(0, 2000, 100))
+        await asyncio.gather(*[await sink.publish(one) for one in batches])
+
+    async def consume():
+        async with await aio_pika.connect(rabbitmq.url) as connection:
+            channel = await connection.channel()
+            await channel.set_qos(50)
+            async with (await channel.get_queue(topic)).iterator() as messages:
+                async for message in messages:
+                    await message.ack()
+                    found.append(int(message.body))
+                    if len(found) == 2000:
+                        break
+
+    found = []
+    async with asyncio.timeout(90), sink:
+        await asyncio.gather(publish(), consume(), eventually(lambda: sink.troubles))
+
+    assert found == list(range(2000))
 
 
 async def test_transient_queue_is_reported(

@@ -6,7 +6,9 @@ import pytest
 
 from cdc.sinks.rabbitmq.queue_arguments import (
     QueueSettings,
+    first_guess,
     losses,
+    reorders_when_full,
     safe_arguments,
 )
 
@@ -107,3 +109,20 @@ def test_dead_lettering_and_reject_publish_are_not_losses() -> None:
     assert losses(QueueSettings(arguments=kept), 4) == []
     assert losses(QueueSettings(arguments=refused), 4) == []
     assert losses(QueueSettings(arguments={"x-queue-type": "quorum"}), 3) == []
+
+
+@pytest.mark.parametrize(
+    ("arguments", "reorders"),
+    [
+        ({"x-max-length": 5, "x-overflow": "reject-publish"}, True),
+        ({"x-max-length-bytes": 5, "x-overflow": "reject-publish-dlx"}, True),
+        ({"x-max-length": 5}, False),
+        ({"x-overflow": "reject-publish"}, False),
+        ({"x-max-length": 5, **safe_arguments(4)}, False),
+    ],
+)
+def test_only_a_classic_queue_that_rejects_reorders(arguments, reorders):
+    for known in {}, first_guess().arguments:
+        assert (
+            reorders_when_full(QueueSettings(arguments=known | arguments)) == reorders
+        )
