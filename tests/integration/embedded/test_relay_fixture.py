@@ -6,8 +6,15 @@ import asyncio
 import os
 import subprocess
 import sys
+from dataclasses import replace
 
+import psycopg
 import pytest
+
+from cdc.testing.pytest import MemoryRelay
+from walferry import Inbox, emit
+from walferry.outbox import create_table
+from walferry.testing import emitted
 
 pytestmark = pytest.mark.postgres
 
@@ -107,3 +114,47 @@ async def test_each_test_sees_what_it_commits(source_of, tmp_path):
 
     assert "3 passed" in done.stdout, done.stdout + done.stderr
     assert await source.value("SELECT count(*) FROM walferry_poll") == 0
+
+
+@pytest.mark.parametrize("payload_type", ["jsonb", "bytea"])
+async def test_events_of_both_fixtures_reach_a_handler_alike(source_of, payload_type):
+    source = await source_of()
+    await source.execute(create_table())
+    await source.execute(Inbox.create_table())
+    await source.execute(
+        f"ALTER TABLE outbox ALTER payload TYPE {payload_type} USING NULL"
+    )
+    headers = {
+        "text": "ü",
+        "none": None,
+        "json": {"a": ["ü", 1]},
+        "id": "x",
+        "cdc.a": 1,
+    }
+    payloads = [b'{"total": 0.10000000000000000001}', None, "text"]
+    handled = []
+
+    def handle(_connection, event):
+        handled.append(event)
+
+    def run():
+        with (
+            MemoryRelay({"CDC_POSTGRES__DSN": source.dsn}) as relay,
+            psycopg.connect(source.dsn, autocommit=True) as connection,
+        ):
+            for payload in payloads:
+                event = "order", 1, "Placed", payload
+                emit(connection, *event, headers=headers, autocommit=True)
+            events = [*emitted(connection), *relay.published()]
+            return [
+                Inbox("billing").process(connection, one, handle) for one in events
+            ], relay.published()
+
+    outcomes, published = await asyncio.to_thread(run)
+
+    assert outcomes == ["applied"] * 3 + ["duplicate"] * 3
+    assert handled[0].value == payloads[0]
+    for ours, event in zip(handled, published, strict=True):
+        message = event.as_message()
+        own = tuple(one for one in message.headers if not one[0].startswith("cdc."))
+        assert ours == replace(message, headers=own)

@@ -21,6 +21,16 @@ PROJECT = ROOT / "tests" / "services" / "django_project"
 INBOX_TABLES = [
     f"walferry_inbox{end}" for end in ("", "_failed", "_offsets", "_versions")
 ]
+BILLING = """
+def bill(connection, event):
+    connection.execute("INSERT INTO invoice VALUES (%(total)s)", event.json())
+
+@pytest.fixture
+def connection(db):
+    driver = transaction.get_connection().connection
+    driver.execute("CREATE TABLE invoice (total int)")
+    return driver
+"""
 
 
 def python(folder, *arguments, **environment):
@@ -68,7 +78,7 @@ def test_documented_tests_pass_with_pytest_django(database, tmp_path, vendor):
     example = "".join(examples if vendor == "postgres" else examples[:1])
     (tmp_path / "test_shop.py").write_text(
         "import pytest\nfrom django.db import transaction\nfrom shop import place\n"
-        f"place_order = transaction.atomic(lambda total: place())\n{example}"
+        f"place_order = transaction.atomic(lambda total: place())\n{BILLING}{example}"
     )
 
     code, output = python(

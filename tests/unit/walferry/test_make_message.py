@@ -6,8 +6,8 @@ from enum import Enum
 import pytest
 
 from walferry import UsageError
-from walferry.inbox.message import event_id
-from walferry.testing import make_message
+from walferry.inbox.message import event_id, read
+from walferry.testing import Emitted, make_message
 
 
 class Kind(Enum):
@@ -41,3 +41,22 @@ def test_messages_have_their_own_ids_and_are_ordered_by_key():
 def test_payload_that_emit_refuses_is_refused():
     with pytest.raises(UsageError, match="payload"):
         make_message("OrderPlaced", {1})
+
+
+def test_emitted_events_are_ordered_by_topic_and_key():
+    order, again, customer = (
+        read(
+            Emitted(
+                id="a",
+                aggregate_type=about,
+                key="1",
+                type="T",
+                payload=None,
+                headers={},
+            )
+        )
+        for about in ("order", "order", "customer")
+    )
+
+    assert (order.topic, order.id, order.type) == ("outbox.event.order", "a", "T")
+    assert order.ordered_by == again.ordered_by != customer.ordered_by
