@@ -27,8 +27,8 @@ class Identity:
         system_id: the cluster's system identifier.
         timeline: the cluster's timeline.
         database: the database's name.
-        database_oid: the database's oid; 0 if saved by walferry before 0.3.0.
-        tables: the outbox tables; empty if saved by walferry before 0.3.0.
+        database_oid: the database's oid; 0 if it is unknown.
+        tables: the outbox tables. A name is empty if it is unknown.
         former_tables: earlier outbox tables that were replaced, or removed from the
             relay's configuration. The slot may still hold rows of these tables.
         may_move: whether an operator has allowed the relay to switch to an entirely

@@ -210,7 +210,7 @@ async def test_audit_state_of_an_earlier_release_still_bounds_an_incremental_aud
     stored = json.loads(files["polled.jsonl.position"])["polled"]["position"]
     position = parse(json.dumps(stored).encode())
 
-    state = read_state(tmp_path / "polled.audit", "polled")
+    state = read_state(tmp_path / "polled.audit", position)
     config = relay_of(validated(project.settings))
     horizon = await audited_horizon(config, position, state)
 

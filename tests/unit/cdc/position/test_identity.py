@@ -1,5 +1,7 @@
 """The comparison of a position with the database and its tables."""
 
+import json
+
 import pytest
 
 from cdc.position import Covered, MismatchCause, SourceMismatch, parse, verify
@@ -49,7 +51,10 @@ def test_database_is_identified_by_cluster_and_oid():
 
 
 def test_position_of_an_earlier_release_is_matched_by_its_table_oids():
-    released = position(covered=(Covered(10, 700, ()),))
+    members = json.loads(position(covered=(Covered(10, 700, ()),)).document())
+    del members["tables"]
+
+    released = parse(json.dumps(members).encode())
 
     assert change(released, OUTBOX) is Change.SAME
     assert change(released, BILLING) is Change.FOREIGN

@@ -54,8 +54,9 @@ def test_stop_of_an_earlier_release_still_names_its_row(error):
     assert not stop.is_at_row("a", "7")
 
 
-def test_stop_is_shared_with_earlier_releases():
-    stop = stop_of(RecordRefused("no (413)", hint="cdc parked park 0-1"), term=1)
+def test_stop_of_an_earlier_release_still_names_its_position():
+    at = "0000-00000000016B3748-00000002"
+    stop = stop_of(RecordRefused("no (413)", hint=f"cdc parked park {at}"), term=1)
     members = json.loads(stored_position(5, last_stop=stop).document())
     assert len(members["last_stop"]) == 6
     del members["last_stop_details"]
@@ -63,4 +64,5 @@ def test_stop_is_shared_with_earlier_releases():
     earlier = parse(json.dumps(members).encode()).last_stop
 
     assert earlier.cause == summarized(earlier).reason == stop.reason
-    assert earlier.is_at("0-1")
+    assert earlier.is_at(at)
+    assert not earlier.is_at(at[:-1] + "3")
