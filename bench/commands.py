@@ -60,11 +60,12 @@ async def commands(session: Session) -> None:
 
 async def _measure(session: Session, events: Events) -> dict[str, tuple[float, float]]:
     broker, rows = session.broker, events.count
+    name = f"commands_{rows}"
     async with (
         Source("18", broker.address) as source,
-        broker.topics(events.topics("large_slot")) as topics,
+        broker.topics(events.topics(name)) as topics,
     ):
-        relay = Relay("slot", source, broker.address, topics)
+        relay = Relay("slot", source, broker.address, topics, name)
         await relay.command("init", "--yes")
         await source.append(events)
         with _timed() as streaming:

@@ -159,9 +159,11 @@ async def _insert_cost(session: Session, source: Source) -> None:
 class Relay:
     """Runs and measures the commands of one relay."""
 
-    def __init__(self, kind: str, source: Source, broker: str, topics: Ends) -> None:
+    def __init__(
+        self, kind: str, source: Source, broker: str, topics: Ends, name: str = ""
+    ) -> None:
         self.kind = kind
-        self.name = f"large_{kind}"
+        self.name = name or f"large_{kind}"
         self._source = source
         self._topics = topics
         self._settings = {
