@@ -120,6 +120,19 @@ async def test_row_that_commits_while_the_command_waits(project, kind):
     assert not await has_start(project)
 
 
+async def test_found_slot_is_not_advanced_past_a_row_that_commits_meanwhile(project):
+    source = project.source
+    await source.create_slot()
+    before = (await source.slot_row())["confirmed_flush_lsn"]
+    async with await psycopg.AsyncConnection.connect(source.dsn) as writer:
+        await writer.execute(INSERT.format(1))
+        command = asyncio.create_task(assert_asks(project, "--yes"))
+        await eventually(lambda: source.fetch("SELECT oid FROM pg_publication"), 60)
+
+    await command
+    assert (await source.slot_row())["confirmed_flush_lsn"] == before
+
+
 async def test_killed_command_leaves_no_slot_for_its_retry_to_find(project):
     async def has_no_slot():
         return await project.source.slot_row() is None
