@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -55,14 +56,16 @@ async def has_start(project):
     )
 
 
-async def published(project, count):
-    def payloads():
-        file = Path("events.jsonl")
-        lines = file.read_text("utf-8").split("\n")[:-1] if file.exists() else []
-        return [int(json.loads(line)["value"]) for line in lines]
+def payloads():
+    file = Path("events.jsonl")
+    lines = file.read_text("utf-8").split("\n")[:-1] if file.exists() else []
+    return [int(json.loads(line)["value"]) for line in lines]
 
-    async with RelayProcess(project.settings):
+
+async def published(project, count):
+    async with RelayProcess(project.settings) as relay:
         await eventually(lambda: len(payloads()) >= count, 60)
+        assert await relay.stop() == 0
     return payloads()
 
 
@@ -184,14 +187,15 @@ async def test_slot_that_lacks_rows_is_kept(project, is_published):
         await source.create_slot()
         await project.sql(INSERT.format(1))
 
-    assert "cdc recover" in await assert_asks(project, "--yes")
+    asked = await assert_asks(project, "--yes")
+    (remedy,) = re.findall("`cdc (recover.*?)`", asked)
 
     assert await source.slot_row() is not None
     await project.cdc("init", "--yes", CDC_SNAPSHOT="never")
     await project.sql(INSERT.format(2))
     assert await published(project, 1) == [2]
-    await project.cdc("recover", "--yes")
-    assert 1 in await published(project, 2)
+    await project.cdc(*remedy.split(), "--yes")
+    assert 1 in payloads()
 
 
 async def test_role_that_cannot_read_the_table_is_asked_once_it_was_written_to(
