@@ -190,9 +190,7 @@ async def test_rows_missed_before_the_first_start_are_recovered(
         assert told["reason"] == found["detail"]
         assert await relay.stop() == 0
     assert shop.events() == []
-    command = told["remedy"].partition(": cdc ")[2].split()
-    code, _out, err = await shop.cdc(*command)
-    assert code == 0, err
+    await shop.follow(told["remedy"])
     assert [event["key"] for event in shop.events()] == ["between"]
 
 
