@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import re
+from functools import partial
 
 from tests.system import remedies, steps
 from tests.system.remedies import Undecided
@@ -109,7 +110,7 @@ async def writer_outlasts_recovery(system):
 
 @step("fault", 4, server=_PGOUTPUT)
 async def kill_recovery(system):
-    """Kill ``cdc recover``; the relay may resume, but must not hide what is missing."""
+    """Kill ``cdc recover``; the relay must say what is missing, and not overtake it."""
     application = system.application
     async with _incident(system) as earlier:
         async with application.busy(system.rng):
@@ -122,13 +123,17 @@ async def kill_recovery(system):
             await system.cdc(*words, kill_when=await _half_way(system))
             await system.create_missing_topics()
             await _replace_stopped_relays(system)
-        await system.catch_up()
-        absent = system.history.committed.keys() - await _arrived(system)
-        system.history.overtaken |= absent
+            await until(partial(_has_reacted, system), "a relay stops or streams")
+        if not any(relay.failure for relay in system.relays):
+            await system.catch_up()
         if missing := await _missing(system, earlier):
             await _require_alarm(system, missing)
         async with application.busy(system.rng):
             await _recover(system)
+
+
+async def _has_reacted(system):
+    return any(one.failure or one.state == "streaming" for one in system.relays)
 
 
 @contextlib.asynccontextmanager

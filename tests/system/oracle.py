@@ -88,8 +88,6 @@ class History:
     replays: set[str] = field(default_factory=set)
     # Not at the broker when the operator skipped a gap.
     in_skipped_gap: set[int] = field(default_factory=set)
-    # Not at the broker when a relay had resumed after an interrupted recovery.
-    overtaken: set[int] = field(default_factory=set)
     # Committed before a gap ended, so the relay may have no proof of their delivery.
     unproven: set[int] = field(default_factory=set)
     # Without txid or a time column, their rows could be updated rows of a gap.
@@ -302,8 +300,7 @@ def _inversion(history, late, early):
         return Exemption.REPLAY
     event = history.committed[late.number]
     is_skipped = event.is_rejectable and history.settings["rejected"] == "skip"
-    is_overtaken = late.number in history.overtaken and not early.run
-    was_passed = is_skipped or is_overtaken or late.number in history.in_skipped_gap
+    was_passed = is_skipped or late.number in history.in_skipped_gap
     is_late = (late.run and was_passed) or late.run in history.late_recoveries
     if is_late and not _is_sorted_state(history, late, early):
         # `cdc replay --unproven` has to omit a value that it can know to be outdated.

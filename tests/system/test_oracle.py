@@ -48,16 +48,6 @@ def test_row_may_be_deleted_only_if_old_and_published_or_discarded():
     assert violations([1, 2], "retention=1h", rows=[2]) == [("deleted too young", 1)]
 
 
-def test_interrupted_recovery_excuses_only_a_missing_row_behind_a_streamed_event():
-    late, reordered = record(1, "second"), [("reordered", 1)]
-
-    assert violations([2, late], overtaken={1}) == []
-    assert violations([2, late]) == reordered
-    assert violations([2, 1], overtaken={1}) == reordered
-    assert violations([record(2, "second"), late], overtaken={1, 2}) == reordered
-    assert violations([2], overtaken={1}) == [("lost", 1)]
-
-
 def test_duplicate_needs_both_an_at_least_once_sink_and_an_interruption():
     assert violations([1, 1, 2], "sink=rabbitmq", interrupted={1}) == []
     assert violations([1, 1, 2], "sink=rabbitmq") == [("duplicated", 1)]

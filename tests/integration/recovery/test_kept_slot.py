@@ -1,11 +1,10 @@
-"""A recovery that keeps the slot loses no event, and shows if it is unfinished.
+"""A recovery that keeps the slot loses no event, and keeps each key in order.
 
 It accepts the gap in the stream, and then replays the rows that the slot lacks.
 """
 
 import asyncio
 import re
-import signal
 from contextlib import asynccontextmanager
 
 import pytest
@@ -18,13 +17,10 @@ from tests.integration.recovery.test_changed_publication import (
     omitted_event,
 )
 from tests.integration.recovery.test_recover import (
-    POLLING,
-    UNHEALTHY,
     delivered,
     kept_rows,
     recover,
 )
-from tests.relays import warm
 from tests.relays.harness import OPERATOR, Relay
 from tests.relays.process import one_leads
 from tests.relays.to_file import FileRelay
@@ -284,64 +280,21 @@ async def test_busy_writers_leave_no_row_unproven(shop):
     assert await kept_rows(shop) == 0
 
 
-async def interrupt_recovery(shop, endpoint, number, *options):
+async def interrupt_recovery(shop, endpoint, number=signal.SIGKILL, *options):
+    """End ``cdc recover`` while it waits for the response to a new event."""
+
+    def is_waiting():
+        sent = {seen.headers["webhook-id"] for seen in endpoint.requests}
+        return sent - set(endpoint.ids)
+
     endpoint.is_open.clear()
     command = await warm.start(
         "cdc.cli", ["recover", "--yes", *options], shop.settings()
     )
-    await eventually(lambda: endpoint.requests, what="the recovery publishes")
+    await eventually(is_waiting, what="the recovery publishes")
     command.send_signal(number)
     await command.communicate()
     endpoint.is_open.set()
-
-
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
-@pytest.mark.parametrize("is_deleted", [False, True])
-async def test_interrupted_recovery_raises_an_alarm_until_it_is_repeated(
-    http_shop, endpoint, number, is_deleted
-):
-    shop = http_shop
-    omitted = await omitted_event(shop.source)
-    await interrupt_recovery(shop, endpoint, number)
-    if is_deleted:
-        await shop.source.execute("DELETE FROM outbox")
-
-    async with shop.process() as relay:
-        await relay.streaming()
-        (problem,) = (await relay.status())["problems"]
-        assert "unfinished" in problem["reason"]
-        assert "unfinished" in await shop.output("status", code=UNHEALTHY)
-
-        await shop.follow(problem["remedy"])
-
-        await relay.streaming()
-        assert (await relay.status())["problems"] == []
-        await shop.succeeds("status")
-    assert is_deleted or omitted in endpoint.ids
-
-
-async def test_interrupted_recovery_of_a_polling_relay_raises_the_alarm_too(
-    source_of, endpoint
-):
-    settings = {"CDC_SINK": "http", "CDC_HTTP_SINK__URL": endpoint.url, **POLLING}
-    shop = Relay(source=await source_of("18"), overrides=settings)
-    await shop.succeeds("init", "--yes")
-    async with shop.process() as relay:
-        await relay.streaming()
-        assert await relay.stop() == 0
-    missed = await shop.source.insert_event()
-    await shop.source.execute("DELETE FROM walferry_poll")
-    await interrupt_recovery(shop, endpoint, signal.SIGKILL)
-
-    async with shop.process() as relay:
-        await relay.streaming()
-        assert "unfinished" in await shop.output("status", code=UNHEALTHY)
-
-        await shop.succeeds("recover", "--yes")
-
-        await relay.streaming()
-        assert (await relay.status())["problems"] == []
-    assert missed in endpoint.ids
 
 
 async def test_completed_recovery_raises_no_alarm_in_either_relay(http_shop, endpoint):

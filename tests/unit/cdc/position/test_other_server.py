@@ -2,6 +2,7 @@
 
 import pytest
 
+from cdc.errors import RecoveryUnfinished
 from cdc.position import (
     UNCHANGED,
     Covered,
@@ -16,7 +17,7 @@ from cdc.position import (
 )
 from cdc.position.gaps import NO_END, carried_over
 from cdc.position.horizon import rewound
-from cdc.position.losses import until_replayed
+from cdc.position.losses import require_replayed, until_replayed
 from cdc.position.record import TableIdentity
 from cdc.position.record.coverage import Attachment
 from cdc.position.record.losses import SkippedRows
@@ -86,3 +87,19 @@ def test_recovery_counts_as_unfinished_until_its_replay():
 
     assert parse(begun.document()).losses.listed == [SkippedRows(0, 1500)]
     assert not replayed.losses.listed
+
+
+def test_relay_waits_only_for_the_replay_that_a_recovery_has_begun():
+    known = position(covered=(Covered(7, 1, (Gap(5, 9),)),))
+    begun = parse(until_replayed(known, now_s=1.5).document())
+
+    with pytest.raises(RecoveryUnfinished):
+        require_replayed(begun)
+    for released in [
+        None,
+        known,
+        with_gaps_published(begun, [7], written=(), xmin=20, next_xid=20),
+        republished(begun, {7: LeftOut(9)}, next_xid=20),
+        begun.with_losses(skipped_rows=SkippedRows(3, 9000)),  # by `cdc adopt`
+    ]:
+        require_replayed(released)
