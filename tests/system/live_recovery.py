@@ -151,7 +151,9 @@ async def _incident(system):
     earlier, system.may_stop = set(system.history.committed), True
     system.allowed_alarms.add("outage")
     try:
+        unsent = earlier - await _arrived(system)
         yield earlier
+        _note_overlapping(system, unsent | system.history.committed.keys() - earlier)
         await system.unblock()
         await _replace_stopped_relays(system)
         system.may_stop = False
@@ -161,6 +163,16 @@ async def _incident(system):
     finally:
         if has_waiting_relays:
             await system.stop_relays()
+
+
+def _note_overlapping(system, numbers):
+    """A recovery takes these from the table, although pgoutput may send them too."""
+    history = system.history
+    if system.source == "slot" and system.settings["server"] in _PGOUTPUT:
+        events = map(history.committed.get, numbers)
+        history.across_change |= {
+            one.number for one in events if one.opened_with or one.key == "slow"
+        }
 
 
 async def _note_waiting_events(system):

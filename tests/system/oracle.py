@@ -24,6 +24,7 @@ class Exemption(enum.StrEnum):
     APPROXIMATE_ORDER = "Approximate order"
     LATE_RECOVERY = "Late recovery"
     STALE_VALUE = "Stale compacted value"
+    ACROSS_CHANGE = "A transaction across the gap"
     REPLACED_TABLE = "Replaced table"
     DISCARDED = "Skipped or discarded"
     COMPACTION = "Compaction and retention"
@@ -88,6 +89,8 @@ class History:
     replays: set[str] = field(default_factory=set)
     # Not at the broker when the operator skipped a gap.
     in_skipped_gap: set[int] = field(default_factory=set)
+    # In the slot with a change of the publication, and written beside other writers.
+    across_change: set[int] = field(default_factory=set)
     # Committed before a gap ended, so the relay may have no proof of their delivery.
     unproven: set[int] = field(default_factory=set)
     # Without txid or a time column, their rows could be updated rows of a gap.
@@ -218,6 +221,8 @@ def _duplicate(history, number, records):
     streamed = [record for record in records if not record.run]
     if not any(record.is_acknowledged for record in records[:-1]):
         return Exemption.AT_LEAST_ONCE if len(records) > 1 else Exemption.REPLAY
+    if number in history.across_change and len(streamed) == 1 == len(records) - 1:
+        return Exemption.ACROSS_CHANGE
     if exemption := _resent(history, number, streamed):
         recovered = [record for record in records[1:] if record.run]
         # Recovery has to omit what it can read back.

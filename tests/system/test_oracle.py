@@ -48,6 +48,15 @@ def test_row_may_be_deleted_only_if_old_and_published_or_discarded():
     assert violations([1, 2], "retention=1h", rows=[2]) == [("deleted too young", 1)]
 
 
+def test_transaction_across_a_gap_may_be_recovered_and_streamed_once_each():
+    recovered, duplicated = record(1, "first"), [("duplicated", 1)]
+
+    assert violations([recovered, 1, 2], across_change={1}) == []
+    assert violations([recovered, 1, 2]) == duplicated
+    assert violations([1, 1, 2], across_change={1}) == duplicated
+    assert violations([recovered, 1, 1, 2], across_change={1}) == duplicated
+
+
 def test_duplicate_needs_both_an_at_least_once_sink_and_an_interruption():
     assert violations([1, 1, 2], "sink=rabbitmq", interrupted={1}) == []
     assert violations([1, 1, 2], "sink=rabbitmq") == [("duplicated", 1)]

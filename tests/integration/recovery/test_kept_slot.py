@@ -397,7 +397,7 @@ async def test_job_across_the_gap_does_not_reorder_other_keys(shop):
 
     later = await shop.run_once(1)
     assert [one for one in shop.ids() if one not in own] == [*ids, *later]
-    assert sorted(shop.ids()) == sorted([*own, *ids, *later])
+    assert list(dict.fromkeys(one for one in shop.ids() if one in own)) == own
 
 
 async def test_backlog_of_two_tables_keeps_its_order(shop):
