@@ -35,6 +35,7 @@ OLD = """CREATE TABLE {} (
     aggregateid text NOT NULL, type text NOT NULL, payload jsonb, headers jsonb,
     created_at timestamptz NOT NULL DEFAULT now())"""
 INSERT = "INSERT INTO {} VALUES (gen_random_uuid(), 'order', '1', 'Placed', '1')"
+CACHED = "ALTER TABLE outbox ADD seq bigserial; ALTER SEQUENCE outbox_seq_seq CACHE 9"
 ORDER = "SELECT txid > '0', seq FROM outbox ORDER BY seq"
 ODD = '''"O'dd $walferry$ :a %s"'''
 
@@ -341,6 +342,37 @@ async def test_partitioned_table_only_attaches_and_lets_writers_pass(db, dsn):
 
     assert age_indexes(db) == [True] * 3
     assert age_index_migration(db, ["outbox"]) == []
+
+
+@pytest.mark.parametrize(
+    ("schema", "tables", "first"),
+    [
+        (OLD.format("billing"), ["outbox", "billing"], INSERT.format("billing")),
+        ("CREATE TABLE child () INHERITS (outbox)", ["outbox"], INSERT.format("child")),
+        (
+            CACHED,
+            ["outbox"],
+            "SELECT FROM outbox",
+        ),
+    ],
+    ids=["tables", "child", "sequence"],
+)
+async def test_upgrade_gives_way_to_a_writer_that_locks_in_another_order(
+    db, dsn, schema, tables, first
+):
+    db.execute(f"{OLD.format('outbox')}; {schema}")
+    columns, *_ = upgrade_statements(db, tables)
+    waits = f"SELECT pg_blocking_pids({db.info.backend_pid}) <> '{{}}'"
+    with psycopg.connect(dsn) as writer:
+        writer.execute(first)
+        task = asyncio.create_task(asyncio.to_thread(db.execute, columns))
+        await eventually(
+            lambda: writer.execute(waits).fetchone()[0], what="a lock wait"
+        )
+        writer.execute(INSERT.format("outbox"))
+    await task
+
+    assert db.execute("SELECT count(txid) FROM ONLY outbox").fetchone() == (1,)
 
 
 async def beside_writers(db, dsn, statements):
