@@ -12,6 +12,13 @@ from tests.relays.to_file import FileRelay
 
 pytestmark = pytest.mark.postgres
 
+NUMBERED = """
+CREATE TABLE outbox (
+    id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, aggregatetype text,
+    aggregateid text, type text, payload jsonb, headers jsonb,
+    created_at timestamptz NOT NULL DEFAULT now())
+"""
+
 
 def examples(page):
     """Yield the arguments of each command in a page, and the output that it shows."""
@@ -61,14 +68,41 @@ async def test_slot_that_fills_the_disk(source_of, private_postgres):
     assert await source.slot_row() is None
 
 
+def rebuild():
+    """Return the guide's SQL for a rebuild, and the commands that follow it."""
+    page = (ROOT / "docs/lifecycle.md").read_text("utf-8")
+    steps = page.partition("## Rebuilding the table")[2].partition("> [!WARNING]")[0]
+    (swap,) = (sql for sql in blocks("docs/lifecycle.md", "sql") if sql in steps)
+    return swap, [one.split() for one in re.findall(r"Run `cdc (.*?)`", steps)]
+
+
+@pytest.mark.parametrize("is_emptied", [False, True])
+async def test_rebuild_continues_the_ids(source_of, tmp_path, is_emptied):
+    """A waiting event with the same id and key would hide the new table's row."""
+    source = await source_of("18")
+    await source.execute(NUMBERED)
+    shop = FileRelay(source=source, path=tmp_path / "events")
+    await shop.succeeds("init", "--yes")
+    ids = [*await shop.run_once(1), await source.insert_event()]
+    if is_emptied:
+        await source.execute("DELETE FROM outbox")
+
+    swap, commands = rebuild()
+    await source.execute(swap)
+    ids += [await source.insert_event() for _ in range(2)]
+    for command in commands:
+        await shop.succeeds(*command)
+    ids += await shop.run_once(1)
+
+    assert len(set(ids)) == 5
+    assert set(shop.ids()) == set(ids)
+
+
 @pytest.mark.parametrize(
     ("kind", "version", "plugin"),
     [("slot", "18", "pgoutput"), ("slot", "15", "wal2json"), ("polling", "18", "")],
 )
 async def test_rebuilding_the_table(source_of, tmp_path, kind, version, plugin):
-    page = (ROOT / "docs/lifecycle.md").read_text("utf-8")
-    steps = page.partition("## Rebuilding the table")[2].partition("> [!WARNING]")[0]
-    (swap,) = (sql for sql in blocks("docs/lifecycle.md", "sql") if sql in steps)
     source = await source_of(version, plugin or "pgoutput")
     shop = FileRelay(
         source=source, path=tmp_path / "events", overrides={"CDC_SOURCE": kind}
@@ -76,9 +110,10 @@ async def test_rebuilding_the_table(source_of, tmp_path, kind, version, plugin):
     await shop.succeeds("init", "--yes")
     before = await shop.run_once()
 
+    swap, commands = rebuild()
     await source.execute(swap)
-    for command in re.findall(r"Run `cdc (.*?)`", steps):
-        await shop.succeeds(*command.split())
+    for command in commands:
+        await shop.succeeds(*command)
     after = await shop.run_once()
 
     assert shop.ids() == [*before, *after]
