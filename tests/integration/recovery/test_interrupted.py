@@ -9,7 +9,6 @@ import pytest
 from tests.integration.recovery import test_kept_slot
 from tests.integration.recovery.test_changed_publication import (
     RETENTION,
-    deleted_event,
     omitted_event,
 )
 from tests.integration.recovery.test_recover import POLLING, UNHEALTHY
@@ -177,9 +176,9 @@ async def test_restart_that_only_the_stream_can_verify_keeps_the_order(
     source = await source_of("18", server=server)
     await source.execute(UNDATED)
     shop = await started(source, endpoint)
-    await deleted_event(source)  # so that the recovery keeps the slot
     await delivers(shop, endpoint)
-    await delivers(shop, endpoint)
+    # So that the recovery keeps the slot.
+    await source.execute("DELETE FROM outbox WHERE id = %s", endpoint.ids[-1])
     omitted = await omitted_event(source)
     newer = await source.insert_event()
     await interrupt_recovery(shop, endpoint, omitted)
@@ -201,11 +200,10 @@ async def test_wait_outlasts_a_failover(private_postgres, tmp_path, endpoint):
     ) as pair:
         source = pair.source
         shop = await started(source, endpoint, **RETENTION, CDC_NAME=pair.shop.name)
-        await pair.copy_slot()
         omitted = await omitted_event(source)
         newer = await source.insert_event()
         await interrupt_recovery(shop, endpoint, omitted)
-        await pair.caught_up()
+        await pair.carry_slot()
         await pair.fail_over()
 
         async with shop.process() as relay:

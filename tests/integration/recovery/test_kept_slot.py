@@ -57,15 +57,16 @@ async def shop(source_of, tmp_path):
 
 
 class Endpoint(Receiver):
-    """Holds back its responses while ``is_open`` is cleared."""
+    """Holds back its responses to new events while ``is_open`` is cleared."""
 
     def __init__(self):
         super().__init__()
         self.is_open = asyncio.Event()
         self.is_open.set()
 
-    async def respond(self, _seen):
-        await self.is_open.wait()
+    async def respond(self, seen):
+        if seen.headers["webhook-id"] not in self.ids:
+            await self.is_open.wait()
 
 
 @pytest.fixture

@@ -162,6 +162,8 @@ async def test_streaming_returns_once_the_job_has_been_read(source, tmp_path):
         await job.execute(f"BEGIN; SAVEPOINT step; {LOAD}; {LOAD}")
         assert await is_streaming()
         await source.execute(ATTACH)
+        # On Postgres 14, the relay would stop unless it first sees the partition empty.
+        await eventually(lambda: shop.position().coverage.attachments)
         await job.execute(f"ROLLBACK TO step; {LOAD}; {LOAD}")
         cursor = await job.execute(f"{EMIT.format(2)} RETURNING id::text")
         for _ in range(3):
