@@ -11,8 +11,8 @@ from tests.integration.recovery.test_changed_publication import (
     RETENTION,
     omitted_event,
 )
+from tests.integration.recovery.test_kept_slot import emit, interrupt_recovery
 from tests.integration.recovery.test_recover import POLLING, UNHEALTHY
-from tests.relays import warm
 from tests.relays.harness import OPERATOR, Relay
 from tests.servers.standby_pair import StandbyPair
 from tests.waiting import eventually
@@ -45,19 +45,6 @@ async def delivers(shop, endpoint):
         assert await relay.stop() == 0
 
 
-async def interrupt_recovery(shop, endpoint, omitted, number=signal.SIGKILL):
-    """End ``cdc recover`` while it waits for the response to the event ``omitted``."""
-    endpoint.is_open.clear()
-    command = await warm.start("cdc.cli", ["recover", "--yes"], shop.settings())
-    await eventually(
-        lambda: omitted in [seen.headers["webhook-id"] for seen in endpoint.requests],
-        what="the recovery publishes",
-    )
-    command.send_signal(number)
-    await command.communicate()
-    endpoint.is_open.set()
-
-
 async def waits(relay):
     """Return the alarm of a relay, once that has stopped for the recovery."""
 
@@ -83,7 +70,7 @@ async def test_relay_waits_until_the_recovery_is_repeated(
     shop = http_shop
     omitted = await omitted_event(shop.source)
     newer = await shop.source.insert_event()
-    await interrupt_recovery(shop, endpoint, omitted, number)
+    await interrupt_recovery(shop, endpoint, number)
     if is_deleted:
         await shop.source.execute("DELETE FROM outbox")
 
@@ -105,7 +92,7 @@ async def test_polling_relay_waits_too_and_cannot_be_switched(source_of, endpoin
     await shop.source.execute("DELETE FROM outbox")
     missed = await shop.source.insert_event()
     await shop.source.execute("DELETE FROM walferry_poll")
-    await interrupt_recovery(shop, endpoint, missed)
+    await interrupt_recovery(shop, endpoint)
     newer = await shop.source.insert_event()
 
     assert "unfinished" in await shop.output("switch", "slot", "--yes", code=OPERATOR)
@@ -126,7 +113,8 @@ async def test_command_that_would_pass_the_rows_prints_how_to_give_them_up(
     http_shop, endpoint, command
 ):
     shop = http_shop
-    await interrupt_recovery(shop, endpoint, await omitted_event(shop.source))
+    await omitted_event(shop.source)
+    await interrupt_recovery(shop, endpoint)
     newer = await shop.source.insert_event()
 
     printed = await shop.output(*command.split(), "--yes", code=OPERATOR)
@@ -140,7 +128,7 @@ async def test_command_that_would_pass_the_rows_prints_how_to_give_them_up(
 async def test_automatic_resnapshot_ends_the_wait(http_shop, endpoint):
     shop = http_shop
     omitted = await omitted_event(shop.source)
-    await interrupt_recovery(shop, endpoint, omitted)
+    await interrupt_recovery(shop, endpoint)
     newer = await shop.source.insert_event()
     await shop.source.drop_slot()
     shop.overrides["CDC_ON_SLOT_LOSS"] = "resnapshot"
@@ -154,10 +142,10 @@ async def test_wal2json_relay_waits_after_a_rebuild(source_of, endpoint):
     source = await source_of("15", "wal2json")
     shop = await started(source, endpoint, **RETENTION)
     await source.execute("CREATE TABLE new (LIKE outbox INCLUDING ALL)")
-    missed = await test_kept_slot.emit(await source.open(), table="new")
+    missed = await emit(await source.open(), table="new")
     await source.execute("DROP TABLE outbox; ALTER TABLE new RENAME TO outbox")
     newer = await source.insert_event()
-    await interrupt_recovery(shop, endpoint, missed)
+    await interrupt_recovery(shop, endpoint)
 
     async with shop.process() as relay:
         await waits(relay)
@@ -181,7 +169,7 @@ async def test_restart_that_only_the_stream_can_verify_keeps_the_order(
     await source.execute("DELETE FROM outbox WHERE id = %s", endpoint.ids[-1])
     omitted = await omitted_event(source)
     newer = await source.insert_event()
-    await interrupt_recovery(shop, endpoint, omitted)
+    await interrupt_recovery(shop, endpoint)
     await source.disconnect()
     await asyncio.to_thread(server.restart)
 
@@ -202,7 +190,7 @@ async def test_wait_outlasts_a_failover(private_postgres, tmp_path, endpoint):
         shop = await started(source, endpoint, **RETENTION, CDC_NAME=pair.shop.name)
         omitted = await omitted_event(source)
         newer = await source.insert_event()
-        await interrupt_recovery(shop, endpoint, omitted)
+        await interrupt_recovery(shop, endpoint)
         await pair.carry_slot()
         await pair.fail_over()
 

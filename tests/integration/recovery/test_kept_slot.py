@@ -5,6 +5,7 @@ It accepts the gap in the stream, and then replays the rows that the slot lacks.
 
 import asyncio
 import re
+import signal
 from contextlib import asynccontextmanager
 
 import pytest
@@ -21,6 +22,7 @@ from tests.integration.recovery.test_recover import (
     kept_rows,
     recover,
 )
+from tests.relays import warm
 from tests.relays.harness import OPERATOR, Relay
 from tests.relays.process import one_leads
 from tests.relays.to_file import FileRelay
