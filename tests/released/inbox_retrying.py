@@ -32,7 +32,8 @@ def handler(connection, event):
     stop.set()
 
 consumer = confluent_kafka.Consumer(kafka | {
-    "group.id": "billing", "enable.auto.commit": False, "auto.offset.reset": "earliest"
+    "group.id": "billing", "enable.auto.commit": False, "auto.offset.reset": "earliest",
+    "enable.auto.offset.store": False,
 })
 consumer.subscribe(["orders"])
 with psycopg.connect(dsn, autocommit=True) as db:
