@@ -268,12 +268,11 @@ async def test_migrations_and_a_new_table_lose_nothing(relay):
 async def test_rejected_row_stops_the_relay_until_it_is_parked(relay):
     before = await relay.source.insert_event()
     bad = await relay.source.insert_event(key="bad", headers=["not an object"])
-    strict = {"CDC_OUTBOX__COLUMNS__HEADERS": "headers"}
 
-    _, remedy = await relay.stops(5, **strict)
+    _, remedy = await relay.stops(5)
     assert (await relay.cdc("check"))[0] != 0
-    await relay.follow(remedy, **strict)
-    after = await relay.run_once(1, **strict)
+    await relay.follow(remedy)
+    after = await relay.run_once(1)
 
     assert relay.ids() == [before, *after]
     assert bad in await relay.succeeds("parked", "--json")

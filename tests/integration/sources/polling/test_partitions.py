@@ -47,7 +47,7 @@ async def relay(source, tmp_path):
 async def leave_a_poll_unfinished(relay):
     """Record a poll whose events are not published; return the id of its last one."""
     stuck = await relay.source.insert_event(headers=["not an object"])
-    await relay.stops(5, CDC_OUTBOX__COLUMNS__HEADERS="headers")
+    await relay.stops(5)
     await relay.source.execute("UPDATE outbox SET headers = NULL")
     return stuck
 

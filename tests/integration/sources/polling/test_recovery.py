@@ -432,7 +432,7 @@ async def test_row_deleted_from_an_unfinished_poll_stops_the_relay_with_a_remedy
     source = relay.source
     bad = await source.insert_event(headers=["not an object"])
     ids = await insert(await source.open(), 2)
-    await relay.stops(5, CDC_OUTBOX__COLUMNS__HEADERS="headers")
+    await relay.stops(5)
     await source.execute("DELETE FROM outbox WHERE id = %s", bad)
 
     reason, remedy = await relay.stops()
@@ -451,7 +451,8 @@ async def test_row_deleted_from_an_unfinished_poll_stops_the_relay_with_a_remedy
 async def test_row_added_to_an_unfinished_poll_stops_the_relay_with_a_remedy(relay):
     source = relay.source
     stuck = await source.insert_event(headers=["not an object"])
-    await relay.stops(5, CDC_OUTBOX__COLUMNS__HEADERS="headers")
+    await relay.stops(5)
+    relay.overrides["CDC_OUTBOX__COLUMNS__HEADERS"] = ""
     added = await source.value(COPY)
 
     reason, remedy = await relay.stops()
