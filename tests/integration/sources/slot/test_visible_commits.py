@@ -42,7 +42,10 @@ async def cluster_of(private_postgres, source_of, tmp_path):
             server = private_postgres(
                 major, settings={"synchronous_standby_names": names}
             )
-            standby = await stack.enter_async_context(SynchronousStandby(server.dsn()))
+            # Postgres prefers the first walsender, so keep that place for the relay.
+            async with await connect(make_conninfo(server.dsn(), replication="true")):
+                standby = SynchronousStandby(server.dsn())
+                await stack.enter_async_context(standby)
             source = await source_of(major, plugin, server=server)
             await source.create_outbox()
             await source.execute(
@@ -232,6 +235,29 @@ async def test_resnapshot_waits_for_a_commit_in_its_snapshot(cluster_of):
 
     assert shop.ids() == [*earlier, held]
     assert shop.headers("cdc.replay")[-1]
+
+
+async def test_polling_relay_survives_the_late_commit_of_a_killed_one(cluster_of):
+    shop, standby = await cluster_of()
+    source, shop.overrides = shop.source, {}
+    await shop.succeeds("switch", "polling", "--yes")
+    shop.overrides["CDC_SOURCE"] = "polling"
+    waits = "SELECT count(*) >= %s FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
+    written = await shop.run_once(1)
+
+    async with AsyncExitStack() as stack:
+        killed = await stack.enter_async_context(shop.process())
+        await killed.streaming()
+        with standby.stalled():
+            written.append(await local_event(source))
+            await eventually(lambda: source.value(waits, 1))
+            await killed.kill()
+            relay = await stack.enter_async_context(shop.process())
+            await eventually(lambda: source.value(waits, 2))
+        await shop.has(*written)
+        written.append(await source.insert_event())
+        await shop.has(*written)
+        assert await relay.stop() == 0
 
 
 @pytest.mark.slow
