@@ -99,7 +99,7 @@ async def test_rows_from_before_the_relay_are_kept_until_replayed(
     told = await pruned_to(shop, {"pending": 10})
 
     assert told is not None
-    command = told["remedy"].partition(": cdc ")[2].split()
+    command = *told["remedy"].partition(": cdc ")[2].split(), "--yes"
     code, out, _err = await shop.cdc("prune", "--yes", "--keep", "1h", "--json")
     assert (code, json.loads(out)[0]["unproven"]) == (0, 10)
     assert json.loads(out)[0]["remedy"] == told["remedy"]
@@ -142,7 +142,7 @@ async def test_unpublished_row_is_still_kept_after_it_is_rewritten(
 
     told = await pruned_to(shop, {"pending": 10})
     assert told is not None
-    command = told["remedy"].partition(": cdc ")[2].split()
+    command = *told["remedy"].partition(": cdc ")[2].split(), "--yes"
     code, out, err = await shop.cdc(*command)
     assert code == 0, err
     assert "10 events published" in out

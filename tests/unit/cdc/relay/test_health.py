@@ -186,3 +186,13 @@ def test_recovery_that_a_transaction_blocks_has_its_remedy():
 
     assert found.cause.endswith(wait[0])
     assert found.remedy == wait[1]
+
+
+def test_rows_withheld_from_a_compacted_topic_are_an_alarm():
+    health = health_of(Activity(state=STREAMING), undecided=2)
+
+    (alarm,) = health.own_alarms
+    assert (alarm.kind, health.level) == (Kind.PARKED, Level.WARNING)
+    assert "2 rows" in alarm.text
+    assert "cdc replay --id" in alarm.remedy
+    assert "cdc parked discard --skipped" in alarm.remedy
