@@ -1,0 +1,54 @@
+"""The consumer of docs/hanging-tenant.md serves other tenants while one hangs."""
+
+import asyncio
+
+import pytest
+import redis
+
+from tests.guides import blocks
+from tests.servers.receiver import Receiver
+from tests.servers.redis import redis_server
+from tests.services.patterns import returns, running
+from tests.waiting import eventually
+from walferry import Inbox
+
+pytestmark = [pytest.mark.postgres, pytest.mark.redis]
+
+PAGE = "docs/hanging-tenant.md"
+STREAM = "outbox.event.order"
+
+
+@pytest.fixture
+def url():
+    with redis_server() as server:
+        yield server.url
+
+
+async def test_tenant_that_hangs_occupies_one_handler(source_of, url):
+    database, receiver, is_back = await source_of(), Receiver(), asyncio.Event()
+    await database.execute(Inbox.create_table())
+    await database.execute(*blocks(PAGE, "sql"))
+    (program,) = blocks(PAGE, "python")
+    hanging = [f"slow-{number}" for number in range(40)]
+    with redis.Redis.from_url(url) as client:
+        for name in [*hanging, "quick-1"]:
+            headers = {"id": name, "type": "OrderPlaced", "tenant": name.split("-")[0]}
+            client.xadd(STREAM, headers | {"cdc.key": name, "cdc.payload": "{}"})
+
+    async def hang(seen):
+        if seen.target == "/slow":
+            await is_back.wait()
+
+    receiver.respond = hang
+    async with receiver.listening():
+        for tenant in "slow", "quick":
+            row = tenant, f"{receiver.url}/{tenant}"
+            await database.execute("INSERT INTO webhook VALUES (%s, %s)", *row)
+        async with running(program, database, REDIS=url, no_proxy="*"):
+            await eventually(lambda: receiver.ids)
+            called = {seen.headers["webhook-id"] for seen in receiver.requests}
+            is_back.set()
+            await returns(database, "SELECT count(*) FROM walferry_inbox", 41)
+
+    assert called <= {"slow-0", "quick-1"}
+    assert receiver.ids == ["quick-1", *hanging]
