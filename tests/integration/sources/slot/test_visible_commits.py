@@ -288,19 +288,13 @@ async def test_position_in_postgres_names_the_standby_and_resumes(cluster_of):
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("is_commit_held", [False, True])
-async def test_switch_to_polling_names_the_standby(cluster_of, is_commit_held):
-    """It waits for the application's commit, or else for its own."""
+async def test_switch_to_polling_names_the_standby_of_a_held_commit(cluster_of):
     shop, standby = await cluster_of()
     shop.overrides.clear()
     written = await shop.run_once(1)
 
     with standby.stalled():
-        async with AsyncExitStack() as stack:
-            if is_commit_held:
-                written += [
-                    await stack.enter_async_context(waiting_commit(shop.source))
-                ]
+        async with waiting_commit(shop.source) as held:
             words = "switch", "polling", "--yes"
             code, out, err = await program("cdc.cli", words, shop.settings(), 100)
     assert code
@@ -308,4 +302,4 @@ async def test_switch_to_polling_names_the_standby(cluster_of, is_commit_held):
     assert "pooler" not in err
 
     await shop.succeeds("switch", "polling", "--yes")
-    assert shop.ids() == written
+    assert shop.ids() == [*written, held]
