@@ -90,7 +90,10 @@ async def test_position_keeps_every_field(sink, settings, stored):
     assert position.last_transaction is not None
     assert_kept(json.loads(found.document), json.loads(position.document()))
     if offsets := stored["topics"]["walferry.positions"].get(f"{name}\0#0000000001"):
-        assert_kept(json.loads(offsets), json.loads(positions.offsets.document()))
+        old = json.loads(offsets)
+        # It listed the topics in a fallback; kafka_fallback.json records such a relay.
+        assert old.pop("unread", []) == []
+        assert_kept(old, json.loads(positions.offsets.document()))
 
 
 @pytest.mark.parametrize("release", COMPLETE)
