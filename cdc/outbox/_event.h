@@ -20,7 +20,7 @@ typedef struct {
     PyObject *places, *topics, *topic;
     PyObject *forbidden, *anomalies;
     Py_ssize_t event_overhead, header_overhead;
-    PyTypeObject *event, *event_with_headers;
+    PyTypeObject *event;
 } Mapping;
 
 /* The event that is being built. */
@@ -264,29 +264,26 @@ first_of(PyObject *value, PyObject *fallback)
     return value != Py_None ? value : fallback;
 }
 
-/* Add all headers; return the type of the event. */
-static PyTypeObject *
+static int
 add_headers(Draft *draft, const Mapping *mapping, const Cell *cells, PyObject **values,
             PyObject *ours)
 {
     int has_type = column_of(PyTuple_GET_ITEM(mapping->fields, TYPE)) >= 0;
     /* Reserve room for the usual number: growing a list copies it. */
     if ((draft->headers = PyList_New(10)) == NULL)
-        return NULL;
+        return 0;
     Py_SET_SIZE(draft->headers, 0);
     if (!add_header(draft, name_id, Py_NewRef(values[ID]), 0)
         || (has_type && !add_header(draft, name_type, Py_NewRef(values[TYPE]), 0))
         || !add_templates(draft, mapping, cells))
-        return NULL;
-    Py_ssize_t before = PyList_GET_SIZE(draft->headers);
+        return 0;
     if (PyBytes_Check(values[HEADERS])
         && !add_column(draft, mapping, text_of(values[HEADERS])))
-        return NULL;
-    int has_own = PyList_GET_SIZE(draft->headers) > before;
+        return 0;
     for (Py_ssize_t i = 0; i < PyTuple_GET_SIZE(ours); i++)
         if (PyList_Append(draft->headers, PyTuple_GET_ITEM(ours, i)) < 0)
-            return NULL;
-    return has_own ? mapping->event_with_headers : mapping->event;
+            return 0;
+    return 1;
 }
 
 /* Return an instance of a named tuple; steals the fields, any of which may be NULL. */
@@ -311,16 +308,15 @@ event_of(const Mapping *mapping, const Cell *cells, PyObject *ours, PyObject *ti
 {
     PyObject *event = NULL, *values[ROLES] = {0}, *topic = topic_of(mapping, cells);
     Draft draft = {.size = mapping->event_overhead};
-    PyTypeObject *type = NULL;
     int is_read = topic != NULL;
     for (int role = 0; is_read && role < ROLES; role++) {
         values[role] = read_field(PyTuple_GET_ITEM(mapping->fields, role), cells);
         is_read = values[role] != NULL;
     }
     PyObject *id = values[ID], *key = values[KEY], *payload = values[PAYLOAD];
-    if (is_read && PyBytes_Check(id) && first_of(key, payload) != Py_None)
-        type = add_headers(&draft, mapping, cells, values, ours);
-    if (type != NULL && count_anomaly(mapping, reserved_header, draft.reserved)
+    if (is_read && PyBytes_Check(id) && first_of(key, payload) != Py_None
+        && add_headers(&draft, mapping, cells, values, ours)
+        && count_anomaly(mapping, reserved_header, draft.reserved)
         && count_anomaly(mapping, no_key, key == Py_None)) {
         PyObject *fields[EVENT_FIELDS] = {
             PyUnicode_DecodeUTF8(PyBytes_AS_STRING(id), PyBytes_GET_SIZE(id), "replace"),
@@ -332,7 +328,7 @@ event_of(const Mapping *mapping, const Cell *cells, PyObject *ours, PyObject *ti
             Py_NewRef(first_of(values[PARTITION], first_of(values[PARTITION_KEY], key))),
             PyLong_FromSsize_t(draft.size + size_of(key) + size_of(payload)),
         };
-        event = tuple_of(type, fields);
+        event = tuple_of(mapping->event, fields);
     }
     for (int role = 0; role < ROLES; role++)
         Py_XDECREF(values[role]);

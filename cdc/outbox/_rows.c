@@ -380,8 +380,7 @@ is_valid(const Plan *plan)
            && PyTuple_GET_SIZE(mapping->fields) == ROLES
            && are_fields(mapping->fields, plan->columns, 0)
            && are_fields(mapping->places, plan->columns, 0)
-           && PyType_IsSubtype(mapping->event, &PyTuple_Type)
-           && PyType_IsSubtype(mapping->event_with_headers, mapping->event);
+           && PyType_IsSubtype(mapping->event, &PyTuple_Type);
 }
 
 static PyObject *
@@ -393,14 +392,13 @@ plan_new(PyTypeObject *type, PyObject *arguments, PyObject *Py_UNUSED(names))
     Mapping *to = &plan->mapping;
     plan->arguments = Py_NewRef(arguments);
     plan->committed.second = INT64_MIN;
-    if (!PyArg_ParseTuple(arguments, "(IO!i)O!O!(O!O!O)SO!(nn)I(O!O!OO)", &plan->oid,
+    if (!PyArg_ParseTuple(arguments, "(IO!i)O!O!(O!O!O)SO!(nn)I(O!OO)", &plan->oid,
                           &PyTuple_Type, &plan->prefixes, &plan->columns, &PyTuple_Type,
                           &to->fields, &PyTuple_Type, &to->templates, &PyTuple_Type,
                           &to->places, &PyDict_Type, &to->topics, &to->topic,
                           &to->forbidden, &PyDict_Type, &to->anomalies,
                           &to->event_overhead, &to->header_overhead, &plan->epoch,
-                          &PyType_Type, &to->event, &PyType_Type, &to->event_with_headers,
-                          &plan->begin, &plan->lsn)
+                          &PyType_Type, &to->event, &plan->begin, &plan->lsn)
         || !is_valid(plan)) {
         Py_DECREF(plan);
         return PyErr_Occurred() ? NULL : PyErr_Format(PyExc_ValueError, "invalid plan");

@@ -28,8 +28,7 @@ class Plan:
         anomalies: dict[str, int],  # see RowMapper
         overhead: tuple[int, int],  # bytes per event and per header
         epoch: int,
-        # The second is for events with headers from the headers column.
-        types: tuple[type[Event], type[Event], type[Begin], Callable[[int], Lsn]],
+        types: tuple[type[Event], type[Begin], Callable[[int], Lsn]],
         /,
     ) -> Self: ...
     def event(
