@@ -2,10 +2,12 @@
 
 import asyncio
 import re
+import socket
 import ssl
 import time
 from contextlib import asynccontextmanager, closing, suppress
 
+import psutil
 import pytest
 from aiohttp import web
 from standardwebhooks import Webhook
@@ -218,6 +220,22 @@ async def test_receiver_may_reject_a_large_body_without_reading_it():
         with pytest.raises(RecordRefused, match="413"):
             await sink.send(event(value=b"x" * (64 << 20)))
         await sink.send(event())
+
+
+async def test_upload_to_a_hung_receiver_leaves_no_socket_open():
+    def local_ends(port):
+        sockets = psutil.Process().net_connections()
+        return [one for one in sockets if one.raddr and one.raddr.port == port]
+
+    with socket.create_server(("127.0.0.1", 0)) as hung:
+        port = hung.getsockname()[1]
+        async with sink_for(f"http://127.0.0.1:{port}") as sink:
+            sending = asyncio.create_task(sink.send(event(value=b"x" * (64 << 20))))
+            await eventually(lambda: local_ends(port))
+            await asyncio.wait([sending], timeout=0.5)
+            sending.cancel()
+
+            await eventually(lambda: not local_ends(port))
 
 
 async def test_late_response_is_not_mistaken_for_that_of_the_next_request(receiver):
