@@ -176,6 +176,29 @@ async def test_rows_after_the_script_need_no_answer(project, kind):
     assert await published(project, 1) == [1]
 
 
+async def test_relay_without_a_position_is_not_asked_after_a_crash(project):
+    project.settings["CDC_JSONL__PATH"] = "-"
+    await project.cdc("init", "--yes")
+    await project.sql(INSERT.format(1))
+    slot = project.source.slot
+
+    async def has_passed_the_row():
+        await project.sql("CHECKPOINT")
+        await project.source.fetch(
+            f"SELECT pg_replication_slot_advance('{slot}', pg_current_wal_lsn())"
+        )
+        return await project.source.fetch(
+            "SELECT 1 FROM outbox, pg_replication_slots"
+            f" WHERE slot_name = '{slot}' AND age(outbox.xmin) > age(catalog_xmin)"
+        )
+
+    await eventually(has_passed_the_row)
+    # A crash or failover resets them too.
+    await project.sql(f"SELECT pg_stat_reset_replication_slot('{slot}')")
+
+    await project.cdc("init", "--yes")
+
+
 @pytest.mark.parametrize("is_published", [True, False])
 async def test_slot_that_lacks_rows_is_kept(project, is_published):
     source = project.source
