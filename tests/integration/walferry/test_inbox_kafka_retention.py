@@ -3,7 +3,7 @@
 import asyncio
 
 import pytest
-from aiokafka import AIOKafkaProducer
+from aiokafka import AIOKafkaConsumer, AIOKafkaProducer, TopicPartition
 
 from tests.integration.walferry.test_inbox_run import shop  # noqa: F401 - a fixture
 from tests.servers.kafka import run_as_printed
@@ -68,3 +68,39 @@ async def test_markers_and_deletions_behind_the_group_stop_nothing(shop, topics)
                 await topics.delete_records(shop.topic, 0, 4)
         await shop.applies(*names)
         await eventually(lambda: has_committed(8))
+
+
+@pytest.mark.parametrize("shop", ["aiokafka"], indirect=True)
+async def test_markers_in_many_partitions_share_their_requests(shop, topics):
+    """A relay's start writes such markers, and each request waits behind a fetch."""
+    partitions, requests = range(12), []
+
+    class Counting(AIOKafkaConsumer):
+        async def beginning_offsets(self, partitions):
+            requests.append(partitions)
+            return await super().beginning_offsets(partitions)
+
+    await topics.create(shop.topic, partitions=len(partitions))
+    servers = {"bootstrap_servers": shop.servers}
+    consumer = Counting(
+        shop.topic,
+        group_id=shop.topic,
+        enable_auto_commit=False,
+        auto_offset_reset="earliest",
+        **servers,
+    )
+
+    async def has_passed_the_markers():
+        places = (TopicPartition(shop.topic, number) for number in partitions)
+        return {await consumer.committed(place) for place in places} == {2}
+
+    names = [f"a{number}" for number in partitions]
+    producer = AIOKafkaProducer(transactional_id=shop.topic, **servers)
+    async with shop.running(consumer=consumer), producer:
+        async with producer.transaction():
+            for number, name in enumerate(names):
+                await send(producer, shop.topic, name, partition=number)
+            await shop.applies(*names)
+        await eventually(has_passed_the_markers)
+
+    assert 0 < len(requests) < len(partitions) / 2
