@@ -87,6 +87,18 @@ def test_event_that_a_newer_release_has_applied_is_a_duplicate(db):
     assert inbox.process(db, HISTORY[1], {"*": hold}) == "duplicate"
 
 
+@pytest.mark.parametrize("choice", [{}, {"*": hold}])
+def test_other_type_is_kept_although_key_of_cannot_read_it(db, choice):
+    inbox = Inbox("billing", key_of=lambda event: {"Placed": "a"}[event.type])
+    handlers = {"Placed": succeed, **choice}
+
+    outcomes = inbox.process_many(db, HISTORY[:3], handlers)
+
+    assert outcomes == ["applied", "parked", "applied"]
+    inbox.retry_parked(db, handlers | {"Noted": None})
+    assert inbox.parked(db) == []
+
+
 def test_without_a_choice_run_refuses_and_process_holds_with_one_error(db, caplog):
     inbox, handlers = Inbox("billing"), {"Placed": succeed}
     with pytest.raises(UsageError, match=r'"\*": walferry.hold.*"\*": None'):
