@@ -6,8 +6,7 @@ import sys
 import pytest
 from sqlalchemy.orm import SessionTransaction
 
-from walferry import UsageError
-from walferry.tasks import session_hooks
+from walferry import UsageError, callers
 from walferry.tasks.scope import task_connection
 
 # Loads one module with a name changed throughout, as a future release might have it.
@@ -73,7 +72,7 @@ def test_renamed_name_is_reported(module, name):
 
 def test_moved_session_class_is_reported(monkeypatch):
     monkeypatch.setattr(SessionTransaction, "__module__", "sqlalchemy.orm.transaction")
-    session_hooks._require_hook_runners.cache_clear()
+    callers._require_hook_runners.cache_clear()
 
     with pytest.raises(UsageError, match="SQLAlchemy"):
         task_connection()
