@@ -10,7 +10,7 @@ from pydantic import SecretStr
 from bench.usage import grown, usage_of
 from cdc.local import LocalPostgres
 from slots import catalog
-from slots.postgres import Target, connect
+from walferry_base.postgres import Target, connect
 
 if TYPE_CHECKING:
     from bench.session import Session

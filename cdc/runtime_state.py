@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from cdc.position.record import KnownLosses
 from cdc.relay_states import OPERATOR, State
-from slots.lsn import ZERO, Lsn
+from walferry_base.lsn import ZERO, Lsn
 
 if TYPE_CHECKING:
     from collections.abc import Callable

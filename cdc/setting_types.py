@@ -123,8 +123,8 @@ def _topic_name(text: str) -> None:
 
 def _listen(text: str) -> None:
     # Imported lazily, because the endpoint pulls in the metrics library.
-    from slots.endpoint import parse_listen  # noqa: PLC0415
-    from slots.errors import BadListenAddress  # noqa: PLC0415
+    from walferry_base.endpoint import parse_listen  # noqa: PLC0415
+    from walferry_base.errors import BadListenAddress  # noqa: PLC0415
 
     try:
         parse_listen(text)

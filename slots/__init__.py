@@ -1,6 +1,6 @@
 """Inspect, monitor and manage Postgres replication slots, whatever consumes them.
 
-``catalog`` queries the server through ``postgres``, ``state`` diagnoses the result, and
+``catalog`` queries the server, ``state`` diagnoses the result, and
 ``watch`` repeats both to raise alarms. ``cli`` is the ``slots`` command. Start reading
 at ``state/slot.py``.
 

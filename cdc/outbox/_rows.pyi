@@ -11,7 +11,7 @@ from typing import Self, TypeVar
 from cdc.outbox.event import Event
 from cdc.outbox.fields import Field, Fields, HeaderTemplate
 from cdc.wal.changes import Begin, Value
-from slots.lsn import Lsn
+from walferry_base.lsn import Lsn
 
 _Frame = TypeVar("_Frame")
 

@@ -7,7 +7,7 @@ until an operator has published or discarded it.
 
 from typing import Final
 
-from slots.text import counted
+from walferry_base.text import counted
 
 ORDER_UNKNOWN: Final = "the compacted topic may hold a newer value for its key"
 """The reason with which such a row is stored, and by which it is recognized."""

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, get_args
 from pydantic import BaseModel, SecretStr
 
 from cdc.settings.models import Settings, setting_name
-from slots.redaction import SECRET_OPTIONS
+from walferry_base.redaction import SECRET_OPTIONS
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

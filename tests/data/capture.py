@@ -18,7 +18,7 @@ import psycopg
 from cdc.local import LocalPostgres
 from cdc.wal import frames, pgoutput, wal2json
 from cdc.wal.frames import Keepalive
-from slots.lsn import Lsn
+from walferry_base.lsn import Lsn
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

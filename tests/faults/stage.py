@@ -6,9 +6,9 @@ import time
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from slots.lsn import Lsn
 from tests.relays.harness import Relay
 from tests.waiting import eventually
+from walferry_base.lsn import Lsn
 
 if TYPE_CHECKING:
     from tests.servers.kafka import Topics

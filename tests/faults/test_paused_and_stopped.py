@@ -14,11 +14,11 @@ from cdc.sources.slot.streaming import frame_buffer
 from cdc.sources.slot.streaming.stream import ReplicationStream
 from cdc.testing import FaultScript, MemorySink
 from cdc.wal import frames, pgoutput
-from slots.lsn import ZERO
-from slots.postgres import Target, connect
 from tests.relays.in_process import relay_source, running
 from tests.servers.postgres_template import TemplatePostgres
 from tests.waiting import eventually
+from walferry_base.lsn import ZERO
+from walferry_base.postgres import Target, connect
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator

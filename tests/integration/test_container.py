@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from prometheus_client import CollectorRegistry
 
-from slots.endpoint import Endpoint
+from walferry_base.endpoint import Endpoint
 
 DOCKERFILE = Path(__file__).parents[2] / "Dockerfile"
 AS_PID_1 = ["unshare", "--user", "--map-root-user", "--pid", "--kill-child"]

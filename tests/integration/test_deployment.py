@@ -67,7 +67,7 @@ def test_wheel_contains_exactly_the_packages(wheel: Path) -> None:
         names = set(archive.namelist())
     ours = {
         str(file.relative_to(ROOT))
-        for package in ("cdc", "slots", "walferry")
+        for package in ("cdc", "slots", "walferry", "walferry_base")
         for file in (ROOT / package).rglob("*")
         if file.is_file()
         and "__pycache__" not in file.parts
@@ -76,7 +76,7 @@ def test_wheel_contains_exactly_the_packages(wheel: Path) -> None:
     }
 
     packed = {name for name in names if ".dist-info/" not in name}
-    assert packed == ours | {"slots/runbook.md"}
+    assert packed == ours | {"walferry_base/runbook.md"}
     assert {"cdc/py.typed", "slots/py.typed", "walferry/py.typed"} <= packed
     assert any(name.endswith("/licenses/LICENSE") for name in names)
 

@@ -26,7 +26,8 @@ EXTRAS = "relay,http,notify,rabbitmq,redis,sqs"
 IMPORT_ALL = """
 import importlib, pathlib, cdc
 site = pathlib.Path(cdc.__file__).parents[1]
-for file in [*site.glob("cdc/**/*.py"), *site.glob("slots/**/*.py")]:
+ours = "cdc", "slots", "walferry_base"
+for file in (one for name in ours for one in (site / name).rglob("*.py")):
     parts = file.relative_to(site).with_suffix("").parts
     if not {"demo", "local", "testing", "__main__"} & set(parts):
         importlib.import_module(".".join(parts).removesuffix(".__init__"))

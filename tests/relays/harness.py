@@ -9,9 +9,9 @@ import shlex
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Self
 
-from slots.lsn import Lsn
 from tests.relays.process import RelayProcess, cdc, environment
 from tests.servers.postgres import Source
+from walferry_base.lsn import Lsn
 
 if TYPE_CHECKING:
     from cdc.local import LocalPostgres

@@ -17,8 +17,8 @@ from cdc.sources.slot.streaming.context import SlotContext
 from cdc.sources.slot.streaming.session import SlotSession
 from cdc.table.catalog.source_config import SourceConfig
 from cdc.testing import MemoryPositions
-from slots.postgres import Target
 from tests.waiting import eventually
+from walferry_base.postgres import Target
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator

@@ -194,7 +194,7 @@ def serve(requests: socket.socket) -> None:
 
 def _prepare() -> None:
     """Do the start-up work that does not depend on a program's arguments."""
-    for package in _PACKAGES:
+    for package in (*_PACKAGES, "walferry_base"):
         found = importlib.import_module(package)
         for one in pkgutil.walk_packages(found.__path__, f"{package}."):
             if not one.name.startswith(_LEFT_OUT) and "__main__" not in one.name:

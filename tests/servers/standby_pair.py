@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Any, Self
 import psycopg
 from psycopg.conninfo import make_conninfo
 
-from slots.lsn import Lsn
 from tests.relays.to_file import FileRelay
 from tests.servers.postgres import Source, connect
 from tests.servers.postgres_copies import copy_slot, promote, standby_of
 from tests.waiting import eventually
+from walferry_base.lsn import Lsn
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -9,7 +9,7 @@ from contextlib import contextmanager, suppress
 import psycopg
 
 from cdc.wal.frames import WAL_DATA_HEADER, status_update
-from slots.lsn import Lsn
+from walferry_base.lsn import Lsn
 
 NAME = "standby_1"
 _REPORT_S = 0.2

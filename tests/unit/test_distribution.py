@@ -22,14 +22,15 @@ def test_every_import_of_the_commands_is_a_declared_dependency():
         for extra in ("relay", "http", "rabbitmq", "redis", "sqs", "demo-kafka")
         for line in extras[extra]
     }
-    files = [*ROOT.glob("cdc/**/*.py"), *ROOT.glob("slots/**/*.py")]
+    ours = "cdc", "slots", "walferry_base"
+    files = [file for package in ours for file in (ROOT / package).rglob("*.py")]
     # For users' pytest suites; no command imports them.
     files.remove(ROOT / "cdc/testing/contract.py")
     files.remove(ROOT / "cdc/testing/pytest.py")
     imported = {
         name for file in files for name in IMPORT.findall(file.read_text("utf-8"))
     }
-    foreign = imported - sys.stdlib_module_names - {"cdc", "slots", "walferry"}
+    foreign = imported - sys.stdlib_module_names - {*ours, "walferry"}
     providers = packages_distributions()
 
     undeclared = [

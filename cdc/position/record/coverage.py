@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Final, NamedTuple
 
-from slots.lsn import Lsn
+from walferry_base.lsn import Lsn
 
 
 class Savepoints(NamedTuple):

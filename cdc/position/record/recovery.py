@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple, Self
 
 from cdc.wal.visibility import Visibility
-from slots.lsn import ZERO, Lsn
+from walferry_base.lsn import ZERO, Lsn
 
 
 class Overlap(NamedTuple):

@@ -7,7 +7,6 @@ import pytest
 from pydantic import SecretStr
 from structlog.testing import capture_logs
 
-from slots.errors import BadWebhook
 from slots.notify.destinations import destinations_of
 from slots.notify.notifier import Notifier
 from slots.notify.trial import send_test_alarm
@@ -23,6 +22,7 @@ from tests.servers.alert_services import (
     TOKEN,
 )
 from tests.unit.slots.notify.notices import MARKUP, notice
+from walferry_base.errors import BadWebhook
 
 ALL = f"{DISCORD},{GOOGLE_CHAT} {TEAMS}\n{PAGERDUTY}"
 REMEDY = "set CDC_SLOT__NAME=a_b and CDC_SLOT__WAIT_S=5, then `cdc recover --yes`"

@@ -9,13 +9,13 @@ from psycopg.conninfo import make_conninfo
 from pydantic import SecretStr
 
 from cdc.table.catalog.server import Walsender, is_working
-from slots.postgres import Target, connect
 from tests.integration.alerting.test_processes import RESUMED, STOPPED, heard
 from tests.relays.to_file import FileRelay
 from tests.servers import postgres
 from tests.servers.proxy import Direction
 from tests.servers.receiver import Receiver
 from tests.waiting import eventually
+from walferry_base.postgres import Target, connect
 
 pytestmark = pytest.mark.postgres
 

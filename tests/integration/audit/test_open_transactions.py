@@ -7,10 +7,10 @@ import pytest
 from pydantic import SecretStr
 
 from cdc.table.catalog.server_state import sample
-from slots.postgres import Target, connect
 from tests.integration.audit.stage import insert, listed
 from tests.relays.to_file import FileRelay
 from tests.waiting import eventually
+from walferry_base.postgres import Target, connect
 
 pytestmark = pytest.mark.postgres
 

@@ -9,9 +9,9 @@ import pytest
 
 from cdc.position import Position, parse
 from cdc.sinks import StoredPosition
-from slots.lsn import Lsn
 from tests.integration.sinks.kafka.events import options, positions_in
 from tests.relays.process import RelayProcess, cdc, environment
+from walferry_base.lsn import Lsn
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

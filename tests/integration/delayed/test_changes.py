@@ -12,8 +12,6 @@ from cdc.outbox import Event
 from cdc.settings import Settings
 from cdc.sinks.sqs.task import task_of
 from cdc.wiring import relay_of
-from slots.postgres import connect
-from slots.postgres.connecting import connect_pooled
 from slots.state import Level
 from tests.integration.delayed.test_commands import apply_remedies
 from tests.relays.harness import Relay
@@ -25,6 +23,8 @@ from tests.waiting import eventually
 from walferry import cancel, emit
 from walferry.celery import tasks_in
 from walferry.outbox import create_delayed_table, create_table
+from walferry_base.postgres import connect
+from walferry_base.postgres.connecting import connect_pooled
 
 pytestmark = pytest.mark.postgres
 

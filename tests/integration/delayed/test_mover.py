@@ -15,11 +15,11 @@ from cdc.runtime_state import RuntimeState
 from cdc.settings import Settings
 from cdc.testing import MemorySink
 from cdc.wiring import relay_of
-from slots.postgres.connecting import connect_pooled
 from tests.relays.delayed import DelayedRelay
 from tests.services.transactions import opened
 from tests.waiting import eventually
 from walferry import cancel, emit
+from walferry_base.postgres.connecting import connect_pooled
 
 pytestmark = pytest.mark.postgres
 

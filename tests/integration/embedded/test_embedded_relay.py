@@ -19,9 +19,9 @@ from sqlalchemy import make_url
 from cdc.embedded import EmbeddedRelay
 from cdc.errors import RecordRefused, SettingsError
 from cdc.testing import FaultScript, MemorySink
-from slots.errors import SlotError
-from slots.postgres.target import parse
 from tests.waiting import eventually
+from walferry_base.errors import SlotError
+from walferry_base.postgres.target import parse
 
 pytestmark = pytest.mark.postgres
 

@@ -15,13 +15,13 @@ import pytest
 from cdc.errors import Undelivered
 from cdc.runtime_state import RuntimeState
 from cdc.testing import FaultScript, MemorySink
-from slots.lsn import Lsn
 from tests.integration.sources.slot.test_other_consumer import another_consumer
 from tests.relays.in_process import relay_source, running
 from tests.relays.process import RelayProcess, environment
 from tests.servers.postgres import connect
 from tests.servers.proxy import Direction
 from tests.waiting import eventually
+from walferry_base.lsn import Lsn
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

@@ -16,10 +16,10 @@ from cdc.metrics import RelayMetrics
 from cdc.outbox import Columns, TableName, Template
 from cdc.runtime_state import RuntimeState
 from cdc.testing import MemorySink
-from slots.lsn import Lsn
 from tests.relays.in_process import relay_source, running
 from tests.waiting import eventually
 from walferry.outbox import create_delayed_table
+from walferry_base.lsn import Lsn
 
 if TYPE_CHECKING:
     from cdc.outbox import Event

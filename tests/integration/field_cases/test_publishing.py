@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from slots.lsn import Lsn
 from tests.relays.process import RelayProcess, environment
 from tests.servers.kafka import run_as_printed
 from tests.waiting import eventually
+from walferry_base.lsn import Lsn
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

@@ -16,10 +16,6 @@ from cdc.sources.slot.queries.unread import UnreadEvents, is_drained
 from cdc.wiring import relay_of
 from slots.catalog import create_slot
 from slots.cli.command import app as slots_app
-from slots.errors import ServerRefused
-from slots.lsn import ZERO
-from slots.postgres import Target, connect
-from slots.postgres.connecting import connect_pooled
 from tests.relays.harness import Relay
 from tests.relays.process import program
 from tests.servers.pgbouncer import IGNORING_OPTIONS, passing_replication, pgbouncer
@@ -27,6 +23,10 @@ from tests.servers.postgres_copies import standby_of
 from tests.servers.receiver import Receiver
 from tests.waiting import eventually
 from walferry.inbox import Inbox
+from walferry_base.errors import ServerRefused
+from walferry_base.lsn import ZERO
+from walferry_base.postgres import Target, connect
+from walferry_base.postgres.connecting import connect_pooled
 
 pytestmark = pytest.mark.postgres
 

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from slots.lsn import Lsn
 from tests.relays.process import RelayProcess, cdc, environment
 from tests.waiting import eventually
+from walferry_base.lsn import Lsn
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

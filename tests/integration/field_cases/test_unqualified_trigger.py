@@ -3,11 +3,11 @@
 import pytest
 from pydantic import SecretStr
 
-from slots.errors import ServerRefused, TriggerFailed
-from slots.postgres import Target, connect
 from tests.relays.harness import Relay
 from tests.relays.to_file import FileRelay
 from tests.servers.receiver import Receiver
+from walferry_base.errors import ServerRefused, TriggerFailed
+from walferry_base.postgres import Target, connect
 
 pytestmark = pytest.mark.postgres
 

@@ -14,10 +14,10 @@ from cdc.sources.polling.queries.outbox import describe
 from cdc.sources.polling.queries.poll_table import PollTable
 from cdc.table.catalog.server_state import sample
 from cdc.table.catalog.tables import read_tables
-from slots.postgres import Target
-from slots.postgres.connecting import connect_pooled
 from tests.integration.sources.polling.relays import initialized
 from tests.waiting import eventually
+from walferry_base.postgres import Target
+from walferry_base.postgres.connecting import connect_pooled
 
 pytestmark = pytest.mark.postgres
 

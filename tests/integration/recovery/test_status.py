@@ -5,12 +5,12 @@ from dataclasses import replace
 
 import pytest
 
-from slots.lsn import Lsn
 from tests.integration.audit.stage import UNHEALTHY, ask, status_when
 from tests.relays.harness import Relay
 from tests.relays.to_file import FileRelay
 from tests.servers.postgres_copies import dump, restore
 from tests.waiting import eventually
+from walferry_base.lsn import Lsn
 
 pytestmark = pytest.mark.postgres
 

@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 from pydantic import SecretStr
 
-from slots.postgres import Target, connect
 from tests.relays.to_file import FileRelay
 from tests.waiting import eventually
+from walferry_base.postgres import Target, connect
 
 pytestmark = pytest.mark.postgres
 

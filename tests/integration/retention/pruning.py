@@ -10,8 +10,8 @@ from cdc.outbox import TableName
 from cdc.parking.outcomes import HeldRows
 from cdc.position import Coverage, Covered, Gap, Identity, Latest, Position
 from cdc.retention import Retention, prune
-from slots.lsn import ZERO
-from slots.postgres import Target, connect
+from walferry_base.lsn import ZERO
+from walferry_base.postgres import Target, connect
 
 if TYPE_CHECKING:
     from cdc.retention import TablePruned

@@ -14,10 +14,10 @@ from cdc.parking.log import ParkedLog
 from cdc.parking.outcomes import Outcomes
 from cdc.retention import Pruning, Retention
 from cdc.testing import FaultScript, MemorySink
-from slots.postgres import Target
 from tests.integration.retention.pruning import HOUR, INSERT, TABLES, certain, count
 from tests.relays.in_process import relay_source, running
 from tests.waiting import eventually
+from walferry_base.postgres import Target
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable

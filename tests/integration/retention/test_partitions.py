@@ -9,7 +9,6 @@ import pytest
 from psycopg.conninfo import make_conninfo
 
 from cdc.retention import Retention
-from slots.errors import ServerRefused
 from tests.integration.retention.pruning import (
     HOUR,
     INSERT,
@@ -20,6 +19,7 @@ from tests.integration.retention.pruning import (
 )
 from tests.servers.postgres import connect
 from tests.waiting import eventually
+from walferry_base.errors import ServerRefused
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

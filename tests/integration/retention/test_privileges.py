@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING
 import pytest
 from psycopg.conninfo import make_conninfo
 
-from slots.errors import PermissionDenied
 from tests.integration.retention.pruning import INSERT, certain, count, pruned
 from tests.servers.postgres import connect
+from walferry_base.errors import PermissionDenied
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator

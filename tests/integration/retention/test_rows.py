@@ -13,8 +13,6 @@ from cdc.outbox import TableName
 from cdc.parking.outcomes import HeldRows
 from cdc.position import Gap, Latest
 from cdc.retention import Retention, prune
-from slots.postgres import Target
-from slots.postgres import connect as connect_pinned
 from tests.integration.retention.pruning import (
     HOUR,
     INSERT,
@@ -28,6 +26,8 @@ from tests.integration.retention.pruning import (
 )
 from tests.servers.postgres import connect
 from tests.waiting import eventually
+from walferry_base.postgres import Target
+from walferry_base.postgres import connect as connect_pinned
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

@@ -17,11 +17,11 @@ from cdc.recovery.replay import ReplayRequest, replay
 from cdc.sources.slot.recovery.replay import replay_unproven
 from cdc.sources.slot.verification.state import inspect, prepare
 from cdc.testing import MemoryPositions, MemorySink
-from slots.errors import ServerUnavailable
 from tests.relays.in_process import relay_source, running
 from tests.relays.to_file import FileRelay, accepted_gap
 from tests.servers.postgres import OUTBOX, connect
 from tests.waiting import eventually
+from walferry_base.errors import ServerUnavailable
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

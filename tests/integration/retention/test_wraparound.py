@@ -4,10 +4,10 @@ import asyncio
 
 from cdc.position import with_attachments
 from cdc.table.catalog.partition_trees import read_partition_trees
-from slots.postgres import connect
 from tests.integration.retention.pruning import INSERT, certain, next_xid, pruned
 from tests.integration.table.snapshot.test_epoch_wrap import set_next_transaction
 from tests.relays.in_process import relay_source
+from walferry_base.postgres import connect
 
 OUTBOX = """
 CREATE TABLE outbox (

@@ -12,10 +12,10 @@ from cdc.table.catalog.tables import read_tables
 from cdc.table.snapshot.query import outbox_table
 from cdc.table.snapshot.sample import read_sample
 from cdc.wiring import relay_of
-from slots.postgres import connect
 from tests.relays.process import RelayProcess
 from tests.released.capture import CUSTOM_SINK
 from tests.servers.postgres import OUTBOX
+from walferry_base.postgres import connect
 
 pytestmark = pytest.mark.postgres
 

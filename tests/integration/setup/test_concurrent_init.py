@@ -6,11 +6,11 @@ import pytest
 from pydantic import SecretStr
 
 from cdc.table.requirements.turn import turn
-from slots.postgres import Target
 from tests.relays.harness import Relay
 from tests.relays.process import cdc
 from tests.servers.receiver import Receiver
 from tests.waiting import eventually
+from walferry_base.postgres import Target
 
 pytestmark = pytest.mark.postgres
 

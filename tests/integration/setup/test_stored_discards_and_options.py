@@ -9,13 +9,13 @@ from kombu.utils.json import loads
 from pydantic import SecretStr
 
 from cdc.audit.inboxes import consumer_states
-from slots.postgres import Target, connect
 from tests.integration.setup.test_stored_formats import FOLDER
 from tests.relays.process import RelayProcess
 from tests.released.capture import redis_client
 from tests.servers.redis import redis_server
 from tests.waiting import eventually
 from walferry import Inbox, Message
+from walferry_base.postgres import Target, connect
 
 pytestmark = pytest.mark.postgres
 

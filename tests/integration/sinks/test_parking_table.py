@@ -13,9 +13,9 @@ from cdc.check_result import Status
 from cdc.errors import RequirementMissing, SinkDenied, SinkUnavailable, StreamLost
 from cdc.sinks.stores import parking_table
 from cdc.sinks.stores.parking_table import TableParking
-from slots.postgres import Target
 from tests.servers.postgres import connect
 from tests.waiting import eventually
+from walferry_base.postgres import Target
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable

@@ -17,13 +17,13 @@ from cdc.position import LastTransaction, Overlap, TransactionSample, Unfinished
 from cdc.sinks import StoredPosition
 from cdc.sinks.stores import source_table
 from cdc.sinks.stores.position_table import TablePositions
-from slots.errors import PermissionDenied, ServerUnavailable, SlotError
-from slots.lsn import Lsn
-from slots.postgres import Target
 from tests.servers.postgres import connect
 from tests.servers.postgres_copies import promote, standby_of
 from tests.unit.cdc.position.positions import position
 from tests.waiting import eventually
+from walferry_base.errors import PermissionDenied, ServerUnavailable, SlotError
+from walferry_base.lsn import Lsn
+from walferry_base.postgres import Target
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable

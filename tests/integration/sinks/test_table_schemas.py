@@ -7,7 +7,7 @@ from pydantic import SecretStr
 from cdc.sinks import StoredPosition
 from cdc.sinks.stores.parking_table import TableParking
 from cdc.sinks.stores.position_table import TablePositions
-from slots.postgres import Target
+from walferry_base.postgres import Target
 
 pytestmark = pytest.mark.postgres
 

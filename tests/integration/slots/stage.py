@@ -11,18 +11,18 @@ from pydantic import SecretStr
 
 from slots import catalog
 from slots.cli.command import run
-from slots.postgres import Target, connect
 from slots.state import Level, Limits
 from slots.watch import Watch
+from walferry_base.postgres import Target, connect
 
 if TYPE_CHECKING:
     import pytest
 
     from cdc.local import LocalPostgres
-    from slots.lsn import Lsn
-    from slots.postgres import Connection
     from slots.state import Slot
     from slots.watch import View
+    from walferry_base.lsn import Lsn
+    from walferry_base.postgres import Connection
 
 # With small WAL segments, a few megabytes are enough to endanger a slot.
 SEGMENT_MB = 1

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING
 import pytest
 
 from slots import catalog
-from slots.errors import SlotNotReady
 from slots.state import Level
 from slots.state.limits import MB
 from tests.waiting import eventually
+from walferry_base.errors import SlotNotReady
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

@@ -12,9 +12,9 @@ import pytest
 from pydantic import SecretStr
 
 from slots import catalog
-from slots.postgres import Target
 from tests.relays import warm
 from tests.waiting import eventually
+from walferry_base.postgres import Target
 
 if TYPE_CHECKING:
     from tests.integration.slots.stage import Command, Stage

@@ -11,19 +11,19 @@ from pydantic import SecretStr
 
 from slots import catalog
 from slots.catalog import change
-from slots.errors import ServerRefused, ServerUnavailable, SlotNotReady
-from slots.postgres import Target, connect
 from slots.state.failover import FAILOVER_SINCE
 from tests.integration.slots.conftest import MAJORS
 from tests.waiting import eventually
+from walferry_base.errors import ServerRefused, ServerUnavailable, SlotNotReady
+from walferry_base.postgres import Target, connect
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
     from slots.catalog import Exported
-    from slots.postgres import Connection
     from tests.integration.slots.stage import Stage
     from tests.servers.proxy import Proxy
+    from walferry_base.postgres import Connection
 
     StageOf = Callable[..., Awaitable[Stage]]
 

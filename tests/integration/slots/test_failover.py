@@ -9,10 +9,10 @@ import pytest
 from pydantic import SecretStr
 
 from slots import catalog
-from slots.postgres import Target, connect
 from tests.integration.slots.stage import SEGMENT_MB, SETTINGS, Command, Stage
 from tests.servers.postgres_copies import promote, standby_of
 from tests.waiting import eventually
+from walferry_base.postgres import Target, connect
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable

@@ -13,16 +13,16 @@ import pytest
 from cdc.wal import frames
 from slots import catalog
 from slots.cli import render
-from slots.lsn import ZERO, Lsn
 from slots.state import Limits
 from slots.state.limits import MB
 from tests.waiting import eventually
+from walferry_base.lsn import ZERO, Lsn
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable
 
-    from slots.postgres import Connection
     from tests.integration.slots.stage import Command, Stage
+    from walferry_base.postgres import Connection
 
 pytestmark = pytest.mark.postgres
 

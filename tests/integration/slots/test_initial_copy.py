@@ -3,8 +3,8 @@
 import pytest
 
 from slots import catalog
-from slots.postgres import connect
 from tests.waiting import eventually
+from walferry_base.postgres import connect
 
 pytestmark = pytest.mark.postgres
 

@@ -13,7 +13,6 @@ from pydantic import SecretStr
 
 from cdc.local import PortLease
 from slots.alarm_tracker import Alarm, AlarmState, Change
-from slots.errors import BadWebhook
 from slots.notify import AlarmLog, notifier
 from slots.notify.notice import Notice
 from slots.notify.notifier import Notifier
@@ -22,6 +21,7 @@ from tests.integration.slots.webhook_receiver import WebhookReceiver
 from tests.servers.alert_services import AlertServices
 from tests.unit.slots.readings import at
 from tests.waiting import eventually
+from walferry_base.errors import BadWebhook
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

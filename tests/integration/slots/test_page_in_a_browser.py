@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING
 
 from prometheus_client import CollectorRegistry
 
-from slots.endpoint import Endpoint
-from slots.errors import runbook
 from slots.page import Advice, Figure, Page, Section, Table, curve
 from tests.waiting import eventually
+from walferry_base.endpoint import Endpoint
+from walferry_base.errors import runbook
 
 if TYPE_CHECKING:
     from tests.servers.chromium import Browser

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 import pytest
 
 from slots import catalog
-from slots.errors import PermissionDenied
-from slots.postgres import connect
+from walferry_base.errors import PermissionDenied
+from walferry_base.postgres import connect
 
 if TYPE_CHECKING:
     from tests.integration.slots.stage import Command, Stage

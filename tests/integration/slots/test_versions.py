@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING
 import pytest
 
 from slots import catalog
-from slots.lsn import Lsn
 from tests.integration.slots.conftest import MAJORS
+from walferry_base.lsn import Lsn
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

@@ -17,12 +17,12 @@ from pydantic import SecretStr
 from cdc.local import PortLease
 from slots import catalog
 from slots import watch as watch_module
-from slots.postgres import Target
 from slots.watch import Watch
 from tests.integration.slots.webhook_receiver import WebhookReceiver
 from tests.relays import warm
 from tests.relays.process import program
 from tests.waiting import Stopwatch, eventually
+from walferry_base.postgres import Target
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterator

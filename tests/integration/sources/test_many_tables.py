@@ -21,10 +21,10 @@ from cdc.table.catalog.server_state import read_publication
 from cdc.table.catalog.source_config import SourceConfig
 from cdc.table.catalog.tables import read_tables
 from cdc.table.requirements.upgrade import pending_upgrade
-from slots.lsn import ZERO
-from slots.postgres import Target, connect
 from tests.integration.sources.polling.relays import polling_relay
 from tests.waiting import eventually
+from walferry_base.lsn import ZERO
+from walferry_base.postgres import Target, connect
 
 pytestmark = pytest.mark.postgres
 

@@ -9,11 +9,11 @@ import pytest
 from psycopg.conninfo import make_conninfo
 from pydantic import SecretStr
 
-from slots.errors import ServerUnavailable
-from slots.postgres import Target, connect
 from tests.relays.harness import OPERATOR
 from tests.relays.to_file import FileRelay
 from tests.servers.postgres_copies import promote, standby_of
+from walferry_base.errors import ServerUnavailable
+from walferry_base.postgres import Target, connect
 
 pytestmark = pytest.mark.postgres
 

@@ -81,7 +81,11 @@ async def test_relay_works_with_the_oldest_psycopg(tmp_path):
     floor = re.search(r"psycopg\[binary\]>=([\d.]+)", project)[1]
     releases, folder = (f"psycopg=={floor}", f"psycopg-binary=={floor}"), str(tmp_path)
     assert await run("pip", "install", "-q", "--no-deps", "-t", folder, *releases) == 0
-    names = "slots/test_connect", "slots/test_time_limits", "recovery/test_recover"
+    names = (
+        "walferry_base/test_connect",
+        "walferry_base/test_time_limits",
+        "recovery/test_recover",
+    )
     tests = [f"tests/integration/{name}.py" for name in names]
 
     assert await run("pytest", "-q", "-m", "not slow", *tests, PYTHONPATH=folder) == 0

@@ -13,7 +13,11 @@ from cdc.errors import (
     SinkUnavailable,
     disposition,
 )
-from slots.errors import AuthenticationRefused, PasswordUnavailable, ServerUnavailable
+from walferry_base.errors import (
+    AuthenticationRefused,
+    PasswordUnavailable,
+    ServerUnavailable,
+)
 
 
 @pytest.mark.parametrize(

@@ -6,10 +6,10 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from slots.alarm_tracker import Alarms
-from slots.lsn import Lsn
 from slots.state import Blocker, History, Limits, Reading, Server, Slot, WalStatus
 from slots.state.limits import GB, MB
 from slots.watch import View
+from walferry_base.lsn import Lsn
 
 START = datetime(2026, 12, 1, 12, 0, tzinfo=UTC)
 BEGIN = 100 * GB

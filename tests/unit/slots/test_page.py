@@ -6,12 +6,12 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from slots.errors import ServerUnavailable
 from slots.page import SPAN_S, Figure, Page, curve, instruction, slots_page
 from slots.state import History, Limits, WalStatus
 from slots.state.limits import MB, show_bytes
 from slots.watch import View
 from tests.unit.slots.readings import BEGIN, behind, idle, reading, seen, slot
+from walferry_base.errors import ServerUnavailable
 
 if TYPE_CHECKING:
     from slots.state import Reading, Slot

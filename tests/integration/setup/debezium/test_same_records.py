@@ -6,8 +6,8 @@ import pytest
 from pydantic import SecretStr
 
 from cdc.setup.debezium import read_catalog, translate
-from slots.postgres import Target, connect
 from tests.relays.process import RelayProcess, cdc, environment
+from walferry_base.postgres import Target, connect
 
 pytestmark = [pytest.mark.kafka, pytest.mark.slow]
 

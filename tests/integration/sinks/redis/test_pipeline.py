@@ -13,11 +13,11 @@ from cdc.sinks.redis.connection import connect
 from cdc.sinks.redis.pipeline import MAX_BYTES
 from cdc.sinks.redis.settings import RedisSettings
 from cdc.sinks.redis.sink import from_settings
-from slots.postgres import Target
 from tests.integration.sinks.rabbitmq.events import event
 from tests.servers.proxy import Direction, Proxy
 from tests.servers.redis import redis_server
 from tests.waiting import eventually
+from walferry_base.postgres import Target
 
 pytestmark = pytest.mark.redis
 relay_and_command = pytest.mark.parametrize("is_leader", [True, False])

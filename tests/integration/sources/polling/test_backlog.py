@@ -17,12 +17,12 @@ from cdc.sources.polling.queries.values import literal
 from cdc.sources.polling.streaming.reader import PollReader
 from cdc.table.catalog.tables import read_tables
 from cdc.wal.visibility import Visibility
-from slots.postgres import Target
-from slots.postgres.connecting import connect_pooled
 from tests.integration.sources.polling.relays import initialized, insert
 from tests.servers.postgres import connect
 from tests.versions import with_oldest_and_newest
 from tests.waiting import eventually
+from walferry_base.postgres import Target
+from walferry_base.postgres.connecting import connect_pooled
 
 pytestmark = pytest.mark.postgres
 

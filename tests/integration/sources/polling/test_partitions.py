@@ -13,13 +13,13 @@ from cdc.sources.polling.queries.outbox import describe
 from cdc.sources.polling.queries.pages import Pages
 from cdc.sources.polling.queries.poll_table import PollTable
 from cdc.table.catalog.tables import read_tables
-from slots.postgres import Target
-from slots.postgres.connecting import connect_pooled
 from tests.integration.retention.attaching import PARTITIONED, ROWS, attach, load, prune
 from tests.integration.sources.polling.relays import COPY, initialized, insert
 from tests.servers.postgres import OUTBOX, connect
 from tests.versions import with_oldest_and_newest
 from tests.waiting import eventually
+from walferry_base.postgres import Target
+from walferry_base.postgres.connecting import connect_pooled
 
 pytestmark = pytest.mark.postgres
 

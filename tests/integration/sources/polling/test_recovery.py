@@ -11,8 +11,6 @@ from pydantic import SecretStr
 
 from cdc.sinks import StoredPosition
 from cdc.sinks.stores.position_table import TablePositions
-from slots.errors import ServerUnavailable
-from slots.postgres import Target
 from tests.integration.sources.polling.relays import COPY, initialized, insert
 from tests.relays.harness import Relay
 from tests.servers.pgbouncer import pgbouncer
@@ -20,6 +18,8 @@ from tests.servers.postgres import connect
 from tests.servers.postgres_copies import dump, promote, restore, standby_of
 from tests.servers.receiver import Receiver
 from tests.waiting import eventually
+from walferry_base.errors import ServerUnavailable
+from walferry_base.postgres import Target
 
 pytestmark = pytest.mark.postgres
 

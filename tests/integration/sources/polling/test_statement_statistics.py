@@ -15,10 +15,10 @@ from cdc.sources.polling.queries.receipt_store import ReceiptStore
 from cdc.sources.polling.streaming.reader import PollReader
 from cdc.table.catalog.tables import read_tables
 from cdc.wal.visibility import Visibility
-from slots.postgres import Target
-from slots.postgres.connecting import connect_pooled
 from tests.integration.sources.polling.relays import initialized
 from tests.servers.postgres import connect
+from walferry_base.postgres import Target
+from walferry_base.postgres.connecting import connect_pooled
 
 pytestmark = pytest.mark.postgres
 

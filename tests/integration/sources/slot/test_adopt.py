@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from slots.lsn import Lsn
 from tests.relays.harness import OPERATOR
 from tests.relays.to_file import FileRelay, accepted_gap
+from walferry_base.lsn import Lsn
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

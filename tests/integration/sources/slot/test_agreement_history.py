@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from slots.lsn import Lsn
 from tests.relays.harness import OPERATOR
 from tests.relays.to_file import FileRelay
 from tests.servers.postgres_copies import base_backup, cold_copy
 from tests.waiting import eventually
+from walferry_base.lsn import Lsn
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable

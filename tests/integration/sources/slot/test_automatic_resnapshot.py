@@ -10,10 +10,10 @@ import pytest
 from cdc.position import parse
 from cdc.sources.slot.recovery.resnapshot import Resnapshot, ResnapshotRequest
 from cdc.testing import FaultScript, MemoryPositions, MemorySink
-from slots.errors import ServerUnavailable
 from tests.relays.in_process import relay_source, running
 from tests.relays.to_file import FileRelay
 from tests.waiting import eventually
+from walferry_base.errors import ServerUnavailable
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

@@ -11,9 +11,9 @@ from pydantic import SecretStr
 
 from cdc.position import Identity, LastTransaction, Position, TransactionSample
 from cdc.sources.slot.verification.history_check import check_horizon
-from slots.lsn import Lsn
-from slots.postgres import Target, connect
 from tests.relays.in_process import relay_source
+from walferry_base.lsn import Lsn
+from walferry_base.postgres import Target, connect
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

@@ -15,10 +15,10 @@ from cdc.sources.slot.streaming import publication_monitor
 from cdc.sources.slot.streaming.publication_monitor import PublicationMonitor
 from cdc.table.catalog.server import Walsender
 from cdc.testing import MemorySink
-from slots.postgres import Target
 from tests.relays.in_process import relay_source, running
 from tests.servers.postgres import connect
 from tests.waiting import eventually
+from walferry_base.postgres import Target
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable

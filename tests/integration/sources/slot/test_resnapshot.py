@@ -12,10 +12,10 @@ from cdc.outbox import Columns, TableName
 from cdc.position import SourceMismatch, parse
 from cdc.sources.slot.recovery.resnapshot import Resnapshot, ResnapshotRequest
 from cdc.testing import FaultScript, MemoryPositions, MemorySink
-from slots.errors import SlotBusy, SlotNotReady
 from tests.relays.in_process import relay_source, running
 from tests.servers.postgres import connect
 from tests.waiting import eventually
+from walferry_base.errors import SlotBusy, SlotNotReady
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

@@ -8,8 +8,8 @@ from psycopg.conninfo import make_conninfo
 from pydantic import SecretStr
 
 from cdc.table.catalog.server import read_sender_timeout
-from slots.postgres import Target, connect
 from tests.relays.to_file import FileRelay
+from walferry_base.postgres import Target, connect
 
 pytestmark = pytest.mark.postgres
 

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 
 from cdc.outbox import Columns, Template
 from cdc.testing import MemorySink
-from slots.lsn import Lsn
 from tests.relays.in_process import relay_source, running
 from tests.waiting import eventually
+from walferry_base.lsn import Lsn
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

@@ -14,10 +14,10 @@ from cdc.errors import CdcError, DecodingFailed, StreamLost
 from cdc.sources.slot.streaming.stream import ReplicationStream
 from cdc.sources.slot.streaming.stream_errors import server_error
 from cdc.wal import pgoutput
-from slots.lsn import ZERO, Lsn
-from slots.postgres import Target, connect
 from tests.servers.certificates import make_certificate
 from tests.waiting import eventually
+from walferry_base.lsn import ZERO, Lsn
+from walferry_base.postgres import Target, connect
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

@@ -9,9 +9,9 @@ import pytest
 from cdc.settings import Settings
 from cdc.sources.slot.queries.unread import UnreadEvents
 from cdc.wiring import relay_of
-from slots.errors import SlotBusy
-from slots.lsn import ZERO
 from tests.waiting import eventually
+from walferry_base.errors import SlotBusy
+from walferry_base.lsn import ZERO
 
 pytestmark = pytest.mark.postgres
 

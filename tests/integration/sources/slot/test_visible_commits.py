@@ -9,7 +9,6 @@ import psycopg
 import pytest
 from psycopg.conninfo import make_conninfo
 
-from slots.lsn import Lsn
 from tests.integration.audit.stage import UNHEALTHY, ask
 from tests.relays.harness import Relay
 from tests.relays.process import program
@@ -19,6 +18,7 @@ from tests.servers.receiver import Receiver
 from tests.servers.synchronous_standby import NAME, SynchronousStandby
 from tests.versions import with_oldest_and_newest
 from tests.waiting import eventually
+from walferry_base.lsn import Lsn
 
 pytestmark = pytest.mark.postgres
 

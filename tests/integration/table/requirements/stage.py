@@ -17,7 +17,7 @@ from cdc.sources.slot.setup.checks import check_replication
 from cdc.sources.slot.verification.requirements import require
 from cdc.table.catalog.source_config import SourceConfig
 from cdc.table.requirements.check import check
-from slots.postgres import Target, connect
+from walferry_base.postgres import Target, connect
 
 if TYPE_CHECKING:
     from cdc.table.catalog.source_config import SourceInfo

@@ -9,10 +9,10 @@ import pytest
 from cdc.check_result import Status
 from cdc.errors import RequirementMissing
 from cdc.testing import MemorySink
-from slots.errors import SlotMissing
 from tests.integration.table.requirements.stage import PARTITIONED, Stage, before, since
 from tests.relays.in_process import relay_source, running
 from tests.relays.to_file import FileRelay
+from walferry_base.errors import SlotMissing
 
 pytestmark = pytest.mark.postgres
 

@@ -11,7 +11,7 @@ from cdc.check_result import Status
 from cdc.errors import RequirementMissing
 from cdc.sources.slot.setup.init import init
 from cdc.sources.slot.verification.requirements import still_covered
-from slots.postgres import connect
+from walferry_base.postgres import connect
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

@@ -11,11 +11,11 @@ import pytest
 
 from cdc.check_result import Status
 from cdc.sources.slot.setup.init import init
-from slots.postgres import connect
 from tests.integration.table.requirements.stage import Stage
 from tests.relays.process import RelayProcess, cdc, environment
 from tests.servers.postgres import OUTBOX
 from tests.waiting import eventually
+from walferry_base.postgres import connect
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

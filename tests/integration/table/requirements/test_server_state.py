@@ -14,12 +14,12 @@ from cdc.errors import RequirementMissing
 from cdc.sources.slot.setup.init import init
 from cdc.table.catalog.server_state import read_server_state
 from cdc.table.requirements import check as checking
-from slots.errors import SlotLost
-from slots.lsn import Lsn
-from slots.postgres import connect
-from slots.postgres.connecting import DEFAULT_TIMEOUTS
 from tests.integration.table.requirements.stage import Stage
 from tests.servers.postgres_copies import promote, standby_of
+from walferry_base.errors import SlotLost
+from walferry_base.lsn import Lsn
+from walferry_base.postgres import connect
+from walferry_base.postgres.connecting import DEFAULT_TIMEOUTS
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

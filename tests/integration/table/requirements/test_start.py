@@ -10,8 +10,8 @@ from cdc.errors import OperatorNeeded, RequirementMissing
 from cdc.outbox import TableName
 from cdc.sources.slot.verification.requirements import still_covered
 from cdc.table.catalog.tables import partition_root
-from slots.postgres import connect
 from tests.integration.table.requirements.stage import PARTITIONED, Stage
+from walferry_base.postgres import connect
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

@@ -9,14 +9,14 @@ from pydantic import SecretStr
 
 from cdc.outbox import TableName
 from cdc.table.catalog.tables import Table, read_tables
-from slots.postgres import Target, connect
 from tests.servers.postgres import Source
 from tests.servers.postgres import connect as connect_plainly
+from walferry_base.postgres import Target, connect
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from slots.postgres import Connection
+    from walferry_base.postgres import Connection
 
 pytestmark = pytest.mark.postgres
 

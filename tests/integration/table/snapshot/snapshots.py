@@ -9,7 +9,7 @@ from pydantic import SecretStr
 
 from cdc.table.snapshot.bounds import Bounds
 from cdc.table.snapshot.reader import open_snapshot
-from slots.postgres import Target, connect
+from walferry_base.postgres import Target, connect
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator

@@ -10,9 +10,9 @@ import psycopg
 from cdc.local.processes import run
 from cdc.table.snapshot.bounds import Bounds
 from slots.catalog import create_slot_with_snapshot
-from slots.postgres import connect
 from tests.integration.table.snapshot.snapshots import events_of, keys, opened
 from tests.relays.in_process import relay_source
+from walferry_base.postgres import connect
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING
 from cdc.table.snapshot.bounds import Bounds
 from cdc.testing import MemorySink
 from slots.catalog import create_slot_with_snapshot
-from slots.postgres import connect
 from tests.integration.table.snapshot.snapshots import events_of, opened
 from tests.relays.in_process import relay_source, running
 from tests.servers.postgres import OUTBOX
 from tests.servers.postgres import connect as connect_as_writer
 from tests.waiting import eventually
+from walferry_base.postgres import connect
 
 if TYPE_CHECKING:
     from tests.servers.postgres import Source

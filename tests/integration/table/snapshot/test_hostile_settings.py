@@ -11,10 +11,10 @@ from psycopg.conninfo import make_conninfo
 from cdc.errors import CdcError, OperatorNeeded, RequirementMissing
 from cdc.outbox import Columns, TableName, Template
 from cdc.testing import MemorySink
-from slots.lsn import Lsn
 from tests.relays.in_process import relay_source, running
 from tests.servers.postgres import OUTBOX, connect
 from tests.waiting import eventually
+from walferry_base.lsn import Lsn
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

@@ -16,20 +16,20 @@ from cdc.outbox import Columns
 from cdc.parking.log import RejectedEvent
 from cdc.table.snapshot.bounds import Bounds
 from cdc.table.snapshot.reader import open_snapshot
-from slots.errors import ServerUnavailable
-from slots.postgres import connect
 from tests.integration.table.snapshot.snapshots import events_of, keys, opened
 from tests.relays.in_process import relay_source
 from tests.servers.certificates import make_certificate
 from tests.waiting import eventually
+from walferry_base.errors import ServerUnavailable
+from walferry_base.postgres import connect
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
     from cdc.local import LocalPostgres
     from cdc.relay.config import RelayConfig
-    from slots.postgres import Connection
     from tests.servers.postgres import Source
+    from walferry_base.postgres import Connection
 
 MB = 1 << 20
 

@@ -14,11 +14,11 @@ from cdc.errors import ColumnMissing, RequirementMissing
 from cdc.outbox import Columns, TableName
 from cdc.table.snapshot.bounds import Bounds
 from cdc.table.snapshot.reader import open_snapshot
-from slots.errors import PermissionDenied, ServerRefused
-from slots.postgres import connect
 from tests.integration.table.snapshot.snapshots import events_of, keys, replayed
 from tests.relays.in_process import relay_source
 from tests.servers.postgres import OUTBOX
+from walferry_base.errors import PermissionDenied, ServerRefused
+from walferry_base.postgres import connect
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator

@@ -8,9 +8,9 @@ from cdc.position import Latest, LeftOut
 from cdc.sources.slot.recovery.deleted_rows import tables_in_doubt
 from cdc.table.snapshot.bounds import Bounds
 from cdc.table.snapshot.reader import open_snapshot
-from slots.postgres import connect
 from tests.integration.table.snapshot.snapshots import events_of, keys, opened
 from tests.relays.in_process import relay_source
+from walferry_base.postgres import connect
 
 
 @pytest.fixture

@@ -11,6 +11,7 @@ import pytest
 
 import cdc
 import slots
+import walferry_base
 from cdc.app.console import (
     SENTENCES,
     STATES,
@@ -44,7 +45,7 @@ FIELDS = set(
 
 def calls() -> Iterator[tuple[str, set[str], bool]]:
     """Yield each log call's event, its fields, and whether it passes further fields."""
-    for package in (cdc, slots):
+    for package in (cdc, slots, walferry_base):
         for path in Path(package.__path__[0]).rglob("*.py"):
             for node in ast.walk(ast.parse(path.read_text("utf-8"))):
                 if not (isinstance(node, ast.Call) and _is_log(node.func)):

@@ -8,9 +8,9 @@ from cdc.parking.policy import PARKS_KEY
 from cdc.relay.health import Problem
 from cdc.relay_states import State
 from slots.alarm_tracker import Alarm
-from slots.errors import runbook
 from slots.state import Kind, Level
 from tests.unit.slots.readings import at
+from walferry_base.errors import runbook
 
 
 class Process:

@@ -5,7 +5,7 @@ import time
 from cdc.position.window import Window
 from cdc.relay_states import State
 from cdc.runtime_state import RuntimeState
-from slots.lsn import Lsn
+from walferry_base.lsn import Lsn
 
 
 def test_oldest_event_age_includes_the_backlog_until_streaming_resumes():

@@ -10,8 +10,8 @@ from cdc.position.diagnosis import MismatchCause, RecoveryDiagnosis, Step
 from cdc.recovery.assessment import RecoveryAssessment
 from cdc.recovery.progress import Progress
 from cdc.sources.recover import RecoveryPlan
-from slots.lsn import Lsn
 from tests.unit.cdc.position.positions import position
+from walferry_base.lsn import Lsn
 
 OUTAGE = Outage(Lsn(16), Lsn(16), 0, 60_000)
 

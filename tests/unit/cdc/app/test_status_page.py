@@ -14,12 +14,12 @@ from cdc.relay_states import OPERATOR, State
 from cdc.sinks import TopicCount
 from cdc.sources.slot.watch import own_slot
 from slots.alarm_tracker import Alarms
-from slots.errors import ServerUnavailable
 from slots.state import Finding, History, Limits, WalStatus
 from slots.state.limits import MB
 from slots.watch import View
 from tests.unit.cdc.relay.parts import stored_position
 from tests.unit.slots.readings import at, behind, idle, reading, seen, slot
+from walferry_base.errors import ServerUnavailable
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

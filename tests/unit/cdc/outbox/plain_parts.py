@@ -9,9 +9,9 @@ import pytest
 
 from cdc.outbox import DEFAULT_TOPIC, Columns, EventMapping, Template
 from cdc.wal.changes import Begin, Column, Relation
-from slots.lsn import Lsn
 from tests.unit.cdc.relay.parts import OUTBOX_OID, facts
 from tests.unit.cdc.wal import messages
+from walferry_base.lsn import Lsn
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

@@ -14,7 +14,7 @@ from cdc.outbox import (
     Template,
 )
 from cdc.wal.changes import Begin, Column, ColumnType, Relation
-from slots.lsn import Lsn
+from walferry_base.lsn import Lsn
 
 if TYPE_CHECKING:
     from cdc.wal.changes import Value

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from cdc.outbox.event import commit_lsn_in, position_of
-from slots.lsn import Lsn
+from walferry_base.lsn import Lsn
 
 
 def test_event_has_position_and_commit_lsn() -> None:

@@ -5,8 +5,8 @@ from hypothesis import strategies as st
 from cdc.outbox.event import reference_of
 from cdc.outbox.event_position import EventPosition, commit_lsn_in, transaction_of
 from cdc.position.record import end_of
-from slots.lsn import Lsn
 from tests.unit.cdc.position.positions import position
+from walferry_base.lsn import Lsn
 
 POSITIONS = st.builds(
     EventPosition, *(st.integers(0, 2**bits - 1) for bits in (16, 64, 32))

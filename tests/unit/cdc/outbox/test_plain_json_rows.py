@@ -12,7 +12,6 @@ from hypothesis import strategies as st
 
 from cdc.wal import wal2json
 from cdc.wal.changes import Insert
-from slots.lsn import Lsn
 from tests.unit.cdc.outbox.plain_parts import (
     BEGUN,
     NAMES,
@@ -27,6 +26,7 @@ from tests.unit.cdc.outbox.plain_parts import (
 )
 from tests.unit.cdc.relay.parts import facts
 from tests.unit.cdc.wal import messages
+from walferry_base.lsn import Lsn
 
 JSON_ROW = [json.dumps(text) for text in ROW]
 

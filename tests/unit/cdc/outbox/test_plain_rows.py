@@ -22,7 +22,6 @@ from cdc.outbox.event_builder import MAX_COLUMNS
 from cdc.outbox.topic import Template
 from cdc.wal.changes import NEWEST_US, OLDEST_US, Begin
 from cdc.wal.frames import POSTGRES_EPOCH_US, Keepalive
-from slots.lsn import Lsn
 from tests.optional import require
 from tests.unit.cdc.outbox.plain_parts import (
     BEGUN,
@@ -40,6 +39,7 @@ from tests.unit.cdc.outbox.plain_parts import (
 )
 from tests.unit.cdc.relay.parts import OUTBOX_OID
 from tests.unit.cdc.wal import messages
+from walferry_base.lsn import Lsn
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

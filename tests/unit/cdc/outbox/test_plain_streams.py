@@ -19,7 +19,6 @@ from cdc.relay.assembler import Assembler
 from cdc.sources.slot.streaming.relations import RelationCache
 from cdc.wal import pgoutput, wal2json
 from cdc.wal.frames import Keepalive
-from slots.lsn import Lsn
 from tests.unit.cdc.outbox.plain_parts import (
     BYTEA,
     NAMES,
@@ -29,6 +28,7 @@ from tests.unit.cdc.outbox.plain_parts import (
 )
 from tests.unit.cdc.relay.parts import OUTBOX_OID, facts
 from tests.unit.cdc.wal import messages
+from walferry_base.lsn import Lsn
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence

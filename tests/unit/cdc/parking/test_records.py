@@ -16,7 +16,6 @@ from cdc.parking.store import ParkingLost, ParkingStore
 from cdc.position import Covered, Gap, Latest, TransactionSample, gaps_of
 from cdc.position.gaps import NO_END
 from cdc.testing import MemorySink
-from slots.lsn import Lsn
 from tests.unit.cdc.parking.shop import NAME, Shop, at, no_id, parked_shop
 from tests.unit.cdc.relay.parts import (
     MAPPING,
@@ -27,6 +26,7 @@ from tests.unit.cdc.relay.parts import (
     transaction,
 )
 from tests.waiting import eventually
+from walferry_base.lsn import Lsn
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 

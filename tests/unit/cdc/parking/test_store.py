@@ -11,7 +11,6 @@ from cdc.errors import (
 from cdc.parking.delivery import Parking
 from cdc.runtime_state import RuntimeState
 from cdc.testing import MemorySink
-from slots.lsn import Lsn
 from tests.unit.cdc.parking.shop import Shop, at, config, parked_shop
 from tests.unit.cdc.relay.parts import (
     COMMIT_SIZE,
@@ -21,6 +20,7 @@ from tests.unit.cdc.relay.parts import (
     transaction,
 )
 from tests.waiting import eventually
+from walferry_base.lsn import Lsn
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 

@@ -20,7 +20,7 @@ from cdc.position import (
     TransactionSample,
     Unfinished,
 )
-from slots.lsn import Lsn
+from walferry_base.lsn import Lsn
 
 LIMIT = 1 << 64
 SYSTEM = "7300000000000000001"

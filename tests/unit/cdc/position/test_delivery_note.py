@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 from cdc.outbox.event_position import EventPosition, transaction_of
 from cdc.position import acknowledged, parse
 from cdc.position.delivery_note import MAX_BYTES, Delivered
-from slots.lsn import Lsn
 from tests.unit.cdc.relay.parts import stored_position
+from walferry_base.lsn import Lsn
 
 POSITIONS = st.builds(
     EventPosition,

@@ -27,8 +27,8 @@ from cdc.position.horizon import (
     rewound,
 )
 from cdc.position.record import PollId, Savepoints
-from slots.lsn import Lsn
 from tests.unit.cdc.relay.parts import stored_position
+from walferry_base.lsn import Lsn
 
 if TYPE_CHECKING:
     from cdc.position import Position

@@ -17,8 +17,8 @@ from cdc.position import (
     sampled,
 )
 from cdc.position.horizon import MAX_SAMPLES
-from slots.lsn import Lsn
 from tests.unit.cdc.position.positions import position
+from walferry_base.lsn import Lsn
 
 RECORD = 8
 """The size of a record in the simulated WAL."""

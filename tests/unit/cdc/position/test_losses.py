@@ -10,8 +10,8 @@ from cdc.position.losses import (
     with_lost_topics,
 )
 from cdc.position.record import DeletedRows, LastTransaction, Outage, PollId
-from slots.lsn import Lsn
 from tests.unit.cdc.position.positions import position
+from walferry_base.lsn import Lsn
 
 OUTAGE = Outage(Lsn(500), Lsn(900), 0, 1000)
 POLL = PollId(1, 1)

@@ -19,10 +19,10 @@ from cdc.position import (
 )
 from cdc.position.resume import after_lossy_failover
 from cdc.wal.changes import Begin
-from slots.lsn import Lsn
 from tests.unit.cdc.position.positions import PARTS, SYSTEM, position
 from tests.unit.cdc.relay.parts import event, relation, transaction
 from tests.unit.cdc.relay.test_assembler import Played
+from walferry_base.lsn import Lsn
 
 SWITCH = Lsn(2000)
 PROMOTED = ServerState(

@@ -21,8 +21,8 @@ from cdc.position.losses import require_replayed, until_replayed
 from cdc.position.record import TableIdentity
 from cdc.position.record.coverage import Attachment
 from cdc.position.record.losses import SkippedRows
-from slots.lsn import Lsn
 from tests.unit.cdc.position.positions import position
+from walferry_base.lsn import Lsn
 
 EARLY, LATE = (Latest("created_at", f"2026-0{n}-01 00:00:00+00") for n in (1, 2))
 

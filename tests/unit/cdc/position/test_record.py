@@ -26,8 +26,8 @@ from cdc.position import (
     parse,
 )
 from cdc.position.record import TIMELINE_STEP, PollId
-from slots.lsn import Lsn
 from tests.unit.cdc.position.positions import PARTS, position, positions
+from walferry_base.lsn import Lsn
 
 FULL = position(
     last_transaction=LastTransaction(Lsn(990), 740, 1_700_000_000_000_000, "id-1"),

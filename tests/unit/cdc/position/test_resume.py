@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 
 from cdc.position import LastTransaction, Overlap, ResumeFilter, SourceMismatch
 from cdc.wal.changes import Begin, Commit
-from slots.lsn import Lsn
 from tests.unit.cdc.relay.parts import stored_position
+from walferry_base.lsn import Lsn
 
 if TYPE_CHECKING:
     from cdc.position import Position

@@ -14,7 +14,6 @@ from cdc.position.slot_use import (
     SlotPlace,
     SlotUse,
 )
-from slots.lsn import Lsn
 from tests.unit.cdc.position.test_identity import (
     BILLING,
     KEPT,
@@ -23,6 +22,7 @@ from tests.unit.cdc.position.test_identity import (
     OUTBOX,
 )
 from tests.unit.cdc.position.test_verification import seen
+from walferry_base.lsn import Lsn
 
 OURS = OutboxTable(1, "public", "billing", is_ours=True, is_older=True, has_rows=True)
 THEIRS = OURS._replace(oid=2, name="outbox", is_ours=False)

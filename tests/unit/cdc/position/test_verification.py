@@ -28,9 +28,9 @@ from cdc.position import (
     waits_for_promotion,
 )
 from cdc.position.verification import OlderTimeline, refuse_older_timeline
-from slots.lsn import Lsn
 from slots.state import Slot, WalStatus
 from tests.unit.cdc.relay.parts import stored_position
+from walferry_base.lsn import Lsn
 
 if TYPE_CHECKING:
     from cdc.position import Position

@@ -10,7 +10,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 
 from cdc.position import LastTransaction
 from cdc.position.window import SentBatch, Window
-from slots.lsn import Lsn
+from walferry_base.lsn import Lsn
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -13,7 +13,7 @@ from cdc.recovery.retries import (
     with_restarts,
 )
 from cdc.relay.reconnect_backoff import RetryPolicy
-from slots.errors import ServerUnavailable, SlotBusy
+from walferry_base.errors import ServerUnavailable, SlotBusy
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 

@@ -14,9 +14,9 @@ from cdc.position import Covered
 from cdc.recovery.triage import Exclusions, StreamState, Triage
 from cdc.recovery.unread_parked import UnreadEvents
 from cdc.testing import MemorySink
-from slots.lsn import Lsn
 from tests.unit.cdc.recovery.test_delivery import piece_of
 from tests.unit.cdc.relay.parts import MAPPING, stored_position
+from walferry_base.lsn import Lsn
 
 SETTINGS = ParkingSettings("shop", MAPPING, "park")
 STORED = stored_position(100, horizon=5, covered=(Covered(1, 0, ()),))

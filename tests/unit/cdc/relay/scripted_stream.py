@@ -6,7 +6,7 @@ import asyncio
 from typing import TYPE_CHECKING
 
 from cdc.wal.frames import Keepalive
-from slots.lsn import ZERO, Lsn
+from walferry_base.lsn import ZERO, Lsn
 
 if TYPE_CHECKING:
     from cdc.errors import CdcError

@@ -16,7 +16,6 @@ from cdc.relay.assembler import Assembler
 from cdc.sources.slot.streaming.relations import RelationCache
 from cdc.wal import pgoutput
 from cdc.wal.changes import SkipKind
-from slots.lsn import ZERO, Lsn
 from tests.unit.cdc.relay.parts import (
     COMMIT_SIZE,
     event,
@@ -28,6 +27,7 @@ from tests.unit.cdc.relay.parts import (
     transaction,
 )
 from tests.unit.cdc.wal import messages
+from walferry_base.lsn import ZERO, Lsn
 
 if TYPE_CHECKING:
     from cdc.wal.frames import Frame

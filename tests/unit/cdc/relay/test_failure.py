@@ -17,7 +17,8 @@ from cdc.errors import (
 from cdc.position import MismatchCause, SlotGone, SourceMismatch
 from cdc.relay.supervisor import is_transient, kind_of, log_fields_of, state_of
 from cdc.relay_states import OPERATOR, State
-from slots.errors import (
+from tests.unit.cdc.relay.parts import stored_position
+from walferry_base.errors import (
     AuthenticationRefused,
     ServerUnavailable,
     SlotBusy,
@@ -25,8 +26,7 @@ from slots.errors import (
     SlotMissing,
     runbook,
 )
-from slots.lsn import Lsn
-from tests.unit.cdc.relay.parts import stored_position
+from walferry_base.lsn import Lsn
 
 MOVED = SourceMismatch(
     "slot walferry stands at 0/9",

@@ -7,8 +7,8 @@ from cdc.position.record.losses import SkippedRows
 from cdc.relay.health import Activity, Evidence, Problem, assess, readiness
 from cdc.relay_states import OPERATOR, State
 from cdc.sinks.interface import DelayReason
-from slots.lsn import ZERO
 from slots.state import Finding, Kind, Level
+from walferry_base.lsn import ZERO
 
 STREAMING = State.STREAMING
 

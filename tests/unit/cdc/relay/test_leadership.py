@@ -7,7 +7,7 @@ from dataclasses import replace
 from cdc.outbox import TableName
 from cdc.position import ServerState
 from cdc.sources.slot.verification.state import history_of
-from slots.lsn import Lsn
+from walferry_base.lsn import Lsn
 
 SERVER = ServerState(
     system_id="1", timeline=1, wal_position=Lsn(0), database="shop", slot=None

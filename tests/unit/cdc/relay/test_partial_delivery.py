@@ -1,7 +1,7 @@
 """A batch's durable events leave the window while its others wait."""
 
 from cdc.position.window import SentBatch, Window
-from slots.lsn import ZERO, Lsn
+from walferry_base.lsn import ZERO, Lsn
 
 
 def test_partial_delivery_frees_window_space_without_advancing_the_position():

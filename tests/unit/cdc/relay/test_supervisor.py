@@ -32,7 +32,8 @@ from cdc.relay.reconnect_backoff import RetryPolicy
 from cdc.relay.supervisor import Supervisor, log_fields_of
 from cdc.relay_states import State
 from cdc.runtime_state import RuntimeState
-from slots.errors import (
+from tests.waiting import eventually
+from walferry_base.errors import (
     AuthenticationRefused,
     BadConnectionSettings,
     DatabaseMissing,
@@ -43,7 +44,6 @@ from slots.errors import (
     SlotMissing,
     SlotNotReady,
 )
-from tests.waiting import eventually
 
 if TYPE_CHECKING:
     from collections.abc import Callable

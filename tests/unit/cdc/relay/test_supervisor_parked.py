@@ -22,10 +22,15 @@ from cdc.relay.reconnect_backoff import RetryPolicy
 from cdc.relay.supervisor import Supervisor
 from cdc.relay_states import OPERATOR, State
 from cdc.runtime_state import RuntimeState
-from slots.errors import AuthenticationRefused, ServerUnavailable, SlotBusy, SlotLost
 from tests.unit.cdc.relay.parts import stored_position
 from tests.unit.cdc.relay.test_supervisor import Attempt, Script
 from tests.waiting import eventually
+from walferry_base.errors import (
+    AuthenticationRefused,
+    ServerUnavailable,
+    SlotBusy,
+    SlotLost,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, MutableMapping

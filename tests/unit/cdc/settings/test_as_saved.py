@@ -7,8 +7,8 @@ from cdc.errors import SettingsError
 from cdc.settings import Settings, load_settings
 from cdc.settings.loading import read_raw_settings
 from cdc.settings.redacted import effective, secrets_of
-from slots.postgres.target import parse
 from tests.unit.cdc.settings.test_settings import folder  # noqa: F401 - autouse
+from walferry_base.postgres.target import parse
 
 FILES = {
     "cdc.toml": 'name = "café"\n[log]\nlevel = "debug"\n',

@@ -11,8 +11,8 @@ from cdc.settings import column_names, load_settings
 from cdc.settings.loading import read_raw_settings
 from cdc.settings.models import all_names
 from cdc.settings.redacted import effective
-from slots.redaction import MASK
 from slots.state import Limits
+from walferry_base.redaction import MASK
 
 if TYPE_CHECKING:
     from pathlib import Path

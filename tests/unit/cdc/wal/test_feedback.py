@@ -4,7 +4,7 @@ from hypothesis import given, seed
 from hypothesis import strategies as st
 
 from cdc.wal.feedback import Feedback, Writers
-from slots.lsn import Lsn
+from walferry_base.lsn import Lsn
 
 
 def updates(feedback, confirmed):

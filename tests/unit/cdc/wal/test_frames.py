@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from cdc.errors import DecodeError
 from cdc.wal.frames import POSTGRES_EPOCH_US, Keepalive, parse, status_update
-from slots.lsn import Lsn
+from walferry_base.lsn import Lsn
 
 LSNS = st.integers(0, 2**64 - 1)
 TIMES = st.integers(-(2**62), 2**62)

@@ -19,8 +19,8 @@ from cdc.wal.in_progress import (
     Uncommitted,
     as_ordinary,
 )
-from slots.lsn import Lsn
 from tests.unit.cdc.wal.messages import begin, commit, insert, relation
+from walferry_base.lsn import Lsn
 
 STOP = b"E"
 OLD = relation(1, "public", "outbox", [("id", 25)])

@@ -24,8 +24,8 @@ from cdc.wal.changes import (
 )
 from cdc.wal.frames import POSTGRES_EPOCH_US
 from cdc.wal.pgoutput import Decoder, options
-from slots.lsn import Lsn
 from tests.unit.cdc.wal import messages
+from walferry_base.lsn import Lsn
 
 LSNS = st.integers(0, 2**64 - 1)
 

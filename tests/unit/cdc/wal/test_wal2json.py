@@ -22,8 +22,8 @@ from cdc.wal.changes import (
     SkipKind,
     Skipped,
 )
-from slots.lsn import Lsn
 from tests.unit.cdc.wal import messages
+from walferry_base.lsn import Lsn
 
 BEGIN = (
     b'{"action":"B","xid":736,"timestamp":"2026-11-30 21:12:35.553895+00",'

@@ -9,11 +9,11 @@ from rich.console import Console
 
 from slots.alarm_tracker import Alarms
 from slots.cli import render
-from slots.errors import ServerUnavailable
 from slots.state import History, Limits, Reading, Trend, WalStatus, diagnose
 from slots.state.limits import MB
 from slots.watch import View
 from tests.unit.slots.readings import BEGIN, at, behind, idle, reading, slot
+from walferry_base.errors import ServerUnavailable
 
 LIMITS = Limits()
 

@@ -8,10 +8,10 @@ from hypothesis import strategies as st
 
 from slots.notify.ledger import UNSENT_CLEARS_LIMIT, Ledger
 from slots.notify.notice import OpenAlarm
-from slots.notify.pagers import Paging
 from slots.state import Level
 from tests.unit.slots.notify.notices import notice
 from tests.unit.slots.readings import at
+from walferry_base.notify.pagers import Paging
 
 HOUR = 3600
 A, B = notice("a", detail="5 GB"), notice("b", level=Level.WARNING)

@@ -9,13 +9,13 @@ from hypothesis import strategies as st
 
 from cdc.errors import OperatorNeeded
 from slots.alarm_tracker import AlarmState
-from slots.errors import runbook
-from slots.notify.markup import inert
 from slots.notify.notice import EVENTS_WAIT, Message
 from slots.notify.wording import HEADLINES, document_of, text_of
 from slots.state import Kind, Level
 from tests.unit.slots.notify.notices import MARKUP, notice
 from tests.unit.slots.readings import at
+from walferry_base.errors import runbook
+from walferry_base.notify.markup import inert
 
 TEXTS = st.lists(st.sampled_from(MARKUP)).map(" ".join)
 

@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 
-from slots.lsn import Lsn
 from slots.state import (
     Blocker,
     Finding,
@@ -28,6 +27,7 @@ from slots.state.alarm_rules import forecast_note
 from slots.state.limits import GB, MB
 from slots.state.wal_limit import higher_limit
 from tests.unit.slots.readings import BEGIN, at, behind, idle, reading, seen, slot
+from walferry_base.lsn import Lsn
 
 GROWING = Trend(growth_bytes_s=1 * MB, is_settled=True)
 

@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 
-from slots.lsn import Lsn
 from slots.state import (
     Blocker,
     Cause,
@@ -26,6 +25,7 @@ from slots.state.causes import absent_standbys, all_causes, describe_blocker
 from slots.state.limits import GB, MB
 from slots.state.slot import Checkpoint
 from tests.unit.slots.readings import BEGIN, at, behind, idle, reading, slot
+from walferry_base.lsn import Lsn
 
 OLD = Blocker(
     xid=7,

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from slots.lsn import Lsn
 from slots.state import WalStatus
 from slots.state.limits import MB
 from tests.unit.slots.readings import BEGIN, behind, reading, slot
+from walferry_base.lsn import Lsn
 
 
 def test_retained_wal_is_lag_plus_the_distance_from_restart_to_confirmed_lsn() -> None:

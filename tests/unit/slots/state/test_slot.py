@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from slots.lsn import Lsn
 from slots.state import WalStatus
 from tests.unit.slots.readings import slot
+from walferry_base.lsn import Lsn
 
 
 @pytest.mark.parametrize(

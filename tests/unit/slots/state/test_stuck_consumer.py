@@ -2,10 +2,10 @@
 
 from dataclasses import replace
 
-from slots.lsn import Lsn
 from slots.state import History, Level, Limits, Trend, Written, causes, diagnoses
 from slots.state.limits import MB
 from tests.unit.slots.readings import BEGIN, at, behind, idle, reading
+from walferry_base.lsn import Lsn
 
 WRITTEN = (Written(at(-600), Lsn(BEGIN - 290 * MB)),)
 

@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 
-from slots.lsn import Lsn
 from slots.state import (
     Budget,
     History,
@@ -23,6 +22,7 @@ from slots.state import (
 from slots.state.limits import GB, MB
 from slots.state.trend import DISK
 from tests.unit.slots.readings import BEGIN, at, behind, idle, reading, slot
+from walferry_base.lsn import Lsn
 
 RATE = 1 * MB
 

@@ -10,8 +10,8 @@ from cdc.outbox import Event
 from cdc.position import Identity, Position
 from cdc.sinks import StoredPosition
 from cdc.sinks.kafka.sink import KafkaSink
-from slots.lsn import Lsn
 from tests.integration.sinks.kafka.events import batch, now_ms, options
+from walferry_base.lsn import Lsn
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator

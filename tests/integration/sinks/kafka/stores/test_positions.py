@@ -20,10 +20,10 @@ from cdc.errors import RequirementMissing, SinkUnavailable, SinkUncertain
 from cdc.position import Identity, Position
 from cdc.sinks import StoredPosition
 from cdc.sinks.kafka.settings import KafkaSettings
-from slots.lsn import Lsn
 from tests.integration.sinks.kafka.events import options, positions_in
 from tests.servers.proxy import Direction
 from tests.waiting import Stopwatch
+from walferry_base.lsn import Lsn
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable

@@ -12,11 +12,11 @@ from cdc.errors import RequirementMissing
 from cdc.settings.loading import validated
 from cdc.sources.slot.setup.init import init
 from cdc.wiring import relay_of
-from slots.postgres import Target
 from tests.integration.slots.stage import Command
 from tests.relays.to_file import FileRelay, accepted_gap
 from tests.servers.postgres import connect
 from tests.waiting import eventually
+from walferry_base.postgres import Target
 
 pytestmark = pytest.mark.postgres
 

@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING
 import pytest
 from pydantic import SecretStr
 
-from slots.postgres import Target
 from tests.integration.slots.stage import Command
 from tests.servers.postgres_copies import promote
 from tests.servers.standby_pair import STANDBY_SLOT, StandbyPair
 from tests.waiting import eventually
+from walferry_base.postgres import Target
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

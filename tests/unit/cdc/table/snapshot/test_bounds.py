@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from cdc.errors import SettingsError
 from cdc.table.snapshot.bounds import EventId, Since, parse_since
-from slots.lsn import Lsn
+from walferry_base.lsn import Lsn
 
 ZONES = st.integers(-23 * 60, 23 * 60).map(lambda m: timezone(timedelta(minutes=m)))
 TIMES = st.datetimes(datetime(1970, 1, 1), datetime(9990, 1, 1))  # noqa: DTZ001 - the zone is the test's

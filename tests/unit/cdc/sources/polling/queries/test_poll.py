@@ -26,8 +26,8 @@ from cdc.sources.switch_cutoff import CutoffFilter
 from cdc.wal import pgoutput
 from cdc.wal.changes import Begin, Commit
 from cdc.wal.visibility import Visibility
-from slots.lsn import Lsn
 from tests.unit.cdc.relay.parts import stored_position
+from walferry_base.lsn import Lsn
 
 POLL = Poll(
     first=100,

@@ -6,8 +6,8 @@ import pytest
 
 from cdc.position import FailedTransaction
 from cdc.sources.slot.recovery.adopt import _identified_commit
-from slots.lsn import Lsn
 from tests.unit.cdc.position.positions import position
+from walferry_base.lsn import Lsn
 
 AT, COMMIT, OTHER = Lsn(96), Lsn(160), Lsn(240)
 
