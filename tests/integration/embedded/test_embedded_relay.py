@@ -20,7 +20,7 @@ from cdc.embedded import EmbeddedRelay
 from cdc.errors import RecordRefused, SettingsError
 from cdc.testing import FaultScript, MemorySink
 from tests.waiting import eventually
-from walferry_base.errors import SlotError
+from walferry_base.errors import PostgresError
 from walferry_base.postgres.target import parse
 
 pytestmark = pytest.mark.postgres
@@ -157,7 +157,7 @@ async def test_failed_setup_raises_and_leaves_no_thread(source_of):
     source = await source_of()
     settings = {"CDC_POSTGRES__DSN": source.server.dsn("missing")}
 
-    with pytest.raises(SlotError, match="missing"):
+    with pytest.raises(PostgresError, match="missing"):
         EmbeddedRelay(settings, sink=ListSink(), init=True).start()
 
     assert "walferry relay" not in [one.name for one in threading.enumerate()]
@@ -170,7 +170,7 @@ async def test_application_does_not_start_before_a_setup_that_lacks_a_password(
     settings = settings_of(await source_of(), "slot")
     settings["CDC_POSTGRES__PASSWORD_COMMAND"] = "false"  # noqa: S105
 
-    with pytest.raises(SlotError, match="password command"):
+    with pytest.raises(PostgresError, match="password command"):
         EmbeddedRelay(settings, sink=ListSink(), init=True).start()
 
 
@@ -258,7 +258,7 @@ async def test_application_starts_while_postgres_is_down(private_postgres):
     await asyncio.to_thread(server.stop)
 
     async with relay:
-        assert isinstance(relay.failure, SlotError)
+        assert isinstance(relay.failure, PostgresError)
     assert relay.status()["state"] == "stopped"
     async with relay:
         assert not relay.status()["healthy"]

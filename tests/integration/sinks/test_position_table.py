@@ -21,7 +21,7 @@ from tests.servers.postgres import connect
 from tests.servers.postgres_copies import promote, standby_of
 from tests.unit.cdc.position.positions import position
 from tests.waiting import eventually
-from walferry_base.errors import PermissionDenied, ServerUnavailable, SlotError
+from walferry_base.errors import PermissionDenied, PostgresError, ServerUnavailable
 from walferry_base.lsn import Lsn
 from walferry_base.postgres import Target
 
@@ -334,7 +334,7 @@ async def test_unrelated_table_with_the_same_name_is_rejected(
     await database.execute(f"CREATE TABLE {TABLE} (name text, place text)")
 
     async with store_of(database) as store:
-        with pytest.raises(SlotError):
+        with pytest.raises(PostgresError):
             await store.read("shop")
         assert (await found(store)).status is Status.FAILURE
 

@@ -325,7 +325,7 @@ async def test_connect_error_names_target_and_reason_but_no_secret(
     wrong = quote("x" + PASSWORD, safe="")
     dsn = server.dsn(database, user) + rest.replace("{wrong}", wrong)
 
-    with pytest.raises(errors.SlotError) as caught:
+    with pytest.raises(errors.PostgresError) as caught:
         await connect(target(dsn), timeout_s=5)
 
     assert type(caught.value).__name__.startswith(expected)
@@ -402,7 +402,7 @@ async def test_first_host_that_accepts_is_used(
     ],
 )
 async def test_statement_errors_are_translated(
-    server: LocalPostgres, statement: str, expected: type[errors.SlotError]
+    server: LocalPostgres, statement: str, expected: type[errors.PostgresError]
 ) -> None:
     with psycopg.connect(server.dsn(), autocommit=True) as admin:
         admin.execute("ALTER ROLE plain REPLICATION")

@@ -4,7 +4,7 @@ import pytest
 from pydantic import SecretStr
 
 from tests.waiting import eventually
-from walferry_base.errors import SlotError
+from walferry_base.errors import PostgresError
 from walferry_base.postgres import Target
 from walferry_base.postgres.connecting import connect_pooled
 from walferry_base.postgres.short_transactions import IDLE_LIMIT
@@ -32,10 +32,10 @@ async def test_idle_timeout_survives_a_failed_statement(source_of):
 
     async def fail_and_freeze():
         async with connection.within(None), connection.transaction("failing"):
-            with pytest.raises(SlotError):
+            with pytest.raises(PostgresError):
                 await connection.run("SELECT 1 / 0")
             await eventually(has_ended)
 
-    with pytest.raises(SlotError):
+    with pytest.raises(PostgresError):
         await fail_and_freeze()
     await connection.close()

@@ -7,7 +7,7 @@ from psycopg import pq
 from pydantic import SecretStr
 
 from tests.servers.certificates import make_certificate
-from walferry_base.errors import SlotError
+from walferry_base.errors import PostgresError
 from walferry_base.postgres import Target, connect
 
 pytestmark = [
@@ -40,15 +40,15 @@ async def test_system_bundle_is_used(private_postgres, tmp_path, monkeypatch):
     install(ours)
     assert await uses_tls("sslrootcert=system")
     assert await uses_tls("sslrootcert=system&sslmode=verify-full")
-    with pytest.raises(SlotError, match="does not match host name"):
+    with pytest.raises(PostgresError, match="does not match host name"):
         await uses_tls("sslrootcert=system&host=db.example&hostaddr=127.0.0.1")
-    with pytest.raises(SlotError, match="weak sslmode"):
+    with pytest.raises(PostgresError, match="weak sslmode"):
         await uses_tls("sslrootcert=system&sslmode=require")
     monkeypatch.setenv("PGSSLROOTCERT", "system")
     assert await uses_tls("sslmode=verify-full")
 
     install(other)
-    with pytest.raises(SlotError, match="certificate verify failed"):
+    with pytest.raises(PostgresError, match="certificate verify failed"):
         await uses_tls("sslrootcert=system")
     monkeypatch.setenv("SSL_CERT_FILE", str(ours.ca_file))
     assert await uses_tls("sslrootcert=system")

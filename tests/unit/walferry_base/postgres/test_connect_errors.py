@@ -10,7 +10,7 @@ from walferry_base.postgres.connect_errors import refusal
 AT = 'connection failed: connection to server at "h" (10.0.0.1), port 5432 failed: '
 
 
-def judged(text: str, *codes: str, replication: bool = False) -> errors.SlotError:
+def judged(text: str, *codes: str, replication: bool = False) -> errors.PostgresError:
     return refusal(
         "h:1/d as u", text, replication=replication, codes=lambda: list(codes)
     )
@@ -68,7 +68,7 @@ def test_libpq_errors_are_classified_by_message(said: str, expected: str) -> Non
     ],
 )
 def test_server_errors_are_classified_by_sqlstate_in_any_language(
-    code: str, expected: type[errors.SlotError]
+    code: str, expected: type[errors.PostgresError]
 ) -> None:
     error = judged(AT + "ВАЖНО: чтото", code)
 
