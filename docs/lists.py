@@ -19,8 +19,8 @@ from pydantic import BaseModel, SecretStr
 import cdc.cli.command
 import slots.cli.command
 from cdc.errors import ExitCode
-from cdc.metrics import RelayMetrics
-from cdc.runtime_state import RuntimeState
+from cdc.runtime.metrics import RelayMetrics
+from cdc.runtime.runtime_state import RuntimeState
 from cdc.settings import Settings
 from cdc.settings.models import setting_name
 from cdc.sinks.registry import sink_kinds

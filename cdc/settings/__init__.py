@@ -3,7 +3,7 @@
 In order of precedence: the environment, ``.env``, ``cdc.toml``, the defaults.
 """
 
-from cdc.setting_types import column_names
+from cdc.setting_types.values import column_names
 from cdc.settings.loading import load_settings
 from cdc.settings.models import Settings
 

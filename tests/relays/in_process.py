@@ -11,8 +11,8 @@ from pydantic import SecretStr
 from cdc.errors import DecodingFailed
 from cdc.outbox import DEFAULT_TOPIC, Columns, EventMapping, TableName, Template
 from cdc.relay.config import RelayConfig
-from cdc.relay_states import State
-from cdc.runtime_state import RuntimeState
+from cdc.runtime.relay_states import State
+from cdc.runtime.runtime_state import RuntimeState
 from cdc.sources.slot.streaming.context import SlotContext
 from cdc.sources.slot.streaming.session import SlotSession
 from cdc.table.catalog.source_config import SourceConfig

@@ -13,7 +13,7 @@ from cdc.app.alerting.relay import Alerting, Observation
 from cdc.audit.report import Report
 from cdc.audit.verdicts import Verdict
 from cdc.relay.health import Problem
-from cdc.relay_states import State
+from cdc.runtime.relay_states import State
 from cdc.settings import Settings
 from slots.state import History
 from slots.view import View

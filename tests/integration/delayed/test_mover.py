@@ -10,8 +10,8 @@ from cdc.delayed.catalog import read_delayed_tables
 from cdc.delayed.mover import Mover
 from cdc.delayed.table_mover import TableMover
 from cdc.embedded import EmbeddedRelay
-from cdc.relay_states import State
-from cdc.runtime_state import RuntimeState
+from cdc.runtime.relay_states import State
+from cdc.runtime.runtime_state import RuntimeState
 from cdc.settings import Settings
 from cdc.testing import MemorySink
 from cdc.wiring import relay_of

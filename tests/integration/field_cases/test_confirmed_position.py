@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from cdc.errors import Undelivered
-from cdc.runtime_state import RuntimeState
+from cdc.runtime.runtime_state import RuntimeState
 from cdc.testing import FaultScript, MemorySink
 from tests.integration.sources.slot.test_other_consumer import another_consumer
 from tests.relays.in_process import relay_source, running

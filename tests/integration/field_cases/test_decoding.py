@@ -12,9 +12,9 @@ import pytest
 from psycopg.conninfo import make_conninfo
 
 from cdc.errors import ColumnMissing, RequirementMissing
-from cdc.metrics import RelayMetrics
 from cdc.outbox import Columns, TableName, Template
-from cdc.runtime_state import RuntimeState
+from cdc.runtime.metrics import RelayMetrics
+from cdc.runtime.runtime_state import RuntimeState
 from cdc.testing import MemorySink
 from tests.relays.in_process import relay_source, running
 from tests.waiting import eventually

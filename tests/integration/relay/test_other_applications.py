@@ -8,9 +8,9 @@ import pytest
 from psycopg import sql
 
 from cdc.errors import StreamLost
-from cdc.metrics import RelayMetrics
 from cdc.outbox import TableName
-from cdc.runtime_state import RuntimeState
+from cdc.runtime.metrics import RelayMetrics
+from cdc.runtime.runtime_state import RuntimeState
 from cdc.testing import MemorySink
 from tests.relays.in_process import relay_source, running
 from tests.servers.postgres import OUTBOX

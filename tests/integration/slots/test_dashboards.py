@@ -10,8 +10,8 @@ from prometheus_client import generate_latest
 
 from cdc.audit.report import Report
 from cdc.audit.verdicts import Verdict
-from cdc.metrics import RelayMetrics
-from cdc.runtime_state import RuntimeState
+from cdc.runtime.metrics import RelayMetrics
+from cdc.runtime.runtime_state import RuntimeState
 from tests.integration.slots.test_alert_rules import run_promtool
 from tests.unit.slots.test_deploy import exported
 

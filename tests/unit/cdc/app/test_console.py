@@ -19,7 +19,7 @@ from cdc.app.console import (
     is_shown,
     show_precise_seconds,
 )
-from cdc.relay_states import OPERATOR, State
+from cdc.runtime.relay_states import OPERATOR, State
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

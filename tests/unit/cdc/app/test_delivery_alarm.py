@@ -6,7 +6,7 @@ from cdc.app.alerting.delivery import DeliveryWatch, Sample
 from cdc.errors import RecordRefused
 from cdc.parking.policy import PARKS_KEY
 from cdc.relay.health import Problem
-from cdc.relay_states import State
+from cdc.runtime.relay_states import State
 from slots.alarm_tracker import Alarm
 from slots.state import Kind, Level
 from tests.unit.slots.readings import at

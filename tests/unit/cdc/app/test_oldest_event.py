@@ -3,8 +3,8 @@
 import time
 
 from cdc.position.window import Window
-from cdc.relay_states import State
-from cdc.runtime_state import RuntimeState
+from cdc.runtime.relay_states import State
+from cdc.runtime.runtime_state import RuntimeState
 from walferry_base.lsn import Lsn
 
 

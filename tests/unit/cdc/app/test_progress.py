@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from cdc.app.progress import Progress, RecentProgress
-from cdc.runtime_state import RuntimeState
+from cdc.runtime.runtime_state import RuntimeState
 
 
 def test_progress_line_covers_only_the_time_since_the_previous_line() -> None:

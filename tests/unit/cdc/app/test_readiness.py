@@ -10,10 +10,10 @@ import pytest
 
 from cdc.app.service import Service
 from cdc.local import PortLease
-from cdc.metrics import RelayMetrics
 from cdc.position.window import SentBatch, Window
-from cdc.relay_states import State
-from cdc.runtime_state import BEHIND_S, RuntimeState
+from cdc.runtime.metrics import RelayMetrics
+from cdc.runtime.relay_states import State
+from cdc.runtime.runtime_state import BEHIND_S, RuntimeState
 from cdc.settings.models import Settings
 from cdc.testing import MemorySink
 from slots.state.limits import Threshold

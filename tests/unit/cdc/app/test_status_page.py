@@ -10,7 +10,7 @@ from cdc.app.progress import Sample
 from cdc.app.status_page import SENTENCES, relay_page
 from cdc.position import MismatchCause, SlotGone, SourceMismatch
 from cdc.relay.health import Evidence, Readiness, assess
-from cdc.relay_states import OPERATOR, State
+from cdc.runtime.relay_states import OPERATOR, State
 from cdc.sinks import TopicCount
 from cdc.sources.slot.watch import own_slot
 from slots.alarm_tracker import Alarms

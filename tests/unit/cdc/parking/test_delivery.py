@@ -10,8 +10,8 @@ from cdc.errors import (
     RecordTooLarge,
     SinkUnavailable,
 )
-from cdc.metrics import RelayMetrics
 from cdc.parking.delivery import Parking
+from cdc.runtime.metrics import RelayMetrics
 from cdc.testing import FaultScript
 from tests.unit.cdc.parking.shop import Shop, at, no_id, parked_shop
 from tests.unit.cdc.relay.parts import (

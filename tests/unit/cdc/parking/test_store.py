@@ -9,7 +9,7 @@ from cdc.errors import (
     SinkDenied,
 )
 from cdc.parking.delivery import Parking
-from cdc.runtime_state import RuntimeState
+from cdc.runtime.runtime_state import RuntimeState
 from cdc.testing import MemorySink
 from tests.unit.cdc.parking.shop import Shop, at, config, parked_shop
 from tests.unit.cdc.relay.parts import (

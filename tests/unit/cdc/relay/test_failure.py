@@ -16,7 +16,7 @@ from cdc.errors import (
 )
 from cdc.position import MismatchCause, SlotGone, SourceMismatch
 from cdc.relay.supervisor import is_transient, kind_of, log_fields_of, state_of
-from cdc.relay_states import OPERATOR, State
+from cdc.runtime.relay_states import OPERATOR, State
 from tests.unit.cdc.relay.parts import stored_position
 from walferry_base.errors import (
     AuthenticationRefused,

@@ -5,7 +5,7 @@ import pytest
 from cdc.position.record import DeletedRows, KnownLosses, LostTopic, Outage
 from cdc.position.record.losses import SkippedRows
 from cdc.relay.health import Activity, Evidence, Problem, assess, readiness
-from cdc.relay_states import OPERATOR, State
+from cdc.runtime.relay_states import OPERATOR, State
 from cdc.sinks.interface import DelayReason
 from slots.state import Finding, Kind, Level
 from walferry_base.lsn import ZERO

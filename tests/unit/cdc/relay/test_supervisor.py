@@ -27,11 +27,11 @@ from cdc.errors import (
     TableAltered,
     Undelivered,
 )
-from cdc.metrics import RelayMetrics
 from cdc.relay.reconnect_backoff import RetryPolicy
 from cdc.relay.supervisor import Supervisor, log_fields_of
-from cdc.relay_states import State
-from cdc.runtime_state import RuntimeState
+from cdc.runtime.metrics import RelayMetrics
+from cdc.runtime.relay_states import State
+from cdc.runtime.runtime_state import RuntimeState
 from tests.waiting import eventually
 from walferry_base.errors import (
     AuthenticationRefused,

@@ -16,12 +16,12 @@ from cdc.errors import (
     SinkUnavailable,
     StreamLost,
 )
-from cdc.metrics import RelayMetrics
 from cdc.position import MismatchCause, SlotGone, SourceMismatch
 from cdc.relay.reconnect_backoff import RetryPolicy
 from cdc.relay.supervisor import Supervisor
-from cdc.relay_states import OPERATOR, State
-from cdc.runtime_state import RuntimeState
+from cdc.runtime.metrics import RelayMetrics
+from cdc.runtime.relay_states import OPERATOR, State
+from cdc.runtime.runtime_state import RuntimeState
 from tests.unit.cdc.relay.parts import stored_position
 from tests.unit.cdc.relay.test_supervisor import Attempt, Script
 from tests.waiting import eventually

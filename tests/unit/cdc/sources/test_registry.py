@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 import cdc
+from cdc.setting_types.source_names import SourceName
 from cdc.settings import Settings
-from cdc.source_names import SourceName
 from cdc.sources.registry import source_of
 
 ROOT = Path(cdc.__file__).parent

@@ -2,7 +2,7 @@
 
 import pytest
 
-from cdc.relay_states import TRANSITIONS, State, transition
+from cdc.runtime.relay_states import TRANSITIONS, State, transition
 
 
 def test_every_state_has_transitions_entry() -> None:

@@ -1,0 +1,1 @@
+"""The vocabulary of the settings, which the sinks' own groups use too."""
