@@ -4,6 +4,7 @@ import asyncio
 import json
 from contextlib import AsyncExitStack, asynccontextmanager, closing, nullcontext
 
+from confluent_kafka import Consumer, TopicPartition
 from pamqp.commands import Queue
 from redis.asyncio import Redis as RedisClient
 
@@ -107,6 +108,16 @@ class Kafka(Broker):
         async with Topics(self.address, "none to delete") as topics:
             for partition in range(_PARTITIONS):
                 await topics.delete_records(queue, partition, _HIGH_WATERMARK)
+        # A consumer stops at deleted records, until an operator resets its offsets.
+        await asyncio.to_thread(self._reset_to_earliest, queue)
+
+    def _reset_to_earliest(self, topic):
+        settings = {"bootstrap.servers": self.address, "group.id": topic}
+        with closing(Consumer(settings)) as consumer:
+            partitions = [TopicPartition(topic, one) for one in range(_PARTITIONS)]
+            for partition in partitions:
+                partition.offset, _ = consumer.get_watermark_offsets(partition, 30)
+            consumer.commit(offsets=partitions, asynchronous=False)
 
 
 class _PunctualRabbitmq(LocalRabbitmq):

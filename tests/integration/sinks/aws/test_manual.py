@@ -96,7 +96,7 @@ async def test_lambda_applies_an_event_once(
     )
     async with SnsSink(SnsSettings(topic=arn, endpoint_url=moto.url), "r") as sink:
         placed = event(value=b'{"total": 7}', kind=b"OrderPlaced")
-        await deliver(sink, placed, event(b"other", kind=b"OrderSnapshot"))
+        await deliver(sink, placed, event(b"other", kind=b"OrderShipped"))
     await queue.messages()
     records = [lambda_record(message, trigger) for message in queue.raw]
     assert len(records) == 2
