@@ -28,7 +28,8 @@ async def main() -> None:
     """Consume until SIGTERM or Ctrl-C."""
     queue = RabbitQueue(os.environ["RABBITMQ"], "billing")
     async with asyncpg.create_pool(os.environ["DATABASE_URL"], min_size=0) as pool:
-        await inbox.run(queue, pool, {"OrderPlaced": bill, "*": hold})
+        handlers = {"OrderPlaced": bill, "OrderShipped": None, "*": hold}
+        await inbox.run(queue, pool, handlers)
 
 
 if __name__ == "__main__":

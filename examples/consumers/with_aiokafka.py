@@ -37,7 +37,8 @@ async def main() -> None:
         auto_offset_reset="earliest",  # "latest" skips earlier events
     )
     # run() starts the consumer, because start() would fail on a missing topic.
-    await inbox.run(consumer, sessions, {"OrderPlaced": bill, "*": hold})
+    handlers = {"OrderPlaced": bill, "OrderShipped": None, "*": hold}
+    await inbox.run(consumer, sessions, handlers)
 
 
 if __name__ == "__main__":

@@ -36,7 +36,8 @@ def main() -> None:
         open=False,
     )
     with pool, closing(consumer):  # closing hands over the partitions at once
-        inbox.run(consumer, pool, {"OrderPlaced": bill, "*": hold})
+        handlers = {"OrderPlaced": bill, "OrderShipped": None, "*": hold}
+        inbox.run(consumer, pool, handlers)
 
 
 if __name__ == "__main__":

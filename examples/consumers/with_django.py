@@ -29,4 +29,5 @@ class Command(BaseCommand):  # type: ignore[misc]
         settings = {"bootstrap.servers": os.environ["KAFKA"], "group.id": "billing"}
         with closing(Consumer(confluent_settings(settings))) as consumer:
             consumer.subscribe(["outbox.event.order"])
-            Inbox("billing").run(consumer, connection, {"OrderPlaced": bill, "*": hold})
+            handlers = {"OrderPlaced": bill, "OrderShipped": None, "*": hold}
+            Inbox("billing").run(consumer, connection, handlers)

@@ -33,7 +33,8 @@ async def lifespan(_app: FastAPI) -> AsyncIterator[None]:
         enable_auto_commit=False,  # would commit unprocessed records
         auto_offset_reset="earliest",  # "latest" skips earlier events
     )
-    running = inbox.run(consumer, engine, {"OrderPlaced": bill, "*": hold})
+    handlers = {"OrderPlaced": bill, "OrderShipped": None, "*": hold}
+    running = inbox.run(consumer, engine, handlers)
     task = asyncio.create_task(running)
     yield
     task.cancel()

@@ -35,7 +35,7 @@ async def bill(session: AsyncSession, event: Message) -> None:
     await session.execute(invoice, {"id": order["id"], "total": order["total"]})
 
 
-HANDLERS = {"OrderPlaced": bill, "*": hold}
+HANDLERS = {"OrderPlaced": bill, "OrderShipped": None, "*": hold}
 
 
 async def retry() -> None:

@@ -79,7 +79,7 @@ async def bill_all(shop: Source, relay: dict[str, str], consumer: Example) -> No
     async def billed(least: int) -> bool:
         return await invoices(shop) >= least
 
-    await place(shop, orders[0], kind="OrderCancelled")
+    await place(shop, orders[0], kind="OrderShipped")
     await place(shop, *odd, *orders[:half])
     async with consumer.running(), RelayProcess(relay) as process:
         await eventually(lambda: billed(half), 120, what="one half is billed")
