@@ -74,10 +74,12 @@ async def test_wal2json_relay_does_not_resend_rows_copied_into_a_rebuilt_table(
     assert [*ids, *await relay.run_once(1)] == relay.ids()
 
 
-async def test_wal2json_stream_outlives_the_connection_that_checks_its_tables(relay_of):
-    relay = await relay_of(FileRelay, "wal2json")
+@pytest.mark.parametrize("plugin", ["pgoutput", "wal2json"])
+async def test_stream_outlives_the_relays_ordinary_connections(relay_of, plugin):
+    relay = await relay_of(FileRelay, plugin)
     async with relay.process() as running:
         await running.streaming()
+        await relay.has(await insert(relay))
         walsender = (await relay.source.slot_row())["active_pid"]
         await relay.source.execute(
             "SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity"
