@@ -97,6 +97,14 @@ def test_mutated_frames_fall_back_to_python_or_decode_alike(plugin):
             assert begun is None or begun == decode(frame), seed
 
 
+def outcome(mapper, values):
+    """Return a row's event, or why it is rejected."""
+    try:
+        return streamed(mapper, values)
+    except MappingError as exc:
+        return str(exc)
+
+
 def test_mutated_headers_are_read_alike_by_all_three_parsers():
     layout = [*((name, TEXT) for name in NAMES[:5]), ("headers", JSONB)]
     described = messages.relation(1, "public", "outbox", layout)
@@ -107,7 +115,7 @@ def test_mutated_headers_are_read_alike_by_all_three_parsers():
         valid = inputs.json_object().encode()
         for column in [valid, *map(inputs.mutated, [valid] * 50)]:
             values = (*map(str.encode, ROW), column)
-            assert streamed(mapper, values) == streamed(pure, values), (seed, column)
+            assert outcome(mapper, values) == outcome(pure, values), (seed, column)
             try:
                 pairs = headers.header_pairs(column)
             except ValueError:
