@@ -13,7 +13,6 @@ import pytest
 from tests.integration.recovery.test_changed_publication import (
     REAPPLY,
     RETENTION,
-    choices,
     deleted_event,
     omitted_event,
 )
@@ -430,7 +429,7 @@ async def test_backlog_before_the_omitted_rows_is_sent_once(http_shop, endpoint)
     assert endpoint.ids == ids
 
 
-async def test_rows_from_before_init_need_a_choice_without_retention_too(shop):
+async def test_rows_from_before_init_are_left_out_without_retention_too(shop):
     source = shop.source
     del shop.overrides["CDC_RETENTION__KEEP_S"]
     await source.execute(OUTBOX)
@@ -441,9 +440,7 @@ async def test_rows_from_before_init_need_a_choice_without_retention_too(shop):
     ids = [await omitted_event(source), await deleted_event(source)]
     await source.execute(REAPPLY)
 
-    assert len(await choices(shop)) == 3
-
-    await source.execute("DELETE FROM outbox WHERE id = %s", older)
     await shop.succeeds("recover", "--yes")
+
     later = await shop.run_once(1)
     assert shop.ids() == [*ids, *later]

@@ -26,7 +26,7 @@ SELECT %s, 'k', 'Changed', jsonb_build_object('n', n, 'x', repeat('x', 10000))
 """
 COMMANDS = {
     "lost_slot": ["recover"],
-    "polling": ["recover"],
+    "polling": ["recover", "--all"],  # its rows are from before `cdc init`
     "replay": ["replay", "--since", "1970-01-01"],
 }
 

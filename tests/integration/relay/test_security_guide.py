@@ -119,7 +119,7 @@ async def test_procedure_erases_one_person_and_nothing_else(source_of, reader):
             await spread_events(relay, running, redis)
             assert await tables_with(source, ADA) == WITH_PAYLOADS
             shown = "".join([(await running.get(route))[1] for route in ROUTES])
-            assert "customer-42" in shown
+            assert "customer-42" not in shown
             assert ADA not in shown
 
             select, delayed, trace, *others = STEPS
