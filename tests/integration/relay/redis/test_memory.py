@@ -6,14 +6,15 @@ import re
 from pathlib import Path
 
 import pytest
+from pydantic import SecretStr
 from redis.asyncio import Redis
 
 from cdc.check_result import Status
-from cdc.sinks.redis.checks import check_server
-from cdc.sinks.redis.keys import keys_of
 from cdc.sinks.redis.settings import RedisSettings
+from cdc.sinks.redis.sink import from_settings
 from tests.integration.relay.redis.conftest import status_when
 from tests.waiting import eventually
+from walferry_base.postgres import Target
 
 pytestmark = [pytest.mark.postgres, pytest.mark.redis]
 slow = pytest.mark.slow
@@ -208,9 +209,11 @@ async def test_nothing_is_trimmed_early_if_trimming_is_off(shop_on):
 async def test_check_warns_while_delivery_is_paused(shop_on, percent):
     shop = await shop_on("redis", SMALL)
     settings = RedisSettings(url=shop.server.url, max_memory_percent=percent)
+    source = Target(dsn=SecretStr(shop.source.dsn))
+    sink = from_settings(settings, relay="shop", constant_topics=(), source=source)
 
     async def memory_status():
-        found = await check_server(settings, keys_of("shop"), ())
+        found = await sink.check(())
         return next(one.status for one in found if one.name == "redis.memory")
 
     assert await memory_status() is Status.OK
