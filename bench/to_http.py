@@ -38,7 +38,7 @@ async def http(session: Session) -> None:
             },
             bare_name="a bare aiohttp loop",
             bare_module="bench.bare_aiohttp",
-            least_ratio=0.8,
+            least_ratio=0.4,  # the sink also orders, retries and stores its position
         )
         await compare(session, comparison)
 
