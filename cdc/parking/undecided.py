@@ -10,7 +10,7 @@ from typing import Final
 from walferry_base.text import counted
 
 ORDER_UNKNOWN: Final = "the compacted topic may hold a newer value for its key"
-"""The reason with which such a row is stored, and by which it is recognized."""
+"""The reason with which such a row is stored and recognized, so it must not change."""
 
 REMEDY: Final = (
     "`cdc parked list --skipped` shows each; if it is its key's newest value:"

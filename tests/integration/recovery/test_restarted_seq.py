@@ -22,8 +22,6 @@ REWRITE = "ALTER TABLE outbox ADD noise real DEFAULT random()"
 PRUNED = "ALTER TABLE outbox ALTER seq RESTART 1000"
 GRANT = "GRANT USAGE ON SEQUENCE outbox_seq_seq TO PUBLIC"
 USE_XID = "SELECT pg_current_xact_id()"
-# As a polling relay's recovery marks restored rows. The oldest may keep their txid.
-RESET = "UPDATE outbox SET txid = (seq > 3)::int::text::xid8 WHERE seq > 1"
 HISTORIES = {
     "restart": [*ROWS, RESTART, *ROWS],
     "rebuild": [*ROWS, REBUILD, *ROWS],
@@ -42,9 +40,6 @@ HISTORIES = {
     "restart of a pruned table": [PRUNED, *ROWS, RESTART, *ROWS, CONTINUE, *ROWS],
     "large numbers": [f"{RESTART} {2**62}", *ROWS, REBUILD, *ROWS],
     "lower setval": [PRUNED, *ROWS, CONTINUE.replace("10000", "1"), *ROWS],
-    "restart after a reset of txid": [
-        *(PRUNED, *ROWS, RESET, *ROWS, RESTART, *ROWS, CONTINUE, *ROWS)
-    ],
 }
 WITHOUT_RESTART = {
     "rebuild with setval": [*ROWS, REBUILD, CONTINUE, *ROWS],
@@ -120,15 +115,6 @@ async def test_transaction_that_began_first_is_published_first_after_a_restart(
 
     *earlier, quick, slow = writer.ids
     assert await recovered(source, tmp_path) == [*earlier, slow, quick]
-
-
-async def test_reset_of_txid_is_not_taken_for_a_restart(source_of, tmp_path):
-    source, writer = await source_of("18"), Writer()
-    await source.create_outbox(TABLE.format(RANDOM))
-
-    await writer.run(source, [*ROWS, RESET, "begin", *ROWS, "commit"])
-
-    assert await recovered(source, tmp_path) == writer.ids
 
 
 async def test_resnapshot_warns_of_a_restart(source_of, tmp_path):

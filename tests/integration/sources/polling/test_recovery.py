@@ -35,6 +35,7 @@ DO $$ BEGIN
     VALUES (1000, 'order', '1', '{type}');
 END $$
 """
+SKIP_TO_XID = "DO $$ BEGIN WHILE txid_current() < {} LOOP COMMIT; END LOOP; END $$"
 ACKNOWLEDGED = """
 SELECT greatest(0, max(((position ->> 'end_lsn')::pg_lsn - '0/0')::int8 - first))
   FROM walferry_position, walferry_poll WHERE events > 0
@@ -173,6 +174,35 @@ async def test_restored_dump_publishes_exactly_the_unpublished_rows(
     streamed = positions[:40] + positions[-80:]
     assert streamed == sorted(set(streamed))
     assert all(relay.headers("cdc.replay")[40:-80])
+
+
+@pytest.mark.slow
+async def test_replay_after_a_restore_keeps_the_order_of_overlapping_transactions(
+    private_postgres, source_of, tmp_path
+):
+    """The new cluster has assigned the oldest row's txid since the restore."""
+    old, new = private_postgres("15"), private_postgres("15")
+    source, target = [await source_of("15", server=one) for one in (old, new)]
+    relay, ids = await initialized(source, tmp_path), []
+    for xid in (1000, 3000):
+        await source.execute(SKIP_TO_XID.format(xid))
+        ids += await relay.run_once(1)
+    ids.append(await source.insert_event())
+    script = await asyncio.to_thread(dump, old, source.dsn)
+    await asyncio.to_thread(restore, new, target.dsn, script)
+    await target.execute(SKIP_TO_XID.format(2000))
+    moved = replace(relay, source=target)
+    await moved.succeeds("adopt")
+    await target.execute("UPDATE outbox SET type = 'migrated'")
+    slow = await target.open()
+    async with slow.transaction():
+        await slow.execute("SELECT pg_current_xact_id()")
+        ids.append(await target.insert_event())
+        ids += await insert(slow, 1)
+
+    await moved.succeeds("replay", "--since", "1970-01-01", "--yes")
+
+    assert relay.ids()[2:] == ids
 
 
 @pytest.mark.slow
