@@ -126,7 +126,13 @@ class Programs:
 
     @asynccontextmanager
     async def sharing(self, name, database):
-        """Run two instances of a consumer, each of which must apply some events."""
+        """Run two instances of a consumer, each of which must apply some events.
+
+        They ignore the type that :func:`publish_backlog` adds.
+        """
+        path = self._folder / name
+        text = path.read_text("utf-8").replace('"*":', '"Unknown": None, "*":')
+        path.write_text(text, "utf-8")
         await database.execute(_NOTE_INSTANCES)
         shared = {"GROUP": uuid.uuid4().hex, "IS_SHARED": "1"}
         async with (
