@@ -142,8 +142,13 @@ class _Length:
         """Return the names and values of one message's headers."""
         frames: asyncio.Queue[object] = asyncio.Queue()
         self._connection.on_frame = frames.put_nowait
-        get = commands.Basic.Get(queue=self._declare.queue, no_ack=True)
-        await self._connection.ask(self._channel, get)
-        header = await asyncio.wait_for(frames.get(), 30)
-        assert isinstance(header, ContentHeader)
+        # A queue with a single active consumer refuses basic.get.
+        for command in (
+            commands.Basic.Qos(prefetch_count=1),
+            commands.Basic.Consume(queue=self._declare.queue),
+        ):
+            await self._connection.ask(self._channel, command)
+        async with asyncio.timeout(30):
+            while not isinstance(header := await frames.get(), ContentHeader):
+                pass
         return repr(header.properties.headers)

@@ -129,6 +129,17 @@ async def test_small_run_compares_http_and_redis_with_bare_clients(tmp_path):
 
 
 @pytest.mark.rabbitmq
+async def test_small_run_compares_senders_and_relays_on_rabbitmq(tmp_path):
+    async with running(tmp_path, "--only", "rabbitmq") as process:
+        async with asyncio.timeout(DEADLINE_S):
+            printed, _ = await process.communicate()
+
+    assert process.returncode == 0, printed.decode()
+    tables = [table for table in stored(tmp_path)["tables"] if table["rows"]]
+    assert [len(table["rows"]) for table in tables] == [2, 2]
+
+
+@pytest.mark.rabbitmq
 @pytest.mark.redis
 @pytest.mark.aws
 async def test_small_run_compares_every_target_of_concurrent_handlers(tmp_path):
