@@ -17,7 +17,7 @@ REMEDIES = {
     "PgBouncer": "install pgbouncer",
     "the C extensions": "install a C compiler and Python's headers, on Debian gcc"
     " libc6-dev python3-dev, and run `make clean test`",
-    "Java and Maven": "install a JDK 17 or later and maven",
+    "Maven": "install maven",
 }
 HAS_WAL2JSON = has_wal2json() or "WALFERRY_TEST_PG15_DSN" in os.environ
 

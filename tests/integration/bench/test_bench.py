@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import shutil
 import signal
 import sys
 from contextlib import asynccontextmanager
@@ -13,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from bench.go_baseline import GoBaseline
+from tests.optional import require
 from tests.waiting import eventually
 
 if TYPE_CHECKING:
@@ -129,7 +131,10 @@ async def test_small_run_compares_http_and_redis_with_bare_clients(tmp_path):
 
 
 @pytest.mark.rabbitmq
-async def test_small_run_compares_senders_and_relays_on_rabbitmq(tmp_path):
+async def test_small_run_compares_senders_and_relays_on_rabbitmq(tmp_path, monkeypatch):
+    require("Maven", shutil.which("mvn"))
+    # Maven runs on the system's Java, which may reject the suite's options.
+    monkeypatch.delenv("JDK_JAVA_OPTIONS")
     async with running(tmp_path, "--only", "rabbitmq") as process:
         async with asyncio.timeout(DEADLINE_S):
             printed, _ = await process.communicate()
