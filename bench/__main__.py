@@ -1,7 +1,5 @@
 """The command line of the benchmarks."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import logging
@@ -9,7 +7,8 @@ import signal
 import sys
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Awaitable, Callable, Mapping, Sequence
 
 import psycopg
 import uvloop
@@ -51,9 +50,6 @@ from bench.to_http import http
 from bench.to_redis import redis
 from bench.to_sqs import sqs
 from cdc.errors import RequirementMissing
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Mapping, Sequence
 
 SCENARIOS: Final[Mapping[str, Callable[[Session], Awaitable[None]]]] = {
     "headline": headline,

@@ -5,14 +5,14 @@ segments, and an event topic that other producers share. Each is filled with a g
 and its relay is measured in turn with one whose topics are empty.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time
 from collections import defaultdict
 from contextlib import AsyncExitStack, asynccontextmanager
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import AsyncIterator, Mapping
+lazy from pathlib import Path
 
 import psutil
 from aiokafka import AIOKafkaProducer
@@ -23,12 +23,7 @@ from bench.source import Source
 from bench.table import NOTHING, Table, around, number
 from bench.walferry import cdc
 from cdc.sinks.kafka.session import HIGH_WATERMARKS_S
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Mapping
-    from pathlib import Path
-
-    from bench.session import Session
+lazy from bench.session import Session
 
 _BYTES_PER_EVENT: Final = 2000
 """The default of 500,000 events stands for a gigabyte. A position is about as large."""

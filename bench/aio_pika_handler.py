@@ -3,8 +3,6 @@
 Usage: python -m bench.aio_pika_handler URL EXCHANGE EVENTS
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

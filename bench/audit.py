@@ -1,11 +1,10 @@
 """The cost of ``cdc audit`` and ``cdc trace``, at two sizes of table and topic."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy from collections.abc import Mapping
 
 from bench.events import Events
 from bench.process import Child, fresh_folder
@@ -13,12 +12,8 @@ from bench.source import Source
 from bench.table import Table, mebibytes, number
 from bench.usage import usage_of
 from bench.walferry import cdc
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from bench.session import Session
-    from bench.usage import Usage
+lazy from bench.session import Session
+lazy from bench.usage import Usage
 
 _SMALL_BYTES: Final = 210
 _POLL_S: Final = 0.02

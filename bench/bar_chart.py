@@ -1,13 +1,9 @@
 """The SVG bar chart that compares contestants, for light and dark pages."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from html import escape
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+from typing import Final
+lazy from collections.abc import Mapping, Sequence
 
 _WIDTH: Final = 480
 _LEFT: Final = 142

@@ -1,14 +1,12 @@
 """Bare round trips to Kafka and Postgres: the lower bound for any relay's latency."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import select
 import subprocess
 import time
 import uuid
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import psycopg
 from aiokafka import AIOKafkaProducer
@@ -17,10 +15,8 @@ from bench.events import PAYLOAD_BYTES
 from bench.figures import Percentiles, percentiles
 from bench.recvlogical import reading
 from bench.writer import INSERT
-
-if TYPE_CHECKING:
-    from bench.broker import Broker
-    from bench.source import Source
+lazy from bench.broker import Broker
+lazy from bench.source import Source
 
 _PER_S: Final = 200
 _WARM_UP: Final = 50

@@ -3,8 +3,6 @@
 Usage: python -m bench.bare_aiohttp URL TOPIC EVENTS
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import uuid

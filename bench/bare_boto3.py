@@ -3,8 +3,6 @@
 Usage: python -m bench.bare_boto3 ENDPOINT TOPIC EVENTS
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import uuid

@@ -3,8 +3,6 @@
 Usage: python -m bench.bare_redis URL STREAM EVENTS
 """
 
-from __future__ import annotations
-
 import sys
 import uuid
 from typing import Any, Final

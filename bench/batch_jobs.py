@@ -4,13 +4,11 @@ Each job is a scenario of its own, and runs once for each relay. Its size follow
 ``--events``: the default gives 5 million rows, 100,000 savepoints or a million events.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import psycopg
 from aiokafka import AIOKafkaConsumer, TopicPartition
@@ -27,12 +25,10 @@ from bench.table import NOTHING, Table, mebibytes, number
 from bench.usage import grown, usage_of
 from bench.walferry import Walferry
 from bench.writer import INSERT
-
-if TYPE_CHECKING:
-    from bench.broker import Broker, Ends
-    from bench.contestant import Contestant, Lane
-    from bench.report import Report
-    from bench.session import Session
+lazy from bench.broker import Broker, Ends
+lazy from bench.contestant import Contestant, Lane
+lazy from bench.report import Report
+lazy from bench.session import Session
 
 _INTERVAL_S: Final = 0.05
 _AFTERWARDS_S: Final = 1.0

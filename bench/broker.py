@@ -1,19 +1,15 @@
 """The Kafka side of a measurement: the broker, its topics and their record counts."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Final, Self
+from typing import Final, Self
+lazy from collections.abc import AsyncIterator, Mapping, Sequence
 
 from aiokafka import AIOKafkaConsumer, TopicPartition
 from aiokafka.admin import AIOKafkaAdminClient, NewTopic
 
 from bench.link import link
 from cdc.local import LocalKafka, PortLease
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Mapping, Sequence
 
 PARTITIONS: Final = 6
 _ANSWER_DEADLINE_S: Final = 60.0

@@ -4,10 +4,8 @@ Compares walferry (slot to Kafka with acks=all) with pg_recvlogical (slot to a f
 copies of the same slot with the same plugin options.
 """
 
-from __future__ import annotations
-
 from statistics import median
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from bench.events import Events
 from bench.figures import paired_ratio, spread
@@ -16,10 +14,8 @@ from bench.recvlogical import RecvLogical
 from bench.source import Source
 from bench.table import NOTHING, Table, around, mebibytes, number
 from bench.walferry import Walferry
-
-if TYPE_CHECKING:
-    from bench.contestant import Contestant
-    from bench.session import Session
+lazy from bench.contestant import Contestant
+lazy from bench.session import Session
 
 TRANSACTIONS: Final = (1, 5, 1_000)
 LINEUPS: Final = (("18", "pgoutput"), ("15", "wal2json"))

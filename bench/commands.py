@@ -1,7 +1,5 @@
 """``cdc prune``, ``cdc recover`` and ``cdc status``, each beside the plain way."""
 
-from __future__ import annotations
-
 import asyncio
 import resource
 import subprocess
@@ -9,7 +7,8 @@ import time
 from contextlib import contextmanager
 from dataclasses import dataclass
 from statistics import median
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Iterator
 
 import orjson
 
@@ -19,11 +18,7 @@ from bench.process import python
 from bench.source import Source
 from bench.table import Table, number
 from cdc.errors import ExitCode
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from bench.session import Session
+lazy from bench.session import Session
 
 _DEADLINE_S: Final = 1800.0
 _PRUNE: Final = "cdc prune: rows/s"

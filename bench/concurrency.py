@@ -4,8 +4,6 @@ The handlers' waits dominate, so each figure is measured once. ``--seconds`` sca
 sizes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time
@@ -13,7 +11,9 @@ from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from math import ceil
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Callable, Iterator
+lazy from contextlib import AbstractContextManager
 
 import psycopg
 
@@ -25,13 +25,8 @@ from bench.table import Table, mebibytes, number
 from cdc.local import LocalPostgres, LocalRabbitmq, LocalRedis, LocalSqs
 from cdc.local.aws import aws_environment
 from walferry import Inbox
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from contextlib import AbstractContextManager
-
-    from bench.report import Report
-    from bench.session import Session
+lazy from bench.report import Report
+lazy from bench.session import Session
 
 _WORKERS: Final = 16
 _SLOW_MS: Final = 200

@@ -1,12 +1,11 @@
 """How fast a consumer applies events from each broker, with ``Inbox.run()`` or not."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import closing
 from functools import partial
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
+lazy from collections.abc import Callable
 
 import psycopg
 
@@ -25,12 +24,8 @@ from bench.table import Table, around, mebibytes, number
 from cdc.local import LocalPostgres, LocalRabbitmq, LocalRedis, LocalSqs
 from cdc.local.aws import aws_environment
 from walferry import Inbox
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from bench.report import Report
-    from bench.session import Session
+lazy from bench.report import Report
+lazy from bench.session import Session
 
 _BATCH: Final = 500
 _EACH_OFFSET: Final = Loop(KAFKA, PROCESS)

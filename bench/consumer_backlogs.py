@@ -1,15 +1,14 @@
 """Sends events to a queue of each broker, laid out as the relay's sinks do."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time
 from collections.abc import Callable
 from contextlib import closing, contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from uuid import uuid4
+lazy from collections.abc import Iterator
 
 import aio_pika
 import pika
@@ -20,11 +19,7 @@ from redis import Redis
 
 from bench.broker import PARTITIONS
 from cdc.demo.queues import create_queue
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from cdc.local import LocalRabbitmq, LocalRedis, LocalSqs
+lazy from cdc.local import LocalRabbitmq, LocalRedis, LocalSqs
 
 Send = Callable[[str, int], object]
 """Sends an order's event to a queue at once."""

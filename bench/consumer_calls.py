@@ -1,14 +1,13 @@
 """What ``Inbox.process()`` and ``run()`` cost, beside deduplicating by hand."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time
 from contextlib import closing
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from uuid import uuid4
+lazy from collections.abc import Callable
 
 import psycopg
 
@@ -19,12 +18,8 @@ from bench.process import last_line_of, python
 from bench.table import Table, around
 from cdc.local import LocalPostgres, LocalRedis
 from walferry import Inbox, Message, hold
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from bench.report import Report
-    from bench.session import Session
+lazy from bench.report import Report
+lazy from bench.session import Session
 
 _SIZES: Final = {"100 bytes": 100, "100 KB": 100_000}
 _HANDLERS: Final = (1, 30)

@@ -5,7 +5,6 @@ prints the rates of both as JSON. Each round reads the stream under a new name.
 """
 
 # ruff: noqa: PLC0415 - only the measured driver is loaded
-from __future__ import annotations
 
 import asyncio
 import json
@@ -13,8 +12,9 @@ import sys
 import threading
 import time
 from contextlib import AsyncExitStack
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 from uuid import uuid4
+lazy from collections.abc import Awaitable, Callable
 
 import redis
 import redis.asyncio
@@ -22,9 +22,6 @@ from psycopg.conninfo import conninfo_to_dict
 
 from walferry import Inbox, Message, hold
 from walferry.inbox import RedisStream
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
 
 _TAKE: Final = (
     "INSERT INTO walferry_inbox (consumer, event_id) VALUES ({}, {})"

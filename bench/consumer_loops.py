@@ -6,7 +6,6 @@ peak memory.
 """
 
 # ruff: noqa: PLC0415 - another broker's client would add to the peak memory
-from __future__ import annotations
 
 import json
 import os
@@ -14,16 +13,14 @@ import sys
 import threading
 import time
 from contextlib import ExitStack, closing
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 from uuid import uuid4
+lazy from collections.abc import Iterator
 
 from psycopg_pool import ConnectionPool
 
 from bench.usage import usage_of
 from walferry import Inbox, Message
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 KAFKA, RABBITMQ, REDIS, SQS = "Kafka", "RabbitMQ", "Redis", "SQS"
 RUN: Final = "run()"

@@ -1,14 +1,10 @@
 """A program that is measured, and what it is given to work on."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
+lazy from pathlib import Path
 
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from bench.process import Command
+lazy from bench.process import Command
 
 POLLING: Final = "polling"
 """Stands in for the output plugin when there is no slot."""

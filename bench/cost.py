@@ -3,11 +3,9 @@
 The cost per event is in the catch-up table.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import psycopg
 from aiokafka.errors import KafkaError
@@ -22,9 +20,7 @@ from bench.table import Table, around, mebibytes
 from bench.usage import grown, usage_of
 from bench.walferry import Walferry, cdc
 from bench.writer import arrivals
-
-if TYPE_CHECKING:
-    from bench.session import Session
+lazy from bench.session import Session
 
 _SETTLE_S: Final = 5.0
 _NEXT_XID: Final = "SELECT pg_snapshot_xmax(pg_current_snapshot())::text::bigint"

@@ -1,13 +1,11 @@
 """Delayed events: how late they are, the cost of waiting, and a burst."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json
 import time
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from aiokafka import AIOKafkaConsumer, TopicPartition
 
@@ -20,10 +18,8 @@ from bench.table import Table, milliseconds, number
 from bench.usage import grown, usage_of
 from bench.walferry import Walferry
 from walferry.outbox import create_delayed_table
-
-if TYPE_CHECKING:
-    from bench.broker import Ends
-    from bench.session import Session
+lazy from bench.broker import Ends
+lazy from bench.session import Session
 
 # A probe's payload is the Unix time from which it may be published.
 _LIVE_PROBE: Final = """

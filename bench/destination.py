@@ -4,12 +4,11 @@ The relay reads its events from Postgres. The bare client sends a prepared event
 same size from memory.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import asdict, dataclass, field, replace
 from statistics import median
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Mapping, Sequence
 
 from bench.events import Events
 from bench.figures import spread, thinned
@@ -19,15 +18,11 @@ from bench.race import RaceFailed, warmed, whole_command
 from bench.source import Source
 from bench.table import Table, around, mebibytes
 from bench.walferry import cdc
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
-    from bench.contestant import Contestant, Lane
-    from bench.laps import Broker
-    from bench.process import Command
-    from bench.race import Run
-    from bench.session import Session
+lazy from bench.contestant import Contestant, Lane
+lazy from bench.laps import Broker
+lazy from bench.process import Command
+lazy from bench.race import Run
+lazy from bench.session import Session
 
 HEAD: Final = ("who", "backlog", "events/s", "us CPU an event", "RSS peak MiB")
 METHOD: Final = (

@@ -1,9 +1,8 @@
 """A distant Kafka: catch-up against Debezium, and latency against a dual write."""
 
-from __future__ import annotations
-
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Sequence
 
 from bench import latency
 from bench.catch_up import HEAD, METHOD, add_rows
@@ -14,12 +13,8 @@ from bench.laps import TEMPLATE, Course, peak_mib, ratio, reruns
 from bench.source import Source
 from bench.steady import Load
 from bench.table import Table
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from bench.contestant import Contestant
-    from bench.session import Session
+lazy from bench.contestant import Contestant
+lazy from bench.session import Session
 
 LINKS: Final = ((2, 6), (2, 200), (20, 6), (20, 1), (70, 6))
 """(round trip in milliseconds, partitions)"""

@@ -3,21 +3,17 @@
 It loses the event if it crashes in between, which is what an outbox prevents.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import uuid
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Callable, Iterator
 
 import uvloop
 from aiokafka import AIOKafkaProducer
 
 from bench.events import PAYLOAD_BYTES
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
 
 _LIMIT_S: Final = 60.0
 _FILLER: Final = b"x" * (PAYLOAD_BYTES - 30)

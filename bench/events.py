@@ -1,12 +1,8 @@
 """Describes a workload of outbox events, and generates the SQL that writes it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
+from typing import Final
+lazy from collections.abc import Iterator
 
 PAYLOAD_BYTES: Final = 1_000
 HEADERS: Final = (

@@ -1,9 +1,8 @@
 """The relay's CPU time at everyday rates, beside a minimal relay and Debezium."""
 
-from __future__ import annotations
-
 from statistics import median
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Sequence
 
 from bench import latency
 from bench.headline import OURS, THEIRS, both_relays
@@ -12,14 +11,10 @@ from bench.source import Source
 from bench.steady import Load, steady
 from bench.table import Table
 from bench.walferry import Walferry
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from bench.contestant import Contestant, Lane
-    from bench.process import Command
-    from bench.session import Session
-    from bench.steady import Times
+lazy from bench.contestant import Contestant, Lane
+lazy from bench.process import Command
+lazy from bench.session import Session
+lazy from bench.steady import Times
 
 _COMMITS_PER_S: Final = (100, 500, 1_000)
 

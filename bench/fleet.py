@@ -1,11 +1,10 @@
 """Many relays: what they cost one Postgres server in connections and CPU time."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import ExitStack
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from pathlib import Path
 
 import psycopg
 
@@ -15,11 +14,7 @@ from bench.table import Table, number
 from bench.usage import usage_of
 from bench.walferry import cdc
 from cdc.local import LocalPostgres
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from bench.session import Session
+lazy from bench.session import Session
 
 HEAD: Final = ("source", "relays", "connections", "idle % CPU", "% CPU under load")
 _COMMITS_PER_S: Final = 200

@@ -1,10 +1,9 @@
 """Our own baseline: the minimal relay in ``go_relay/``, built with conda-forge's Go."""
 
-from __future__ import annotations
-
 import hashlib
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Iterable
 
 from bench.process import Command
 from bench.recvlogical import PUBLICATION
@@ -12,12 +11,8 @@ from cdc.errors import RequirementMissing
 from cdc.local.conda_forge import programs
 from cdc.local.downloads import cached
 from cdc.local.processes import run
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from bench.contestant import Contestant, Lane
-    from bench.report import Report
+lazy from bench.contestant import Contestant, Lane
+lazy from bench.report import Report
 
 GO: Final = "1.26.3"
 _SOURCES: Final = Path(__file__).with_name("go_relay")

@@ -4,10 +4,8 @@ The cost per event should not depend on the number of events, the transaction si
 unrelated WAL traffic, and neither should memory use.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from bench.events import PAYLOAD_BYTES, Events
 from bench.figures import paired_ratio, spread
@@ -15,10 +13,8 @@ from bench.laps import Course, arrived, laps, panels
 from bench.source import Source
 from bench.table import NOTHING, Table, around, mebibytes, number
 from bench.walferry import Walferry
-
-if TYPE_CHECKING:
-    from bench.race import Run
-    from bench.session import Session
+lazy from bench.race import Run
+lazy from bench.session import Session
 
 _LARGEST_PAYLOAD: Final = 1_000_000
 _VOLUME_BYTES: Final = 200_000_000

@@ -1,12 +1,12 @@
 """Repeated races: every contestant relays the same load from a copy of one slot."""
 
-from __future__ import annotations
-
 import os
 import uuid
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, replace
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
+lazy from collections.abc import Iterator, Sequence
+lazy from contextlib import AbstractAsyncContextManager
 
 import psycopg
 from aiokafka.errors import KafkaError
@@ -16,16 +16,11 @@ from bench.figures import paired_ratio, rates, thinned
 from bench.picture import Line, Panel
 from bench.process import fresh_folder
 from bench.race import RaceFailed, race, warmed
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-    from contextlib import AbstractAsyncContextManager
-
-    from bench.contestant import Contestant
-    from bench.events import Events
-    from bench.race import Ends, Run
-    from bench.report import Report
-    from bench.source import Source
+lazy from bench.contestant import Contestant
+lazy from bench.events import Events
+lazy from bench.race import Ends, Run
+lazy from bench.report import Report
+lazy from bench.source import Source
 
 _DRAWN: Final = 40
 _KEPT: Final = 240

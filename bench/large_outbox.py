@@ -4,15 +4,13 @@ A slot relay and a polling relay publish the same table, which grows from the fi
 to the second, so that each row is written only once.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time
 from collections import defaultdict
 from dataclasses import dataclass
 from statistics import median
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from bench.events import Events
 from bench.figures import paired_ratio, spread
@@ -20,10 +18,8 @@ from bench.process import Child, fresh_folder
 from bench.source import Source
 from bench.table import Table, around, number
 from bench.walferry import cdc
-
-if TYPE_CHECKING:
-    from bench.broker import Ends
-    from bench.session import Session
+lazy from bench.broker import Ends
+lazy from bench.session import Session
 
 _RECENT: Final = Events(count=100)
 _RESNAPSHOT: Final = "resnapshot of 100 rows"

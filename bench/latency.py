@@ -4,11 +4,10 @@ Writer, relay and consumer are separate processes. For comparison, the same run 
 a bare send, and a row through pg_recvlogical.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from statistics import median
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Sequence
 
 import psycopg
 from aiokafka.errors import KafkaError
@@ -20,14 +19,10 @@ from bench.source import Source
 from bench.steady import Load, Times, steady
 from bench.table import NOTHING, Table, milliseconds, number
 from bench.walferry import Walferry
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from bench.contestant import Contestant
-    from bench.dual_write import DualWrite
-    from bench.report import Report
-    from bench.session import Session
+lazy from bench.contestant import Contestant
+lazy from bench.dual_write import DualWrite
+lazy from bench.report import Report
+lazy from bench.session import Session
 
 LOADS: Final = ((10, 1), (1_000, 1), (10_000, 10))
 """(events per second, rows per transaction); a writer's commit rate is limited."""

@@ -1,7 +1,5 @@
 """What ``emit()``, ``emit_many()`` and ``Inbox.take()`` cost beside the bare SQL."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

@@ -6,8 +6,6 @@ Data is delayed, not throttled, so a client that pipelines its requests loses no
 The proxy terminates TCP, so the peers' socket buffers do not limit what is in transit.
 """
 
-from __future__ import annotations
-
 import asyncio
 import select
 import socket
@@ -17,12 +15,10 @@ import time
 from collections import deque
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import AsyncIterator
 
 from bench.process import Child, fresh_folder, python
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
 
 _LOOPBACK: Final = "127.0.0.1"
 _READ_BYTES: Final = 1 << 20

@@ -4,13 +4,12 @@ One link is delayed at a time. Its rate is compared with that of a direct connec
 so the ratio also bears the proxy's CPU time.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager, closing
 from dataclasses import asdict, dataclass, replace
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 
 from psycopg.conninfo import make_conninfo
 from redis import RedisError
@@ -32,14 +31,10 @@ from bench.source import Source
 from bench.table import Table, around, mebibytes
 from bench.walferry import Walferry
 from cdc.local import LocalRabbitmq, LocalRedis, PortLease
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
-
-    from bench.contestant import Lane
-    from bench.laps import Broker
-    from bench.race import Run
-    from bench.session import Session
+lazy from bench.contestant import Lane
+lazy from bench.laps import Broker
+lazy from bench.race import Run
+lazy from bench.session import Session
 
 _ROUND_TRIPS_MS: Final = (0, 2, 20)
 _LEAST_RATIO: Final = 0.5

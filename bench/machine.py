@@ -1,7 +1,5 @@
 """Describes the hardware and software that the benchmarks ran on."""
 
-from __future__ import annotations
-
 import os
 import platform
 import sys

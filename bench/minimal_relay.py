@@ -6,8 +6,6 @@ It reads each message at once, and hands every row to librdkafka. It stores no p
 confirms nothing, monitors nothing, and knows only the default outbox's columns.
 """
 
-from __future__ import annotations
-
 import select
 import struct
 import sys

@@ -4,16 +4,15 @@ Usage: ``python -m bench.paused_consumer BROKER DSN ADDRESS QUEUE SECONDS``. It 
 its memory at the start and the end of those seconds, and its share of a core in them.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys
 import threading
 import time
 from contextlib import ExitStack
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from uuid import uuid4
+lazy from collections.abc import Callable
 
 from psycopg_pool import ConnectionPool
 
@@ -22,9 +21,6 @@ from bench.usage import grown, usage_of
 from walferry import Inbox
 from walferry.inbox import pausing, tables
 from walferry.transactions import run_committed
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 _HANDLER_S: Final = 0.05
 

@@ -3,10 +3,8 @@
 Each is optional: an unavailable peer is reported, and the others still run.
 """
 
-from __future__ import annotations
-
 from contextlib import ExitStack, closing
-from typing import TYPE_CHECKING
+lazy from collections.abc import Sequence
 
 from bench.catch_up import HEAD, TRANSACTIONS, add_rows
 from bench.debezium import CONNECT, DEBEZIUM, Debezium
@@ -18,12 +16,8 @@ from bench.table import Table
 from bench.walbox import WALBOX, Walbox
 from bench.walferry import Walferry
 from cdc.errors import RequirementMissing
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from bench.contestant import Contestant
-    from bench.session import Session
+lazy from bench.contestant import Contestant
+lazy from bench.session import Session
 
 _SLOW = 10
 """A peer that handles one transaction at a time gets this many times fewer events."""

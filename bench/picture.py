@@ -1,16 +1,12 @@
 """SVG charts of rate and memory over time."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from html import escape
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Iterator, Sequence
 
 from bench.figures import thinned
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
 
 _WIDTH: Final = 460
 _HEIGHT: Final = 170

@@ -1,10 +1,9 @@
 """Polling: ``CDC_SOURCE=polling`` against a textbook ``SKIP LOCKED`` poller."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from statistics import median
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Sequence
 
 from bench import latency
 from bench.contestant import POLLING
@@ -18,14 +17,10 @@ from bench.steady import Load
 from bench.table import Table, around, mebibytes
 from bench.textbook_poller import INTERVAL_S
 from bench.walferry import Walferry
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from bench.contestant import Contestant, Lane
-    from bench.laps import Results
-    from bench.process import Command
-    from bench.session import Session
+lazy from bench.contestant import Contestant, Lane
+lazy from bench.laps import Results
+lazy from bench.process import Command
+lazy from bench.session import Session
 
 _BACKLOG: Final = 100_000
 _HEAD: Final = ("waiting events", "who", "events/s", "us CPU an event", "RSS peak MiB")

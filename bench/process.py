@@ -1,7 +1,5 @@
 """Runs measured processes with a clean environment, a log and guaranteed cleanup."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal
@@ -11,13 +9,11 @@ import time
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Iterator, Mapping, Sequence
 
 from cdc.local import cleanup
 from cdc.local.processes import last_lines
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
 
 _INHERITED: Final = ("PATH", "HOME", "LANG", "VIRTUAL_ENV")
 _POLL_S: Final = 0.02

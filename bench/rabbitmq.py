@@ -4,13 +4,12 @@ All fill a quorum queue and wait for every confirm. Only the second comparison i
 reading Postgres, because Debezium's sink cannot run without its source.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import uuid
 from importlib.metadata import version
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Mapping
 
 from pydantic import SecretStr
 
@@ -23,11 +22,7 @@ from cdc.local import LocalRabbitmq
 from cdc.sinks.rabbitmq.settings import RabbitmqSettings
 from cdc.sinks.rabbitmq.sink import RabbitmqSink
 from cdc.testing import MemoryPositions
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from bench.session import Session
+lazy from bench.session import Session
 
 HEAD: Final = ("sender", "events/s", "CPU an event, us")
 _DEADLINE_S: Final = 600.0

@@ -3,15 +3,14 @@
 Usage: python -m bench.rabbitmq_handler URL EXCHANGE EVENTS
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json
 import sys
 import time
 from collections import deque
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Awaitable
 
 import uvloop
 from pydantic import SecretStr
@@ -20,9 +19,6 @@ from cdc.outbox import Event, batch_of
 from cdc.sinks.rabbitmq.settings import RabbitmqSettings
 from cdc.sinks.rabbitmq.sink import RabbitmqSink
 from cdc.testing import MemoryPositions
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable
 
 BATCH: Final = 500
 MOST_BATCHES: Final = 20

@@ -1,10 +1,9 @@
 """RabbitMQ: complete relays, from events in the WAL to a quorum queue."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager, closing
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import AsyncIterator, Sequence
 
 from pamqp import commands
 from pamqp.header import ContentHeader
@@ -19,16 +18,12 @@ from bench.walferry import cdc
 from cdc.errors import RequirementMissing
 from cdc.sinks.rabbitmq.address import parse_url
 from cdc.sinks.rabbitmq.connection import connect
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Sequence
-
-    from bench.contestant import Lane
-    from bench.process import Command
-    from bench.session import Session
-    from cdc.local import LocalRabbitmq
-    from cdc.sinks.rabbitmq.connection import Connection
-    from cdc.sinks.rabbitmq.sink import RabbitmqSink
+lazy from bench.contestant import Lane
+lazy from bench.process import Command
+lazy from bench.session import Session
+lazy from cdc.local import LocalRabbitmq
+lazy from cdc.sinks.rabbitmq.connection import Connection
+lazy from cdc.sinks.rabbitmq.sink import RabbitmqSink
 
 _ROWS: Final = 5
 """Rows per transaction."""

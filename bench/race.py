@@ -5,23 +5,18 @@ the topics have every event, or the reader has written them all and exited.
 :func:`warmed` then removes the part in which a JVM is still compiling.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
+lazy from pathlib import Path
 
 from bench.contestant import POLLING
 from bench.process import Child
 from bench.usage import Usage, grown, usage_of
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from bench.contestant import Contestant, Lane
-    from bench.source import Source
+lazy from bench.contestant import Contestant, Lane
+lazy from bench.source import Source
 
 _POLL_S: Final = 0.02
 _POLLS_SHARE: Final = 0.05

@@ -1,10 +1,9 @@
 """HTTP behind nginx's rate limiter: how much of the allowed rate a backlog gets."""
 
-from __future__ import annotations
-
 import asyncio
 import time
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Callable
 
 from bench.events import Events
 from bench.laps import fresh_lane
@@ -15,11 +14,7 @@ from bench.table import Table
 from bench.to_http import receiving
 from bench.walferry import cdc
 from tests.servers.web_servers import nginx
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from bench.session import Session
+lazy from bench.session import Session
 
 _LIMIT_PER_S: Final = 10
 _LEAST_PER_S: Final = 5

@@ -8,20 +8,16 @@ consumption in nanoseconds, and the broker's append time in milliseconds. Exits 
 if they do not arrive in time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time
 from array import array
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Sequence
 
 import uvloop
 from aiokafka import AIOKafkaConsumer, TopicPartition
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 _PREFIX: Final = b'{"n": '
 

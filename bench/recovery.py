@@ -8,12 +8,11 @@ Debezium reads the whole table, so that its JVM is warm by the last rows. Its fi
 third counts as the whole command.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import ExitStack, asynccontextmanager, closing
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import AsyncIterator
 
 from bench.broker import PARTITIONS
 from bench.debezium import DEBEZIUM, Debezium
@@ -26,15 +25,11 @@ from bench.source import Source
 from bench.table import Table, around, mebibytes
 from bench.walferry import Walferry
 from cdc.errors import RequirementMissing
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
-    from bench.broker import Broker, Ends
-    from bench.contestant import Contestant, Lane
-    from bench.race import Run
-    from bench.report import Report
-    from bench.session import Session
+lazy from bench.broker import Broker, Ends
+lazy from bench.contestant import Contestant, Lane
+lazy from bench.race import Run
+lazy from bench.report import Report
+lazy from bench.session import Session
 
 _STREAMING: Final = "walferry, streaming"
 _RESNAPSHOT: Final = "cdc resnapshot"

@@ -1,14 +1,10 @@
 """pg_recvlogical into a file: Postgres' own reader, with the relay's plugin options."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from bench.process import Command
 from cdc.wal import pgoutput, wal2json
-
-if TYPE_CHECKING:
-    from bench.contestant import Lane
+lazy from bench.contestant import Lane
 
 PUBLICATION: Final = "walferry"
 

@@ -4,23 +4,18 @@ The files are rewritten after every step, so an interrupted or failed run keeps 
 has measured.
 """
 
-from __future__ import annotations
-
 from contextlib import contextmanager
 from math import inf
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Iterator, Sequence
+lazy from pathlib import Path
 
 import orjson
 
 from bench.machine import sentence
 from bench.picture import draw
 from bench.table import NOTHING, Table, number
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-    from pathlib import Path
-
-    from bench.picture import Panel
+lazy from bench.picture import Panel
 
 _TITLE = "walferry: measured"
 

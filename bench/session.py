@@ -1,15 +1,10 @@
 """The options and shared resources that every scenario receives."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+lazy from pathlib import Path
 
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from bench.broker import Broker
-    from bench.report import Report
+lazy from bench.broker import Broker
+lazy from bench.report import Report
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

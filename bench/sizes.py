@@ -3,12 +3,10 @@
 None of them depends on the speed of the machine.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import ExitStack
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import psycopg
 
@@ -18,9 +16,7 @@ from bench.process import fresh_folder
 from bench.source import Source
 from bench.table import Table
 from bench.walferry import init
-
-if TYPE_CHECKING:
-    from bench.session import Session
+lazy from bench.session import Session
 
 _PAYLOAD_BYTES: Final = (100, 300, 1_000, 1_500, 3_000, 20_000)
 """Postgres moves the last two to the TOAST table."""

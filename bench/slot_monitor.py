@@ -1,9 +1,7 @@
 """The server's CPU time for one poll of the slot monitor."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from pydantic import SecretStr
 
@@ -11,9 +9,7 @@ from bench.usage import grown, usage_of
 from cdc.local import LocalPostgres
 from slots import catalog
 from walferry_base.postgres import Target, connect
-
-if TYPE_CHECKING:
-    from bench.session import Session
+lazy from bench.session import Session
 
 _SLOTS: Final = 50
 _POLLS: Final = 50

@@ -5,7 +5,6 @@ JSON array. It prints a ``Result`` in the same form.
 """
 
 # ruff: noqa: PLC0415 - another broker's client would add to the peak memory
-from __future__ import annotations
 
 import asyncio
 import json
@@ -15,8 +14,9 @@ import threading
 import time
 from contextlib import ExitStack
 from statistics import median
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 from uuid import uuid4
+lazy from collections.abc import Callable
 
 import psycopg
 from psycopg_pool import AsyncConnectionPool, ConnectionPool
@@ -24,9 +24,6 @@ from psycopg_pool import AsyncConnectionPool, ConnectionPool
 from bench.consumer_loops import KAFKA, RABBITMQ, RUN, SQS, Loop, connect
 from bench.usage import usage_of
 from walferry import Inbox, Message
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 FASTSTREAM: Final = "FastStream"
 BARE_SQS: Final = "boto3 alone, receiving and deleting"

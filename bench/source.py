@@ -1,10 +1,10 @@
 """The Postgres side of a measurement: a server, its outbox, slots and their copies."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager, suppress
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import Any, Final, Self
+lazy from collections.abc import AsyncIterator
+lazy from pathlib import Path
 
 import psycopg
 
@@ -14,12 +14,7 @@ from bench.walferry import init
 from cdc.local import LocalPostgres
 from cdc.local.os_user import unprivileged
 from cdc.local.postgres_binaries import postgres_programs
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-    from pathlib import Path
-
-    from bench.events import Events
+lazy from bench.events import Events
 
 SETTINGS: Final = {
     # Measure decoding, not the disk.

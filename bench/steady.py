@@ -1,12 +1,12 @@
 """A steady load, with the writer, contestant and consumer in separate processes."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from array import array
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Iterable
+lazy from pathlib import Path
 
 from bench.broker import PARTITIONS
 from bench.dual_write import DualWrite
@@ -16,14 +16,9 @@ from bench.laps import fresh_lane
 from bench.process import Child, Command, python
 from bench.race import RaceFailed, first_reader
 from bench.usage import grown, usage_of
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-    from pathlib import Path
-
-    from bench.broker import Broker
-    from bench.contestant import Contestant, Lane
-    from bench.source import Source
+lazy from bench.broker import Broker
+lazy from bench.contestant import Contestant, Lane
+lazy from bench.source import Source
 
 _PATIENCE_S: Final = 60.0
 _POLL_S: Final = 0.02

@@ -1,14 +1,9 @@
 """Formats result tables for a terminal and as Markdown."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+lazy from collections.abc import Sequence
 
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from bench.figures import Percentiles, Spread
+lazy from bench.figures import Percentiles, Spread
 
 NOTHING = "-"
 

@@ -1,12 +1,11 @@
 """A schema per tenant: how the cost grows with the number of outbox tables."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Callable, Iterator
 
 import psycopg
 
@@ -15,11 +14,7 @@ from bench.source import SETTINGS
 from bench.table import Table
 from bench.walferry import cdc
 from cdc.local import LocalPostgres
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from bench.session import Session
+lazy from bench.session import Session
 
 STEPS: Final = ("init", "start", "first events", "idle", "beside other commits")
 COMMANDS: Final = (["check"], ["status"], ["prune", "--keep", "1s", "--yes"])

@@ -6,8 +6,6 @@ It is given every cheap advantage: large batches in index order, pipelined sends
 payload that is never parsed, and uvloop. It delivers at least once.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from typing import Final

@@ -1,22 +1,17 @@
 """HTTP: the relay against a bare aiohttp loop with as many requests in flight."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import re
 import secrets
 from contextlib import asynccontextmanager
 from importlib.metadata import version
-from typing import TYPE_CHECKING, Final, Self
+from typing import Final, Self
+lazy from collections.abc import AsyncIterator, Sequence
 
 from bench.bare_aiohttp import CONCURRENCY
 from bench.destination import Comparison, compare
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Sequence
-
-    from bench.session import Session
+lazy from bench.session import Session
 
 _LENGTH: Final = re.compile(rb"(?i)\r\ncontent-length: *(\d+)")
 _NO_CONTENT: Final = b"HTTP/1.1 204 No Content\r\n\r\n"

@@ -1,11 +1,10 @@
 """Redis Streams: the relay against a bare redis-py pipeline of ``XADD``."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager, closing
 from importlib.metadata import version
-from typing import TYPE_CHECKING, Final, Self
+from typing import Final, Self
+lazy from collections.abc import AsyncIterator, Sequence
 
 from redis import RedisError
 from redis.asyncio import Redis
@@ -13,11 +12,7 @@ from redis.asyncio import Redis
 from bench.destination import Comparison, compare
 from bench.race import RaceFailed
 from cdc.local import LocalRedis
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Sequence
-
-    from bench.session import Session
+lazy from bench.session import Session
 
 # A rewrite of the append-only file would affect only some of the runs.
 SETTINGS: Final = {"auto-aof-rewrite-percentage": "0"}

@@ -4,11 +4,10 @@ The server only counts and acknowledges. ElasticMQ is slower than either client,
 would hide their difference.
 """
 
-from __future__ import annotations
-
 from contextlib import asynccontextmanager
 from importlib.metadata import version
-from typing import TYPE_CHECKING, Final, Self
+from typing import Final, Self
+lazy from collections.abc import AsyncIterator, Sequence
 
 import orjson
 from aiohttp import web
@@ -16,11 +15,7 @@ from aiohttp import web
 from bench.bare_boto3 import CONCURRENCY, QUEUE_PATH
 from bench.destination import Comparison, compare
 from cdc.local.aws import aws_environment
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Sequence
-
-    from bench.session import Session
+lazy from bench.session import Session
 
 _RECEIPT: Final = {
     "MessageId": "0" * 36,

@@ -6,11 +6,9 @@ It runs in walbox's own environment, and imports nothing from this repository. T
 checkpoint is saved on a pooled connection, once for many events.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from aiokafka import AIOKafkaProducer
 from psycopg_pool import AsyncConnectionPool  # type: ignore[import-not-found]
@@ -19,9 +17,7 @@ from walbox import (  # type: ignore[import-not-found]
     Walbox,
     WalboxOptions,
 )
-
-if TYPE_CHECKING:
-    from walbox import CheckpointHandle, Transaction
+lazy from walbox import CheckpointHandle, Transaction
 
 _EVENTS_A_CHECKPOINT = 1_000
 

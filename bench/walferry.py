@@ -1,17 +1,12 @@
 """walferry as it is usually run: a separate process, configured by its environment."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Mapping, Sequence
 
 from bench.contestant import POLLING
 from bench.process import Child, Command, fresh_folder, python
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
-    from bench.contestant import Lane
+lazy from bench.contestant import Lane
 
 _INIT_DEADLINE_S: Final = 60.0
 

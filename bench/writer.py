@@ -8,23 +8,19 @@ nanoseconds. OUTPUT.warm is created after WARM_UP events. With KAFKA and TOPIC, 
 writer also publishes each event after its commit.
 """
 
-from __future__ import annotations
-
 import random
 import sys
 import time
 from array import array
 from contextlib import nullcontext
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Callable, Iterator
 
 import psycopg
 
 from bench.dual_write import sender
 from bench.events import Events
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
 
 INSERT: Final = Events(count=1).insert("%s::bigint", "%s::bigint")
 

@@ -5,7 +5,6 @@ Zensical can include a file, but does not adjust its relative links.
 
 # Python-Markdown has no type annotations.
 # mypy: disable-error-code="import-untyped, misc"
-from __future__ import annotations
 
 from pathlib import Path
 

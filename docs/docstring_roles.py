@@ -1,7 +1,5 @@
 """A griffe extension that turns Sphinx roles such as ``:meth:`run``` into links."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

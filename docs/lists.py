@@ -4,17 +4,17 @@
 ``<!-- end -->``. ``tests/unit/test_documentation.py`` fails while a page has another.
 """
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections import Counter
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, get_args, get_origin
+from typing import Any, Literal, get_args, get_origin
+lazy from collections.abc import Callable, Iterable, Iterator
 
 import typer.main
 from prometheus_client import CollectorRegistry
 from pydantic import BaseModel, SecretStr
+lazy from pydantic.fields import FieldInfo
 
 import cdc.cli.command
 import slots.cli.command
@@ -29,11 +29,6 @@ from slots.state import History, Limits
 from tests.unit.slots.readings import idle, reading
 from walferry import Inbox
 from walferry.prometheus import register
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
-
-    from pydantic.fields import FieldInfo
 
 ROOT = Path(__file__).parents[1]
 PAGES = sorted((ROOT / "docs").glob("*.md"))

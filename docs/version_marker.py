@@ -2,7 +2,6 @@
 
 # Python-Markdown has no type annotations.
 # mypy: disable-error-code="import-untyped, misc"
-from __future__ import annotations
 
 import tomllib
 from pathlib import Path

@@ -1,18 +1,14 @@
 """Generates the Helm chart's files/ folder, which makes the chart self-contained."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, get_args
+from typing import Any, get_args
+lazy from collections.abc import Iterator
 
 from pydantic import BaseModel, SecretStr
 
 from cdc.settings.models import Settings, setting_name
 from walferry_base.redaction import SECRET_OPTIONS
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 DEPLOY = Path(__file__).parents[1]
 FOLDER = DEPLOY / "helm" / "walferry" / "files"

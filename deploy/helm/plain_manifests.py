@@ -1,7 +1,5 @@
 """``make manifests``: generates the chart's files/, then deploy/kubernetes/ from it."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

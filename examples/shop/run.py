@@ -3,8 +3,6 @@
 Usage: run.py [ORDERS]
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal
@@ -16,16 +14,14 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, nullcontext
 from itertools import cycle
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
+lazy from collections.abc import Iterator, Mapping
 
 import psycopg
 
 from cdc.local import LocalPostgres, LocalRedis, PortLease
 from cdc.local.ports import is_listening
 from cdc.local.processes import Program, run
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
 
 HERE: Final = Path(__file__).parent
 BIN: Final = Path(sys.executable).parent

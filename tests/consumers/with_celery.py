@@ -3,8 +3,6 @@
 Usage: with_celery.py URL QUEUE
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from typing import Any

@@ -3,8 +3,6 @@
 Usage: with_pika.py URL QUEUE
 """
 
-from __future__ import annotations
-
 import json
 import signal
 import sys

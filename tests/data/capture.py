@@ -5,13 +5,12 @@ Run ``python -m tests.data.capture``; it needs the servers of ``make test``. It 
 with its length as a big-endian 32-bit integer.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import struct
 from pathlib import Path
-from typing import TYPE_CHECKING
+lazy from collections.abc import Iterator
+lazy from typing import Any
 
 import psycopg
 
@@ -19,12 +18,7 @@ from cdc.local import LocalPostgres
 from cdc.wal import frames, pgoutput, wal2json
 from cdc.wal.frames import Keepalive
 from walferry_base.lsn import Lsn
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from typing import Any
-
-    from cdc.wal.frames import Frame
+lazy from cdc.wal.frames import Frame
 
 FOLDER = Path(__file__).parent
 CAPTURES = (("pgoutput", "15"), ("wal2json", "15"), ("pgoutput", "18"))

@@ -1,21 +1,17 @@
 """Generates write load, and checks the published records against it afterwards."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging
 import random
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Protocol, Self
+from typing import Any, Protocol, Self
+lazy from collections.abc import AsyncIterator
 
 import psycopg
 
 from tests.waiting import eventually
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
 
 WRITERS = 4
 KEYS = 20

@@ -1,10 +1,10 @@
 """Kills relays at named steps, and checks that each event is in the log only once."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack, asynccontextmanager
-from typing import TYPE_CHECKING, Self
+from typing import Self
+lazy from collections.abc import AsyncIterator
+lazy from contextlib import AbstractContextManager
 
 from tests.faults.load import MixedLoad
 from tests.faults.stage import Stage
@@ -19,14 +19,9 @@ from tests.servers.kafka_network import (
     Kind,
 )
 from tests.waiting import eventually
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-    from contextlib import AbstractContextManager
-
-    from tests.relays.process import RelayProcess
-    from tests.servers.kafka_network import Held, KafkaNetwork
-    from tests.servers.postgres import Source
+lazy from tests.relays.process import RelayProcess
+lazy from tests.servers.kafka_network import Held, KafkaNetwork
+lazy from tests.servers.postgres import Source
 
 TAKES_OVER = "takes over"
 BEGINS_FENCE = "begins the fence"

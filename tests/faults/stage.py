@@ -1,17 +1,12 @@
 """The fault tests' environment: servers, an outbox, a topic, and relay processes."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from tests.relays.harness import Relay
 from tests.waiting import eventually
 from walferry_base.lsn import Lsn
-
-if TYPE_CHECKING:
-    from tests.servers.kafka import Topics
+lazy from tests.servers.kafka import Topics
 
 SENDER_TIMEOUT_S = 2
 

@@ -4,12 +4,10 @@ That holds for a ``read_uncommitted`` consumer, and each key stays in order. The
 suite runs one round of each fault; ``make faults`` runs many.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import signal
-from typing import TYPE_CHECKING
+lazy from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 
 import pytest
 
@@ -26,12 +24,8 @@ from tests.faults.once import (
 from tests.servers.kafka_cluster import KafkaCluster
 from tests.servers.kafka_network import KafkaNetwork
 from tests.servers.kafka_security import PROXIED
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-
-    from tests.servers.kafka_security import SharedKafka
-    from tests.servers.postgres import Source
+lazy from tests.servers.kafka_security import SharedKafka
+lazy from tests.servers.postgres import Source
 
 pytestmark = [pytest.mark.faults, pytest.mark.postgres, pytest.mark.kafka]
 

@@ -1,22 +1,16 @@
 """Three brokers: leaders and coordinators die, freeze and move while relays start."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING
+lazy from collections.abc import AsyncIterator, Awaitable, Callable
 
 import pytest
 
 from tests.conftest import KAFKA_VERSION
 from tests.faults.once import SENDS, STEPS, Scene, scene_on
 from tests.servers.kafka_cluster import KafkaCluster
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable
-
-    from tests.servers.postgres import Source
+lazy from tests.servers.postgres import Source
 
 pytestmark = [pytest.mark.faults, pytest.mark.postgres, pytest.mark.kafka]
 

@@ -1,11 +1,11 @@
 """Each event takes effect once, although relay, broker and consumer are killed."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import secrets
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Awaitable, Callable
+lazy from pathlib import Path
 
 import pytest
 
@@ -20,13 +20,8 @@ from tests.services.example_consumers import (
 )
 from tests.waiting import eventually
 from walferry import Inbox
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-    from pathlib import Path
-
-    from cdc.local import LocalKafka, LocalRabbitmq
-    from tests.servers.postgres import Source
+lazy from cdc.local import LocalKafka, LocalRabbitmq
+lazy from tests.servers.postgres import Source
 
 pytestmark = [
     pytest.mark.postgres,

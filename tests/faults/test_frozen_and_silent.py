@@ -3,23 +3,17 @@
 An idle server's silence is tested in ``tests/integration/sources/slot/test_stream.py``.
 """
 
-from __future__ import annotations
-
 import signal
 from contextlib import AsyncExitStack
 from dataclasses import replace
-from typing import TYPE_CHECKING
+lazy from collections.abc import Awaitable, Callable
 
 import pytest
 
 from tests.faults.load import Load, outcome
 from tests.waiting import eventually
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from tests.faults.stage import Stage
-    from tests.servers.proxy import Proxy
+lazy from tests.faults.stage import Stage
+lazy from tests.servers.proxy import Proxy
 
 pytestmark = [pytest.mark.faults, pytest.mark.postgres, pytest.mark.kafka]
 

@@ -1,17 +1,13 @@
 """The relay's memory does not grow with the size of a transaction."""
 
-from __future__ import annotations
-
 import logging
 import re
 from collections import Counter
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
-if TYPE_CHECKING:
-    from tests.faults.stage import Stage
+lazy from tests.faults.stage import Stage
 
 pytestmark = [pytest.mark.faults, pytest.mark.postgres, pytest.mark.kafka]
 

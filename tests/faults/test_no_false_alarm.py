@@ -4,12 +4,12 @@ A restart can move a slot back before Postgres 17, and a crash can in any versio
 killed relay has had more acknowledged than it has stored.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Awaitable, Callable
+lazy from pathlib import Path
 
 import pytest
 
@@ -17,13 +17,8 @@ from tests.faults.load import Load
 from tests.relays.to_file import FileRelay
 from tests.waiting import eventually
 from walferry_base.lsn import Lsn
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-    from pathlib import Path
-
-    from cdc.local import LocalPostgres
-    from tests.servers.postgres import Source
+lazy from cdc.local import LocalPostgres
+lazy from tests.servers.postgres import Source
 
 pytestmark = [pytest.mark.faults, pytest.mark.postgres]
 

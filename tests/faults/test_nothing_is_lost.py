@@ -4,26 +4,21 @@
 ``--log-level=INFO`` each test logs its counts.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random
 from contextlib import AsyncExitStack
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Awaitable, Callable
 
 import pytest
 
 from tests.faults.load import Load, outcome
 from tests.faults.stage import Stage
 from tests.servers.kafka import Topics
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from cdc.local import LocalKafka
-    from tests.faults.load import Outcome
-    from tests.servers.postgres import Source
+lazy from cdc.local import LocalKafka
+lazy from tests.faults.load import Outcome
+lazy from tests.servers.postgres import Source
 
 pytestmark = [pytest.mark.faults, pytest.mark.postgres, pytest.mark.kafka]
 

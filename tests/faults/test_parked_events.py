@@ -1,26 +1,20 @@
 """Parked events survive a killed relay, and never overtake their predecessors."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import defaultdict
 from contextlib import AsyncExitStack
-from typing import TYPE_CHECKING
+lazy from collections.abc import Awaitable, Callable
+lazy from pathlib import Path
 
 import pytest
 
 from tests.faults.load import Load, outcome
 from tests.relays.to_file import FileRelay
 from tests.waiting import eventually
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-    from pathlib import Path
-
-    from tests.faults.stage import Stage
-    from tests.relays.process import RelayProcess
-    from tests.servers.postgres import Source
+lazy from tests.faults.stage import Stage
+lazy from tests.relays.process import RelayProcess
+lazy from tests.servers.postgres import Source
 
 pytestmark = [pytest.mark.faults, pytest.mark.postgres, pytest.mark.kafka]
 

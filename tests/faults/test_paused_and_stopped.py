@@ -1,10 +1,8 @@
 """Paused reading neither blocks a server shutdown nor counts as a dead connection."""
 
-from __future__ import annotations
-
 import asyncio
 import time
-from typing import TYPE_CHECKING
+lazy from collections.abc import Awaitable, Callable, Iterator
 
 import pytest
 from pydantic import SecretStr
@@ -19,13 +17,9 @@ from tests.servers.postgres_template import TemplatePostgres
 from tests.waiting import eventually
 from walferry_base.lsn import ZERO
 from walferry_base.postgres import Target, connect
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterator
-
-    from cdc.local import LocalPostgres
-    from cdc.sources.slot.streaming.session import SlotSession
-    from tests.servers.postgres import Source
+lazy from cdc.local import LocalPostgres
+lazy from cdc.sources.slot.streaming.session import SlotSession
+lazy from tests.servers.postgres import Source
 
 pytestmark = [pytest.mark.postgres, pytest.mark.faults]
 

@@ -1,20 +1,16 @@
 """A standby is promoted under load, and consumers and the new primary agree."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Callable
+lazy from pathlib import Path
 
 import pytest
 
 from tests.faults.load import Load
 from tests.servers.standby_pair import STANDBY_SLOT, StandbyPair
 from tests.waiting import eventually
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
 
 pytestmark = [pytest.mark.postgres, pytest.mark.faults]
 

@@ -6,14 +6,13 @@ resumed. The default suite runs one round of each kind; ``make faults`` runs twe
 with hundreds of concurrent transactions.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random
 from collections import Counter
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import AsyncIterator, Awaitable, Callable
 
 import psycopg
 import pytest
@@ -22,13 +21,9 @@ from tests.faults.stage import Stage
 from tests.relays import warm
 from tests.relays.process import cdc
 from tests.waiting import eventually
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable
-
-    from cdc.local import LocalPostgres
-    from tests.servers.kafka import Topics
-    from tests.servers.postgres import Source
+lazy from cdc.local import LocalPostgres
+lazy from tests.servers.kafka import Topics
+lazy from tests.servers.postgres import Source
 
 pytestmark = [pytest.mark.faults, pytest.mark.postgres, pytest.mark.kafka]
 

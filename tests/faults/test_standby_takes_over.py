@@ -1,14 +1,12 @@
 """A standby relay takes over promptly, however the leader fails."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import signal
 import time
 from contextlib import AsyncExitStack
 from dataclasses import replace
-from typing import TYPE_CHECKING
+lazy from collections.abc import Awaitable, Callable
 
 import pytest
 
@@ -16,14 +14,10 @@ from tests.faults.load import Load, outcome
 from tests.faults.stage import SENDER_TIMEOUT_S
 from tests.relays.process import RelayProcess, one_leads
 from tests.waiting import eventually
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from cdc.local import LocalPostgres
-    from tests.faults.stage import Stage
-    from tests.servers.postgres import Source
-    from tests.servers.proxy import Proxy
+lazy from cdc.local import LocalPostgres
+lazy from tests.faults.stage import Stage
+lazy from tests.servers.postgres import Source
+lazy from tests.servers.proxy import Proxy
 
 pytestmark = [pytest.mark.faults, pytest.mark.postgres, pytest.mark.kafka]
 

@@ -1,23 +1,19 @@
 """Two relays, one of which is repeatedly killed, frozen or restarted."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random
 import signal
 import statistics
 import time
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import pytest
 
 from tests.faults.load import Load, outcome
 from tests.relays.process import one_leads
-
-if TYPE_CHECKING:
-    from tests.faults.stage import Stage
-    from tests.relays.process import RelayProcess
+lazy from tests.faults.stage import Stage
+lazy from tests.relays.process import RelayProcess
 
 pytestmark = [pytest.mark.faults, pytest.mark.postgres, pytest.mark.kafka]
 

@@ -3,8 +3,6 @@
 No container engine is used. The Dockerfile and compose file are only linted.
 """
 
-from __future__ import annotations
-
 import os
 import platform
 import re

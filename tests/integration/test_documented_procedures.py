@@ -1,12 +1,11 @@
 """The procedures in ``docs/`` work as printed."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re
 import sqlite3
-from typing import TYPE_CHECKING
+lazy from collections.abc import Awaitable, Callable
+lazy from pathlib import Path
 
 import pytest
 
@@ -14,12 +13,7 @@ from docs.lists import ROOT
 from tests.relays.process import RelayProcess, cdc, environment
 from tests.relays.to_file import FileRelay
 from tests.waiting import eventually
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-    from pathlib import Path
-
-    from tests.servers.postgres import Source
+lazy from tests.servers.postgres import Source
 
 
 def printed(page: str, language: str) -> str:

@@ -3,14 +3,14 @@
 Every command that these tests run is extracted from the output.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re
 import shlex
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+lazy from pathlib import Path
 
 import pytest
 
@@ -20,12 +20,7 @@ from tests.relays.to_file import FileRelay
 from tests.servers.postgres import Source, connect
 from tests.servers.postgres_template import TemplatePostgres
 from tests.waiting import eventually
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-    from pathlib import Path
-
-    from cdc.local import LocalPostgres
+lazy from cdc.local import LocalPostgres
 
 pytestmark = pytest.mark.postgres
 

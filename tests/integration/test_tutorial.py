@@ -1,14 +1,12 @@
 """The tutorial's commands work as printed, and its code is the sample shop's."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import sys
 from pathlib import Path
 from runpy import run_path
 from textwrap import dedent, indent
-from typing import TYPE_CHECKING
+lazy from collections.abc import Awaitable, Callable, Iterator
 
 import pytest
 
@@ -17,11 +15,7 @@ from cdc.local.processes import Program, run
 from docs.lists import ROOT
 from tests.servers.redis import redis_server
 from tests.waiting import eventually
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterator
-
-    from tests.servers.postgres import Source
+lazy from tests.servers.postgres import Source
 
 PAGE = (ROOT / "docs" / "tutorial.md").read_text("utf-8")
 SHOP = ROOT / "examples" / "shop"

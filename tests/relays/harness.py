@@ -3,18 +3,14 @@
 A test for one sink subclasses :class:`Relay`, and adds a way to read its events.
 """
 
-from __future__ import annotations
-
 import shlex
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Self
+from typing import Self
 
 from tests.relays.process import RelayProcess, cdc, environment
 from tests.servers.postgres import Source
 from walferry_base.lsn import Lsn
-
-if TYPE_CHECKING:
-    from cdc.local import LocalPostgres
+lazy from cdc.local import LocalPostgres
 
 OPERATOR = 4
 """The exit code of a relay that needs an operator's decision."""

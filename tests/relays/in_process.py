@@ -1,10 +1,9 @@
 """Runs a relay session inside the test process, where its components are accessible."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
+lazy from collections.abc import AsyncIterator
 
 from pydantic import SecretStr
 
@@ -19,12 +18,8 @@ from cdc.table.catalog.source_config import SourceConfig
 from cdc.testing import MemoryPositions
 from tests.waiting import eventually
 from walferry_base.postgres import Target
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
-    from cdc.sinks import PositionStore, Sink
-    from tests.servers.postgres import Source
+lazy from cdc.sinks import PositionStore, Sink
+lazy from tests.servers.postgres import Source
 
 OUTBOX = (TableName("public", "outbox"),)
 

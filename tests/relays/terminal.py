@@ -1,19 +1,14 @@
 """Runs ``cdc`` on a pseudo-terminal, to test what a person sees and types."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re
-from typing import TYPE_CHECKING, Final, Self
+from typing import Final, Self
+lazy from collections.abc import Mapping
 
 from tests.relays import warm
 from tests.waiting import eventually
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from tests.relays.process import Process
+lazy from tests.relays.process import Process
 
 CTRL_C: Final = "\x03"
 

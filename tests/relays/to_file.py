@@ -1,22 +1,17 @@
 """A relay with the JSON lines sink, for tests that alter its slot between runs."""
 
-from __future__ import annotations
-
 import json
 import re
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from pathlib import Path
 
 import pytest
 
 from cdc.position import parse
 from tests.relays.harness import OPERATOR, Relay
 from tests.waiting import eventually
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from cdc.position import Position
+lazy from cdc.position import Position
 
 
 @dataclass(kw_only=True)

@@ -8,8 +8,6 @@ Variables that are read at import time cannot differ between forks; see
 :func:`must_be_cold`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import ctypes
@@ -28,13 +26,11 @@ import sys
 import threading
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, NoReturn, cast
+from typing import Any, Final, NoReturn, cast
+lazy import io
+lazy from collections.abc import Mapping, Sequence
 
 import typer.main
-
-if TYPE_CHECKING:
-    import io
-    from collections.abc import Mapping, Sequence
 
 _PACKAGES: Final = ("cdc", "slots")
 _LEFT_OUT: Final = ("cdc.demo", "cdc.local", "cdc.testing")

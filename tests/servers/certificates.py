@@ -1,11 +1,9 @@
 """Self-signed certificates for servers on loopback."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from ipaddress import ip_address
-from typing import TYPE_CHECKING
+lazy from pathlib import Path
 
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
@@ -17,9 +15,6 @@ from cryptography.hazmat.primitives.serialization import (
     PrivateFormat,
     load_pem_private_key,
 )
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 _IS_CA = x509.BasicConstraints(ca=True, path_length=None)
 _LOOPBACK = x509.SubjectAlternativeName(

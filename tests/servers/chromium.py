@@ -1,7 +1,5 @@
 """A headless Chromium with one page, driven by its DevTools protocol over pipes."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib
@@ -11,12 +9,10 @@ import shutil
 import signal
 import tempfile
 from contextlib import AsyncExitStack
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
+lazy from collections.abc import AsyncIterator
 
 import pytest
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
 
 _PROGRAMS = ("chromium-headless-shell", "chromium", "google-chrome")
 _OPTIONS = (

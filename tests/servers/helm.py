@@ -1,7 +1,5 @@
 """Runs Helm on our chart, isolated from the developer's clusters and configuration."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

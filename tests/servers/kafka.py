@@ -1,11 +1,10 @@
 """Manages a test's topics, and reads them as a ``read_committed`` consumer."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import subprocess
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
+lazy from collections.abc import Awaitable, Mapping, Sequence
 
 from aiokafka import AIOKafkaConsumer, TopicPartition
 from aiokafka.admin import AIOKafkaAdminClient, NewPartitions, NewTopic, RecordsToDelete
@@ -19,11 +18,7 @@ from aiokafka.protocol.admin import (
 )
 
 from tests.waiting import eventually
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Mapping, Sequence
-
-    from cdc.local import LocalKafka
+lazy from cdc.local import LocalKafka
 
 _TOPIC, _TRANSACTIONAL_ID = 2, 5
 _LITERAL, _ALLOW = 3, 3

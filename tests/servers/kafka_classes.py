@@ -4,8 +4,6 @@ The archive is created once, by starting and stopping a broker, and is then cach
 ignores an archive that is missing, or was made for another JVM or class path.
 """
 
-from __future__ import annotations
-
 import sys
 from importlib import metadata
 from pathlib import Path

@@ -1,20 +1,16 @@
 """A Kafka cluster whose brokers can each be killed, frozen, stopped and started."""
 
-from __future__ import annotations
-
 import signal
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
-from typing import TYPE_CHECKING, Self
+from typing import Self
+lazy from collections.abc import Mapping
 
 from cdc.local import LocalKafka, PortLease
 from cdc.local.kafka import CONTROLLER, PLAIN, _cluster_id
 from cdc.local.ports import LOOPBACK
 from tests.servers.kafka_network import KafkaNetwork
 from tests.servers.kafka_security import PROXIED, addresses
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 _REPLICATED = (
     "offsets.topic",

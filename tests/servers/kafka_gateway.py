@@ -1,20 +1,16 @@
 """A gateway to a real Kafka, whose subclasses model Kafka-compatible services."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import struct
 from collections import Counter
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
+lazy from collections.abc import Awaitable, Callable
 
 from aiokafka.protocol.produce import ProduceRequest_v8, ProduceResponse_v8
 
 from tests.servers.kafka_proxy import read_frame, write_frame
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
 
 PRODUCE, FETCH, METADATA, FIND_COORDINATOR = 0, 1, 3, 10
 API_VERSIONS, CREATE_TOPICS, ADD_PARTITIONS, END_TRANSACTION = 18, 19, 24, 26

@@ -1,7 +1,5 @@
 """Reads a topic's raw log: every record, committed or not, with its producer."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from typing import Any, Self

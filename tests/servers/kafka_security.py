@@ -1,18 +1,12 @@
 """The shared Kafka broker, with its proxy, SASL and TLS listeners and their users."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+lazy from pathlib import Path
 
 from cdc.local import LocalKafka, PortLease
 from cdc.local.kafka import CONTROLLER, PLAIN
 from cdc.local.ports import LOOPBACK, is_listening
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from tests.servers.certificates import Certificate
+lazy from tests.servers.certificates import Certificate
 
 USER = "relay"
 PASSWORD = "correct horse"  # noqa: S105 - of a broker that lives for one test run

@@ -3,22 +3,18 @@
 It has no nodes, so pods are created and admitted, but stay pending.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os
 import secrets
 import subprocess
-from typing import TYPE_CHECKING, Self
+from typing import Self
+lazy from pathlib import Path
 
 from cdc.local.ports import LOOPBACK, PortLease, is_listening
 from cdc.local.processes import Program
 from tests.servers.certificates import make_certificate
 from tests.servers.conda_forge import programs
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 VERSION, ETCD_VERSION = "1.34.3", "3.4.16"
 _CONTROLLERS = "deployment,replicaset,job,disruption,serviceaccount,garbagecollector"

@@ -1,7 +1,5 @@
 """A Patroni cluster of two members in synchronous mode, with etcd, on loopback."""
 
-from __future__ import annotations
-
 import json
 import signal
 from contextlib import ExitStack, closing, suppress

@@ -1,7 +1,5 @@
 """Debian's PgBouncer, by default in transaction mode."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import tempfile

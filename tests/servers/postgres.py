@@ -1,10 +1,9 @@
 """A private database for each test, with an outbox and a slot on demand."""
 
-from __future__ import annotations
-
 import json
 import uuid
-from typing import TYPE_CHECKING, Any, Protocol, Self
+from typing import Any, Protocol, Self
+lazy from collections.abc import Mapping
 
 import psycopg
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
@@ -13,11 +12,7 @@ from psycopg.rows import DictRow, dict_row
 from tests.optional import HAS_WAL2JSON, require
 from tests.servers import postgres_databases as databases
 from tests.waiting import eventually
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from tests.servers.proxy import Proxy
+lazy from tests.servers.proxy import Proxy
 
 OUTBOX = """
 CREATE TABLE public.outbox (

@@ -3,19 +3,14 @@
 Each function that makes a copy returns a server that has not been started yet.
 """
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
-from typing import TYPE_CHECKING
+lazy from collections.abc import Sequence
 
 from cdc.errors import RequirementMissing
 from cdc.local import LocalPostgres
 from cdc.local.ports import LOOPBACK
 from cdc.local.processes import identity, run
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 
 def base_backup(server: LocalPostgres) -> LocalPostgres:

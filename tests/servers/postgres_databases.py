@@ -4,19 +4,15 @@ Creating a database costs the server 50 ms of CPU time, and emptying one a fifth
 that. A database that still differs from a new one is dropped instead.
 """
 
-from __future__ import annotations
-
 import uuid
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from weakref import WeakKeyDictionary
 
 import psycopg
+lazy from psycopg import AsyncConnection
 
 from cdc.local import LocalPostgres
 from tests.waiting import eventually
-
-if TYPE_CHECKING:
-    from psycopg import AsyncConnection
 
 _ALONE = """
 SET lock_timeout = '1s';

@@ -4,15 +4,14 @@
 therefore runs once per version and set of options, and its result is cached.
 """
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import secrets
 import struct
 import sys
 import time
-from typing import TYPE_CHECKING
+lazy from collections.abc import Sequence
+lazy from pathlib import Path
 
 from aiokafka.record.util import calc_crc32c
 
@@ -20,12 +19,7 @@ from cdc.local import LocalPostgres
 from cdc.local.downloads import cached
 from cdc.local.postgres_data import initdb
 from cdc.local.processes import run
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from pathlib import Path
-
-    from cdc.local.os_user import Account
+lazy from cdc.local.os_user import Account
 
 # The offset of XLogLongPageHeaderData.xlp_sysid in a WAL segment (xlog_internal.h).
 _IDENTIFIER_IN_WAL = 24

@@ -1,10 +1,8 @@
 """Declares a test's RabbitMQ queues, and consumes from queues and streams."""
 
-from __future__ import annotations
-
 import secrets
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 
 from pamqp import commands, frame
 from pamqp.body import ContentBody
@@ -13,9 +11,7 @@ from pamqp.header import ContentHeader
 from cdc.sinks.rabbitmq.address import parse_url
 from cdc.sinks.rabbitmq.connection import connect
 from tests.waiting import eventually
-
-if TYPE_CHECKING:
-    from cdc.local import LocalRabbitmq
+lazy from cdc.local import LocalRabbitmq
 
 _MARK = "end-"
 _MOST_UNREAD = 1000

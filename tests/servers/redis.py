@@ -1,7 +1,5 @@
 """The Redis and Valkey servers that the tests run."""
 
-from __future__ import annotations
-
 from cdc.local import LocalRedis
 from cdc.local.redis import NEWEST_REDIS
 from tests.servers.conda_forge import programs

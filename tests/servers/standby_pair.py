@@ -1,9 +1,8 @@
 """A primary, its standby, and a relay that is configured with both addresses."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
+lazy from pathlib import Path
 
 import psycopg
 from psycopg.conninfo import make_conninfo
@@ -13,11 +12,7 @@ from tests.servers.postgres import Source, connect
 from tests.servers.postgres_copies import copy_slot, promote, standby_of
 from tests.waiting import eventually
 from walferry_base.lsn import Lsn
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from cdc.local import LocalPostgres
+lazy from cdc.local import LocalPostgres
 
 STANDBY_SLOT = "standby_1"
 """The physical slot on the primary that the standby streams from."""

@@ -1,7 +1,5 @@
 """A client that Postgres takes for a physical standby, and that a test can stall."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import contextmanager, suppress

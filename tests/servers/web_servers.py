@@ -1,7 +1,5 @@
 """Receivers as people deploy them, with each server's default settings."""
 
-from __future__ import annotations
-
 import asyncio
 import grp
 import os
@@ -9,16 +7,13 @@ import pwd
 import shutil
 import sys
 from contextlib import asynccontextmanager, suppress
-from typing import TYPE_CHECKING
+lazy from collections.abc import AsyncIterator, Mapping
+lazy from pathlib import Path
 
 from cdc.local import PortLease
 from cdc.local.ports import LOOPBACK, is_listening
 from tests.servers.conda_forge import programs
 from tests.waiting import eventually
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Mapping
-    from pathlib import Path
 
 _NGINX_VERSION = "1.31.1"
 _NGINX = """

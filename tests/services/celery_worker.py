@@ -1,17 +1,13 @@
 """Runs a Celery worker as a subprocess."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Self
+from typing import Self
+lazy from collections.abc import Sequence
 
 from tests.waiting import eventually
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 _ROOT = Path(__file__).parents[2]
 _ARGUMENTS = ("-P", "solo", "--without-mingle", "--without-gossip", "-l", "INFO")

@@ -1,23 +1,18 @@
 """Runs the consumers in ``examples/``, with a shop that emits orders for them."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys
 from contextlib import asynccontextmanager, suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import AsyncIterator
+lazy from pathlib import Path
 
 from docs.lists import ROOT
 from tests.relays.process import cdc, environment
 from tests.services.transactions import uri
 from walferry import emit
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-    from pathlib import Path
-
-    from tests.servers.postgres import Source
+lazy from tests.servers.postgres import Source
 
 EXAMPLES = {
     path.stem: path.read_text("utf-8")

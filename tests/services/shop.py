@@ -3,8 +3,6 @@
 Workers are configured with ``SHOP_BROKER`` and ``SHOP_DATABASE``.
 """
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

@@ -1,11 +1,10 @@
 """Opens a transaction with each of the supported database libraries."""
 
-from __future__ import annotations
-
 import inspect
 import os
 from contextlib import asynccontextmanager, closing, contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import AsyncIterator, Iterator
 
 import asyncpg
 import django
@@ -18,9 +17,6 @@ from psycopg.conninfo import conninfo_to_dict
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 from sqlalchemy.pool import NullPool
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Iterator
 
 # Django refuses to block an event loop, but here only the test would wait.
 os.environ.setdefault("DJANGO_ALLOW_ASYNC_UNSAFE", "true")

@@ -1,7 +1,6 @@
 """Run the randomized system test on new seeds, or replay and shrink a failure."""
 
 # ruff: noqa: T201
-from __future__ import annotations
 
 import argparse
 import asyncio

@@ -1,7 +1,5 @@
 """The service that writes outbox rows, and records which of them it committed."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

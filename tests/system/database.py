@@ -5,8 +5,6 @@ run: the server crashes, its WAL is cut where the standby's would end, the slot 
 replaced by the standby's copy, and archive recovery starts a new timeline.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import subprocess

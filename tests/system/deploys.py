@@ -1,7 +1,5 @@
 """A step in which a graceful restart must repeat nothing, although an event waits."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from tests.system.steps import missing_topic, step

@@ -1,7 +1,5 @@
 """``cdc audit``, ``status`` and ``trace`` have to agree with the oracle."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from tests.system.database import TIME_ZONE

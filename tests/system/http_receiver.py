@@ -1,7 +1,5 @@
 """The endpoint of the HTTP sink: it verifies each request and records its event."""
 
-from __future__ import annotations
-
 import base64
 import secrets
 from collections import deque

@@ -4,8 +4,6 @@ The operator always uses ``cdc recover``. Each step checks for itself that its e
 have arrived, because the replay that ends a run would deliver forgotten rows too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

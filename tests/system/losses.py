@@ -5,8 +5,6 @@ has to agree, and the command that the audit prints has to bring them back. Each
 ends with the repair, so later steps find every row's event in the sink again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

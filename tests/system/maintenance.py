@@ -3,8 +3,6 @@
 The operator follows docs/lifecycle.md and the remedies that the relay prints.
 """
 
-from __future__ import annotations
-
 import re
 import signal
 

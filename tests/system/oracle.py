@@ -4,8 +4,6 @@ It imports nothing from the relay and reads none of its state. Every anomaly is 
 violation, unless the manual exempts it by name.
 """
 
-from __future__ import annotations
-
 import enum
 import json
 from collections import defaultdict

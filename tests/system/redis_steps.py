@@ -1,7 +1,5 @@
 """Steps in which Redis is replaced, or runs short of memory."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 

@@ -1,7 +1,5 @@
 """A Redis server for one run, and the entries of its streams."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

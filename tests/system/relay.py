@@ -1,7 +1,5 @@
 """A ``cdc run`` process, known only through its log, metrics and exit code."""
 
-from __future__ import annotations
-
 import re
 import signal
 

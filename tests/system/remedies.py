@@ -1,7 +1,5 @@
 """What the operator does when the relay stops: run a command that it printed."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from functools import partial

@@ -1,7 +1,5 @@
 """Runs scenarios, several at a time, and reports what they found and covered."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

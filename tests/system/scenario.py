@@ -1,7 +1,5 @@
 """A scenario is settings and steps. It is drawn from a seed and printed as one line."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass, replace
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The brokers that concurrent runs share. Each starts when it is first needed."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """A FIFO queue for each topic, behind a gateway that can inject AWS's failures."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

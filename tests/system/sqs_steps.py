@@ -1,7 +1,5 @@
 """Steps in which SQS fails in ways that must lose, reorder and park nothing."""
 
-from __future__ import annotations
-
 from tests.servers.aws import LOST, PARTIAL
 from tests.system.steps import step
 

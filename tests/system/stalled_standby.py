@@ -1,7 +1,5 @@
 """A step in which commits wait for a synchronous standby, and a consumer looks."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import signal

@@ -5,8 +5,6 @@ writes events before each step, and has the relays running again after it. Sleep
 the timing; no verdict depends on them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import signal

@@ -1,7 +1,5 @@
 """A step in which the operator parks the events of a tenant that is down."""
 
-from __future__ import annotations
-
 from tests.system.steps import step
 
 

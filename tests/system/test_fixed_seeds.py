@@ -1,7 +1,5 @@
 """The randomized system test on fixed seeds; ``make soak`` runs new ones."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """An inconclusive audit excuses only the undated rows that its blind spot counts."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.system.losses import unreported_losses

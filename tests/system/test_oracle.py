@@ -1,7 +1,5 @@
 """The oracle finds planted faults, and its exemptions are narrow and documented."""
 
-from __future__ import annotations
-
 import json
 import re
 

@@ -1,7 +1,5 @@
 """Waiting that is cheap enough for many concurrent runs on a slow machine."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

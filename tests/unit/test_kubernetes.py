@@ -1,7 +1,5 @@
 """The Kubernetes manifests fit Kubernetes' schema, our settings and our image."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

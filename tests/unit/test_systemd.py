@@ -1,7 +1,5 @@
 """The systemd unit fits our commands, settings and exit codes."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections import defaultdict

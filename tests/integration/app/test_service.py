@@ -1,20 +1,14 @@
 """``cdc run`` as a service: early signals, a custom sink, and slot monitoring."""
 
-from __future__ import annotations
-
 import signal
-from typing import TYPE_CHECKING
+lazy from collections.abc import Awaitable, Callable
+lazy from pathlib import Path
 
 import pytest
 
 from tests.relays.process import RelayProcess, environment
 from tests.waiting import eventually
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-    from pathlib import Path
-
-    from tests.servers.postgres import Source
+lazy from tests.servers.postgres import Source
 
 OWN_SINK = """
 import sys

@@ -4,26 +4,21 @@ With ``WALFERRY_TEST_PICTURE=1`` the test publishes for five minutes and writes 
 documentation's screenshot.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Awaitable, Callable
 
 import pytest
 
 from tests.relays.process import RelayProcess, environment
 from tests.waiting import eventually
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from tests.servers.chromium import Browser
-    from tests.servers.postgres import Source
-    from tests.servers.proxy import Proxy
+lazy from tests.servers.chromium import Browser
+lazy from tests.servers.postgres import Source
+lazy from tests.servers.proxy import Proxy
 
 PICTURE = Path(__file__).parents[3] / "docs/status-page.png"
 IS_FOR_PICTURE = os.environ.get("WALFERRY_TEST_PICTURE") == "1"

@@ -1,20 +1,14 @@
 """The terminal output of ``cdc run``, from the first start to Ctrl-C."""
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING
+lazy from collections.abc import Awaitable, Callable
+lazy from pathlib import Path
 
 import pytest
 
 from tests.relays.process import environment
 from tests.relays.terminal import CTRL_C, Terminal
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-    from pathlib import Path
-
-    from tests.servers.postgres import Source
+lazy from tests.servers.postgres import Source
 
 SILENT_SINK = """
 import asyncio

@@ -1,7 +1,5 @@
 """The benchmarks run from one command, and write complete results."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil
@@ -9,16 +7,14 @@ import signal
 import sys
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import AsyncIterator
 
 import pytest
 
 from bench.go_baseline import GoBaseline
 from tests.optional import require
 from tests.waiting import eventually
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
 
 pytestmark = [
     pytest.mark.slow,

@@ -1,20 +1,15 @@
 """Each user error gives one line with a remedy, and consumes nothing from the slot."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Awaitable, Callable
 
 import pytest
 from psycopg.conninfo import make_conninfo
 
 from tests.relays.process import RelayProcess, cdc, environment
 from tests.waiting import eventually
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from cdc.local import LocalPostgres
-    from tests.servers.postgres import Source
+lazy from cdc.local import LocalPostgres
+lazy from tests.servers.postgres import Source
 
 
 @pytest.fixture

@@ -1,9 +1,8 @@
 """How `cdc run`, `init` and `check` handle positions stored in Kafka."""
 
-from __future__ import annotations
-
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Awaitable, Callable
 
 import pytest
 
@@ -12,13 +11,9 @@ from cdc.sinks import StoredPosition
 from tests.integration.sinks.kafka.events import options, positions_in
 from tests.relays.process import RelayProcess, cdc, environment
 from walferry_base.lsn import Lsn
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from cdc.sinks.kafka.stores.positions import KafkaPositions
-    from tests.servers.kafka import Topics
-    from tests.servers.postgres import Source
+lazy from cdc.sinks.kafka.stores.positions import KafkaPositions
+lazy from tests.servers.kafka import Topics
+lazy from tests.servers.postgres import Source
 
 pytestmark = pytest.mark.kafka
 NAME = "shop"

@@ -1,7 +1,5 @@
 """The demo, run as a new user would run it."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

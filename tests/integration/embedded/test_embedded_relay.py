@@ -1,7 +1,5 @@
 """A relay in a thread of the application."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

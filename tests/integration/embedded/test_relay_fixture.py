@@ -1,7 +1,5 @@
 """The ``relay`` fixture, in a project's own test run."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """``manage.py runrelay`` in a Django project that has no CDC_ settings."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

@@ -4,11 +4,10 @@ The cases also cover a walsender timeout behind a slow broker, a slot that is st
 use, and duplicates after a clean stop.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
-from typing import TYPE_CHECKING
+lazy from collections.abc import Awaitable, Callable
+lazy from pathlib import Path
 
 import pytest
 
@@ -22,14 +21,9 @@ from tests.servers.postgres import connect
 from tests.servers.proxy import Direction
 from tests.waiting import eventually
 from walferry_base.lsn import Lsn
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-    from pathlib import Path
-
-    from cdc.local import LocalPostgres
-    from tests.servers.postgres import Source
-    from tests.servers.proxy import Proxy
+lazy from cdc.local import LocalPostgres
+lazy from tests.servers.postgres import Source
+lazy from tests.servers.proxy import Proxy
 
 COMBINATIONS = [("15", "wal2json"), ("15", "pgoutput"), ("18", "pgoutput")]
 NOISE = "INSERT INTO noise SELECT n, repeat('x', 1000) FROM generate_series(1, {}) n"

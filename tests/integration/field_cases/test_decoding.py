@@ -4,10 +4,6 @@ The cases cover large and unusual values, table names, changed columns, partitio
 TRUNCATE. Each runs for every server and plugin of the main job.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 import pytest
 from psycopg.conninfo import make_conninfo
 
@@ -20,10 +16,8 @@ from tests.relays.in_process import relay_source, running
 from tests.waiting import eventually
 from walferry.outbox import create_delayed_table
 from walferry_base.lsn import Lsn
-
-if TYPE_CHECKING:
-    from cdc.outbox import Event
-    from tests.servers.postgres import Source
+lazy from cdc.outbox import Event
+lazy from tests.servers.postgres import Source
 
 
 def headers_of(event: Event) -> dict[str, bytes | None]:

@@ -3,11 +3,10 @@
 The relay must report the loss and wait for an operator.
 """
 
-from __future__ import annotations
-
 import json
 import signal
-from typing import TYPE_CHECKING
+lazy from collections.abc import Awaitable, Callable, Iterator
+lazy from pathlib import Path
 
 import pytest
 
@@ -15,13 +14,8 @@ from tests.relays.process import RelayProcess
 from tests.relays.to_file import FileRelay
 from tests.servers.postgres_template import TemplatePostgres
 from tests.waiting import eventually
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterator
-    from pathlib import Path
-
-    from cdc.local import LocalPostgres
-    from tests.servers.postgres import Source
+lazy from cdc.local import LocalPostgres
+lazy from tests.servers.postgres import Source
 
 COMBINATIONS = [("15", "wal2json"), ("15", "pgoutput"), ("18", "pgoutput")]
 # WAL segments of 1 MB, of which a slot may retain two.

@@ -4,11 +4,10 @@ The cases also cover NULL and empty values, and shutdown with events in flight. 
 ``cdc run`` as a process, against a real Kafka.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Awaitable, Callable
 
 import pytest
 
@@ -16,15 +15,11 @@ from tests.relays.process import RelayProcess, environment
 from tests.servers.kafka import run_as_printed
 from tests.waiting import eventually
 from walferry_base.lsn import Lsn
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from cdc.local import LocalPostgres
-    from tests.servers.kafka import Topics
-    from tests.servers.kafka_security import SharedKafka
-    from tests.servers.postgres import Source
-    from tests.servers.proxy import Proxy
+lazy from cdc.local import LocalPostgres
+lazy from tests.servers.kafka import Topics
+lazy from tests.servers.kafka_security import SharedKafka
+lazy from tests.servers.postgres import Source
+lazy from tests.servers.proxy import Proxy
 
 IS_SENT = """
 SELECT sent_lsn >= %s::pg_lsn FROM pg_stat_replication

@@ -1,23 +1,18 @@
 """A password leaks through logs, errors or other output, or is stale after rotation."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from urllib.parse import quote
+lazy from collections.abc import Awaitable, Callable
 
 import pytest
 from psycopg.conninfo import conninfo_to_dict
 
 from tests.relays.process import RelayProcess, cdc, environment
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from cdc.local import LocalPostgres
-    from tests.servers.postgres import Source
+lazy from cdc.local import LocalPostgres
+lazy from tests.servers.postgres import Source
 
 SECRET = "s3cr3t-Ä/@:%"  # noqa: S105 - the case's own
 FORMS = {

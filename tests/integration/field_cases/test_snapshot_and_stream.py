@@ -3,26 +3,21 @@
 The cases cover the first snapshot, a resnapshot after a slot loss, replay and pruning.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections import Counter
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Awaitable, Callable
+lazy from pathlib import Path
 
 import pytest
 
 from tests.relays.process import RelayProcess, cdc, environment
 from tests.servers.postgres import connect
 from tests.waiting import eventually
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-    from pathlib import Path
-
-    from cdc.local import LocalPostgres
-    from tests.servers.kafka import Topics
-    from tests.servers.postgres import Source
+lazy from cdc.local import LocalPostgres
+lazy from tests.servers.kafka import Topics
+lazy from tests.servers.postgres import Source
 
 pytestmark = [pytest.mark.postgres]
 

@@ -4,21 +4,15 @@ The cases cover savepoints, interleaved and prepared transactions, rows that are
 at once, and every kind of insert.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+lazy from collections.abc import Awaitable, Callable
 
 import pytest
 
 from cdc.testing import MemorySink
 from tests.relays.in_process import relay_source, running
 from tests.servers.postgres import connect
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from cdc.local import LocalPostgres
-    from tests.servers.postgres import Source
+lazy from cdc.local import LocalPostgres
+lazy from tests.servers.postgres import Source
 
 EVENTS = (
     "INSERT INTO outbox (aggregatetype, aggregateid, type, payload)"

@@ -3,22 +3,16 @@
 The relay must report it, and let an operator skip it.
 """
 
-from __future__ import annotations
-
 import json
-from typing import TYPE_CHECKING
+lazy from collections.abc import Awaitable, Callable
+lazy from pathlib import Path
 
 import pytest
 
 from tests.relays.process import RelayProcess, cdc, environment
 from tests.waiting import eventually
 from walferry_base.lsn import Lsn
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-    from pathlib import Path
-
-    from tests.servers.postgres import Source
+lazy from tests.servers.postgres import Source
 
 # wal2json escapes each control character as six bytes, and its output is limited to 1
 # GB.

@@ -1,22 +1,18 @@
 """Local servers stop when the process that started them exits, however it exits."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal
 import subprocess
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Iterator
 
 import pytest
 
 from cdc.local.ports import is_listening
 from tests.waiting import eventually
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 pytestmark = [pytest.mark.postgres, pytest.mark.kafka]
 

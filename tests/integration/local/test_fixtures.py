@@ -1,7 +1,5 @@
 """The shared fixtures that the other tests rely on."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import signal
@@ -9,7 +7,8 @@ import socket
 import sys
 import threading
 import time
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Awaitable, Callable
 
 import psycopg
 import pytest
@@ -17,14 +16,10 @@ from aiokafka import AIOKafkaProducer
 
 from tests.servers.proxy import Direction
 from tests.waiting import Stopwatch, eventually
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from tests.conftest import KafkaAddress
-    from tests.servers.kafka import Topics
-    from tests.servers.postgres import Source
-    from tests.servers.proxy import Proxy
+lazy from tests.conftest import KafkaAddress
+lazy from tests.servers.kafka import Topics
+lazy from tests.servers.postgres import Source
+lazy from tests.servers.proxy import Proxy
 
 
 async def test_source_has_its_own_outbox_and_slot(source: Source) -> None:

@@ -1,9 +1,7 @@
 """A local Kafka is ready once started, and gone once closed."""
 
-from __future__ import annotations
-
 import socket
-from typing import TYPE_CHECKING
+lazy from collections.abc import Callable
 
 import pytest
 from aiokafka import AIOKafkaProducer
@@ -13,9 +11,6 @@ from cdc.local import LocalKafka
 from cdc.local.kafka import _cluster_id
 from cdc.local.ports import is_listening
 from tests.servers.kafka import Topics
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 pytestmark = pytest.mark.kafka
 

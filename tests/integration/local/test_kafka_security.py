@@ -1,12 +1,10 @@
 """The secured test broker accepts valid credentials and rejects all others."""
 
-from __future__ import annotations
-
 import base64
 import json
 import ssl
 import time
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 from aiokafka import AIOKafkaProducer
@@ -14,9 +12,8 @@ from aiokafka.abc import AbstractTokenProvider
 from aiokafka.errors import KafkaError
 from aiokafka.helpers import create_ssl_context
 
-if TYPE_CHECKING:
-    from tests.servers.kafka import Topics
-    from tests.servers.kafka_security import KafkaSecurity
+lazy from tests.servers.kafka import Topics
+lazy from tests.servers.kafka_security import KafkaSecurity
 
 pytestmark = pytest.mark.kafka
 

@@ -1,13 +1,12 @@
 """A local Postgres is ready once started, and gone once closed."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket
 import tempfile
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Callable
 
 import psycopg
 import pytest
@@ -22,9 +21,6 @@ from tests.servers.certificates import make_certificate
 from tests.servers.postgres_copies import cold_copy, copy_slot, promote, standby_of
 from tests.servers.postgres_template import TemplatePostgres
 from tests.waiting import eventually
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 pytestmark = pytest.mark.postgres
 

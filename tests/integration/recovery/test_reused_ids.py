@@ -1,23 +1,17 @@
 """A restored volume reuses event ids and transaction ids."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING
+lazy from collections.abc import AsyncIterator, Awaitable, Callable
+lazy from pathlib import Path
 
 import pytest
 
 from tests.relays.to_file import FileRelay
 from tests.servers.postgres_copies import cold_copy
 from tests.waiting import eventually
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable
-    from pathlib import Path
-
-    from cdc.local import LocalPostgres
-    from tests.servers.postgres import Source
+lazy from cdc.local import LocalPostgres
+lazy from tests.servers.postgres import Source
 
 pytestmark = pytest.mark.postgres
 

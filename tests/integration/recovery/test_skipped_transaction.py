@@ -1,9 +1,9 @@
 """The printed command skips only the transaction at which the relay stopped."""
 
-from __future__ import annotations
-
 import re
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Awaitable, Callable
+lazy from pathlib import Path
 
 import pytest
 
@@ -11,13 +11,8 @@ from tests.relays.process import RelayProcess, cdc, environment
 from tests.relays.to_file import FileRelay, accepted_gap
 from tests.servers.postgres import connect
 from tests.waiting import eventually
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-    from pathlib import Path
-
-    from tests.servers.kafka import Topics
-    from tests.servers.postgres import Source
+lazy from tests.servers.kafka import Topics
+lazy from tests.servers.postgres import Source
 
 pytestmark = pytest.mark.postgres
 

@@ -1,20 +1,14 @@
 """Only one relay with a given name leads at a time, whichever slot it reads."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+lazy from collections.abc import Awaitable, Callable
+lazy from pathlib import Path
 
 import pytest
 
 from tests.relays.process import RelayProcess
 from tests.relays.to_file import FileRelay
 from tests.waiting import eventually
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-    from pathlib import Path
-
-    from tests.servers.postgres import Source
+lazy from tests.servers.postgres import Source
 
 
 @pytest.fixture

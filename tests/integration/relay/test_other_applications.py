@@ -1,8 +1,6 @@
 """Other applications on the server neither stop the relay nor hide its rows."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+lazy from collections.abc import Awaitable, Callable
 
 import pytest
 from psycopg import sql
@@ -14,11 +12,7 @@ from cdc.runtime.runtime_state import RuntimeState
 from cdc.testing import MemorySink
 from tests.relays.in_process import relay_source, running
 from tests.servers.postgres import OUTBOX
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from tests.servers.postgres import Source
+lazy from tests.servers.postgres import Source
 
 A_DAY_MS = 86_400_000
 

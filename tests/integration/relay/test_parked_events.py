@@ -1,24 +1,19 @@
 """Undeliverable events are parked, and retried or discarded while the relay runs."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Awaitable, Callable
+lazy from pathlib import Path
 
 import pytest
 
 from tests.relays.process import RelayProcess
 from tests.relays.to_file import FileRelay, accepted_gap
 from tests.waiting import eventually
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-    from pathlib import Path
-
-    from tests.servers.postgres import Source
+lazy from tests.servers.postgres import Source
 
 pytestmark = pytest.mark.postgres
 

@@ -1,24 +1,19 @@
 """Events that the broker rejects are parked, and delivered once it accepts them."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import re
 import shlex
 import time
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Awaitable, Callable
 
 import pytest
 
 from tests.relays.process import RelayProcess, cdc, environment
 from tests.waiting import eventually
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from tests.servers.kafka import Topics
-    from tests.servers.postgres import Source
+lazy from tests.servers.kafka import Topics
+lazy from tests.servers.postgres import Source
 
 pytestmark = [pytest.mark.postgres, pytest.mark.kafka]
 

@@ -1,11 +1,11 @@
 """What a standby relay does, and what it leaves to the leader."""
 
-from __future__ import annotations
-
 import signal
 import time
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 from urllib.parse import quote
+lazy from collections.abc import Awaitable, Callable
+lazy from pathlib import Path
 
 import pytest
 from psycopg.conninfo import conninfo_to_dict
@@ -14,13 +14,8 @@ from tests.integration.audit.stage import passed
 from tests.relays.process import one_leads
 from tests.relays.to_file import FileRelay
 from tests.waiting import eventually
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-    from pathlib import Path
-
-    from tests.relays.process import RelayProcess
-    from tests.servers.postgres import Source
+lazy from tests.relays.process import RelayProcess
+lazy from tests.servers.postgres import Source
 
 SLOT_WAIT, REQUIREMENT = 6, 3
 

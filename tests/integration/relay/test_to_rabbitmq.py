@@ -1,10 +1,9 @@
 """A relay to RabbitMQ as a user sets it up."""
 
-from __future__ import annotations
-
 import asyncio
 import re
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Awaitable, Callable
 
 import pytest
 from pamqp import commands
@@ -13,13 +12,9 @@ from tests.relays.process import RelayProcess, cdc, environment
 from tests.servers.rabbitmq import Queues, Streams
 from tests.waiting import eventually
 from walferry.tasks.amqp import Message, message_row
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from cdc.local import LocalRabbitmq
-    from tests.servers.postgres import Source
-    from tests.servers.proxy import Proxy
+lazy from cdc.local import LocalRabbitmq
+lazy from tests.servers.postgres import Source
+lazy from tests.servers.proxy import Proxy
 
 pytestmark = [pytest.mark.postgres, pytest.mark.rabbitmq]
 

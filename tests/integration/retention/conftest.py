@@ -1,17 +1,11 @@
 """Outbox tables to prune: indexed by age, unindexed, and partitioned."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+lazy from collections.abc import Awaitable, Callable
 
 import pytest
 
 from tests.servers.postgres import OUTBOX
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from tests.servers.postgres import Source
+lazy from tests.servers.postgres import Source
 
 PARTITIONED = """
 CREATE TABLE outbox (

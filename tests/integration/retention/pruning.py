@@ -1,9 +1,5 @@
 """Helpers that insert rows and prune them."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from pydantic import SecretStr
 
 from cdc.outbox import TableName
@@ -12,10 +8,8 @@ from cdc.position import Coverage, Covered, Gap, Identity, Latest, Position
 from cdc.retention import Retention, prune
 from walferry_base.lsn import ZERO
 from walferry_base.postgres import Target, connect
-
-if TYPE_CHECKING:
-    from cdc.retention import TablePruned
-    from tests.servers.postgres import Source
+lazy from cdc.retention import TablePruned
+lazy from tests.servers.postgres import Source
 
 STARTED = "SELECT (extract(epoch FROM pg_postmaster_start_time()) * 1000000)::int8"
 TABLES = (TableName("public", "outbox"),)

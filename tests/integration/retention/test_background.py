@@ -1,10 +1,8 @@
 """Background pruning deletes only acknowledged rows, and never stops the relay."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING
+lazy from collections.abc import AsyncIterator, Awaitable, Callable
 
 import pytest
 from pydantic import SecretStr
@@ -18,12 +16,8 @@ from tests.integration.retention.pruning import HOUR, INSERT, TABLES, certain, c
 from tests.relays.in_process import relay_source, running
 from tests.waiting import eventually
 from walferry_base.postgres import Target
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable
-
-    from cdc.position import Position
-    from tests.servers.postgres import Source
+lazy from cdc.position import Position
+lazy from tests.servers.postgres import Source
 
 AT_ONCE = Retention(keep_s=0.0001)
 # Pruning pauses nine times as long as the server worked for it, so on a busy machine a

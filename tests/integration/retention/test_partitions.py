@@ -1,9 +1,7 @@
 """A partition is dropped once it is old, fully acknowledged and not in use."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING
+lazy from collections.abc import Awaitable, Callable
 
 import pytest
 from psycopg.conninfo import make_conninfo
@@ -20,11 +18,7 @@ from tests.integration.retention.pruning import (
 from tests.servers.postgres import connect
 from tests.waiting import eventually
 from walferry_base.errors import ServerRefused
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from tests.servers.postgres import Source
+lazy from tests.servers.postgres import Source
 
 AT = (
     "INSERT INTO outbox (aggregatetype, aggregateid, type, created_at)"

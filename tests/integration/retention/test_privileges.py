@@ -1,11 +1,9 @@
 """A missing privilege is reported with the statement that grants it."""
 
-from __future__ import annotations
-
 import re
 import uuid
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING
+lazy from collections.abc import AsyncIterator
 
 import pytest
 from psycopg.conninfo import make_conninfo
@@ -13,11 +11,7 @@ from psycopg.conninfo import make_conninfo
 from tests.integration.retention.pruning import INSERT, certain, count, pruned
 from tests.servers.postgres import connect
 from walferry_base.errors import PermissionDenied
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
-    from tests.servers.postgres import Source
+lazy from tests.servers.postgres import Source
 
 
 @asynccontextmanager

@@ -1,9 +1,7 @@
 """Only rows that are old and known to be acknowledged are deleted."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING
+lazy from collections.abc import Awaitable, Callable
 
 import pytest
 from pydantic import SecretStr
@@ -28,12 +26,8 @@ from tests.servers.postgres import connect
 from tests.waiting import eventually
 from walferry_base.postgres import Target
 from walferry_base.postgres import connect as connect_pinned
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from cdc.local import LocalPostgres
-    from tests.servers.postgres import Source
+lazy from cdc.local import LocalPostgres
+lazy from tests.servers.postgres import Source
 
 
 async def test_only_old_acknowledged_rows_are_deleted(

@@ -3,11 +3,11 @@
 Such rows are counted and reported, and can be pruned after the printed remedy is run.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Awaitable, Callable
+lazy from pathlib import Path
 
 import psycopg
 import pytest
@@ -22,13 +22,8 @@ from tests.relays.to_file import FileRelay, accepted_gap
 from tests.servers.postgres import OUTBOX, connect
 from tests.waiting import eventually
 from walferry_base.errors import ServerUnavailable
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-    from pathlib import Path
-
-    from cdc.recovery.progress import Progress
-    from tests.servers.postgres import Source
+lazy from cdc.recovery.progress import Progress
+lazy from tests.servers.postgres import Source
 
 PRUNING: dict[str, Any] = {
     "CDC_RETENTION__KEEP_S": "3600",

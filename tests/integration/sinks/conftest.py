@@ -4,17 +4,11 @@ Loops differ in the order of their callbacks, and sinks guarantee order, so the 
 rejections also run on asyncio's default loop.
 """
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING
+lazy from collections.abc import Callable
 
 import uvloop
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    import pytest
+lazy import pytest
 
 
 def pytest_asyncio_loop_factories(

@@ -1,9 +1,8 @@
 """Parked events in a table of the source database, on real servers."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import AsyncIterator, Awaitable, Callable
 
 import pytest
 from psycopg.conninfo import make_conninfo
@@ -16,12 +15,8 @@ from cdc.sinks.stores.parking_table import TableParking
 from tests.servers.postgres import connect
 from tests.waiting import eventually
 from walferry_base.postgres import Target
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable
-
-    from cdc.local import LocalPostgres
-    from tests.servers.postgres import Source
+lazy from cdc.local import LocalPostgres
+lazy from tests.servers.postgres import Source
 
 pytestmark = pytest.mark.postgres
 

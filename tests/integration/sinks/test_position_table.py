@@ -1,10 +1,9 @@
 """Positions in a table of the source database, on real servers."""
 
-from __future__ import annotations
-
 import asyncio
 import time
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import AsyncIterator, Awaitable, Callable
 
 import orjson
 import pytest
@@ -24,14 +23,10 @@ from tests.waiting import eventually
 from walferry_base.errors import PermissionDenied, PostgresError, ServerUnavailable
 from walferry_base.lsn import Lsn
 from walferry_base.postgres import Target
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable
-
-    from cdc.check_result import CheckResult
-    from cdc.local import LocalPostgres
-    from tests.servers.postgres import Source
-    from tests.servers.proxy import Proxy
+lazy from cdc.check_result import CheckResult
+lazy from cdc.local import LocalPostgres
+lazy from tests.servers.postgres import Source
+lazy from tests.servers.proxy import Proxy
 
 pytestmark = pytest.mark.postgres
 

@@ -1,19 +1,14 @@
 """Fixtures for staging slot problems and running the ``slots`` command."""
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 
 import pytest
 
 from tests.integration.slots.stage import SEGMENT_MB, SETTINGS, Command, Stage
 from tests.servers.postgres_template import TemplatePostgres
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-
-    from cdc.local import LocalPostgres
+lazy from cdc.local import LocalPostgres
 
 TEST_SETTINGS = {"fsync": "off"}
 MAJORS = [

@@ -1,28 +1,23 @@
 """Stages slot problems on a private server, and runs the ``slots`` command on it."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import AsyncExitStack
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 
 from pydantic import SecretStr
+lazy import pytest
 
 from slots import catalog
 from slots.cli.command import run
 from slots.state import Level, Limits
 from slots.watch import Watch
 from walferry_base.postgres import Target, connect
-
-if TYPE_CHECKING:
-    import pytest
-
-    from cdc.local import LocalPostgres
-    from slots.state import Slot
-    from slots.watch import View
-    from walferry_base.lsn import Lsn
-    from walferry_base.postgres import Connection
+lazy from cdc.local import LocalPostgres
+lazy from slots.state import Slot
+lazy from slots.watch import View
+lazy from walferry_base.lsn import Lsn
+lazy from walferry_base.postgres import Connection
 
 # With small WAL segments, a few megabytes are enough to endanger a slot.
 SEGMENT_MB = 1

@@ -1,13 +1,12 @@
 """The alert rules, run by promtool over series recorded from real servers."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil
 import subprocess
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Awaitable, Callable
 
 import pytest
 from prometheus_client import CollectorRegistry
@@ -17,12 +16,8 @@ from slots.metrics import SlotMetrics
 from slots.state import Kind, Limits
 from slots.watch import Watch
 from tests.waiting import eventually
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from slots.alarm_tracker import Alarm
-    from tests.integration.slots.stage import Stage
+lazy from slots.alarm_tracker import Alarm
+lazy from tests.integration.slots.stage import Stage
 
 pytestmark = pytest.mark.postgres
 

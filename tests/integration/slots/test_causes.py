@@ -1,9 +1,7 @@
 """On a real server, each cause of WAL retention is reported with the right alarm."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING
+lazy from collections.abc import Awaitable, Callable
 
 import pytest
 
@@ -12,11 +10,7 @@ from slots.state import Level
 from slots.state.limits import MB
 from tests.waiting import eventually
 from walferry_base.errors import SlotNotReady
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from tests.integration.slots.stage import Command, Stage
+lazy from tests.integration.slots.stage import Command, Stage
 
 pytestmark = pytest.mark.postgres
 

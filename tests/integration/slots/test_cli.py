@@ -1,12 +1,9 @@
 """The ``slots`` command on real servers: output, prompts, errors and exit codes."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 from pydantic import SecretStr
@@ -15,9 +12,7 @@ from slots import catalog
 from tests.relays import warm
 from tests.waiting import eventually
 from walferry_base.postgres import Target
-
-if TYPE_CHECKING:
-    from tests.integration.slots.stage import Command, Stage
+lazy from tests.integration.slots.stage import Command, Stage
 
 pytestmark = pytest.mark.postgres
 

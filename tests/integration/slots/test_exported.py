@@ -1,7 +1,5 @@
 """A slot and its exported snapshot are created together or not at all."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING
 

@@ -1,9 +1,8 @@
 """``slots check --failover`` finds switchover problems in advance."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import AsyncIterator, Callable
 
 import pytest
 from pydantic import SecretStr
@@ -13,11 +12,7 @@ from tests.integration.slots.stage import SEGMENT_MB, SETTINGS, Command, Stage
 from tests.servers.postgres_copies import promote, standby_of
 from tests.waiting import eventually
 from walferry_base.postgres import Target, connect
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable
-
-    from cdc.local import LocalPostgres
+lazy from cdc.local import LocalPostgres
 
 pytestmark = pytest.mark.postgres
 

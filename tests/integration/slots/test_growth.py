@@ -1,12 +1,10 @@
 """A single command reports how long a slot has been stuck and when the disk fills."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING
+lazy from collections.abc import AsyncIterator, Awaitable, Callable
 
 import pytest
 
@@ -17,12 +15,8 @@ from slots.state import Limits
 from slots.state.limits import MB
 from tests.waiting import eventually
 from walferry_base.lsn import ZERO, Lsn
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable
-
-    from tests.integration.slots.stage import Command, Stage
-    from walferry_base.postgres import Connection
+lazy from tests.integration.slots.stage import Command, Stage
+lazy from walferry_base.postgres import Connection
 
 pytestmark = pytest.mark.postgres
 

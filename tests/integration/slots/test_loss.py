@@ -1,19 +1,13 @@
 """How a slot is reported as it nears loss, is lost, dropped or recreated."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+lazy from collections.abc import Awaitable, Callable
 
 import pytest
 
 from slots import catalog
 from slots.state import Level, WalStatus
 from tests.waiting import eventually
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from tests.integration.slots.stage import Command, Stage
+lazy from tests.integration.slots.stage import Command, Stage
 
 pytestmark = pytest.mark.postgres
 

@@ -1,12 +1,10 @@
 """Webhooks learn the current alarms, without delaying monitoring."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import socket
 from datetime import datetime
-from typing import TYPE_CHECKING
+lazy from collections.abc import Iterator
 
 import pytest
 from pydantic import SecretStr
@@ -22,9 +20,6 @@ from tests.servers.alert_services import AlertServices
 from tests.unit.slots.readings import at
 from tests.waiting import eventually
 from walferry_base.errors import BadWebhook
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 SERVER = "db:5432/shop as ops"
 SECRET = "s3cr3t-token"  # noqa: S105 - a test's

@@ -1,10 +1,7 @@
 """The status page in a browser: untrusted text, copyable commands, a stopped server."""
 
-from __future__ import annotations
-
 import json
 from contextlib import AsyncExitStack
-from typing import TYPE_CHECKING
 
 from prometheus_client import CollectorRegistry
 
@@ -12,9 +9,7 @@ from slots.page import Advice, Figure, Page, Section, Table, curve
 from tests.waiting import eventually
 from walferry_base.endpoint import Endpoint
 from walferry_base.errors import runbook
-
-if TYPE_CHECKING:
-    from tests.servers.chromium import Browser
+lazy from tests.servers.chromium import Browser
 
 EVIL = "<img src=x onerror=\"document.title='run'\">"
 PAGE = Page(

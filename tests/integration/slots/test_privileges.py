@@ -1,17 +1,11 @@
 """LOGIN is enough to see slots; pg_monitor adds the details of their sessions."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 import pytest
 
 from slots import catalog
 from walferry_base.errors import PermissionDenied
 from walferry_base.postgres import connect
-
-if TYPE_CHECKING:
-    from tests.integration.slots.stage import Command, Stage
+lazy from tests.integration.slots.stage import Command, Stage
 
 pytestmark = pytest.mark.postgres
 

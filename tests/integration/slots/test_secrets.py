@@ -1,23 +1,17 @@
 """No output contains the password, whatever fails and however it was given."""
 
-from __future__ import annotations
-
 import asyncio
 import os
-from typing import TYPE_CHECKING
 from urllib.parse import quote, quote_plus
+lazy from collections.abc import Iterator
+lazy from pathlib import Path
 
 import psycopg
 import pytest
 
 from tests.relays import warm
 from tests.servers.postgres_template import TemplatePostgres
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from cdc.local import LocalPostgres
+lazy from cdc.local import LocalPostgres
 
 pytestmark = pytest.mark.postgres
 

@@ -1,7 +1,5 @@
 """On every server version, a reading has the same keys and is one round trip."""
 
-from __future__ import annotations
-
 import os
 import re
 import tempfile

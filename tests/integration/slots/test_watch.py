@@ -1,7 +1,5 @@
 """``slots watch`` as a process: metrics, alarms, outages."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os
@@ -9,7 +7,8 @@ import signal
 import urllib.error
 import urllib.request
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import AsyncIterator, Callable, Iterator
 
 import pytest
 from pydantic import SecretStr
@@ -23,12 +22,8 @@ from tests.relays import warm
 from tests.relays.process import program
 from tests.waiting import Stopwatch, eventually
 from walferry_base.postgres import Target
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Iterator
-
-    from tests.integration.slots.stage import Stage
-    from tests.relays.process import Process
+lazy from tests.integration.slots.stage import Stage
+lazy from tests.relays.process import Process
 
 pytestmark = pytest.mark.postgres
 

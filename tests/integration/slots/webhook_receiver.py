@@ -1,16 +1,12 @@
 """An HTTP server that returns scripted responses and records its requests."""
 
-from __future__ import annotations
-
 import json
 import threading
 import time
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from typing import TYPE_CHECKING, Any
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
+from typing import Any
+lazy from collections.abc import Iterator
 
 _GATE_LIMIT_S = 10.0
 

@@ -1,20 +1,14 @@
 """Fixtures for a database with the outbox and inbox tables."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+lazy from collections.abc import Awaitable, Callable
 
 import psycopg
 import pytest
 
 from walferry import Inbox
 from walferry.outbox import create_table
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from cdc.local import LocalPostgres
-    from tests.servers.postgres import Source
+lazy from cdc.local import LocalPostgres
+lazy from tests.servers.postgres import Source
 
 
 @pytest.fixture

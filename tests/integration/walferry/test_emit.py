@@ -1,20 +1,15 @@
 """An event is in the outbox if, and only if, the transaction around it commits."""
 
-from __future__ import annotations
-
 import json
 import sys
 from types import SimpleNamespace
-from typing import TYPE_CHECKING
 
 import pytest
 
 from tests.services.transactions import LIBRARIES, opened, result
 from walferry import NoTransaction, UsageError, emit
 from walferry.testing import emitted
-
-if TYPE_CHECKING:
-    from tests.servers.postgres import Source
+lazy from tests.servers.postgres import Source
 
 pytestmark = [pytest.mark.postgres, pytest.mark.parametrize("library", LIBRARIES)]
 

@@ -1,8 +1,7 @@
 """Each example consumer applies each event once, despite consumer and relay crashes."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from pathlib import Path
 
 import pytest
 
@@ -16,13 +15,9 @@ from tests.services.example_consumers import (
     place,
 )
 from tests.waiting import eventually
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from cdc.local import LocalRabbitmq
-    from tests.servers.kafka import Topics
-    from tests.servers.postgres import Source
+lazy from cdc.local import LocalRabbitmq
+lazy from tests.servers.kafka import Topics
+lazy from tests.servers.postgres import Source
 
 pytestmark = pytest.mark.postgres
 

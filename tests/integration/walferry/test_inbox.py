@@ -1,9 +1,7 @@
 """An event is applied once, however often it is delivered."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import psycopg
 import pytest
@@ -12,9 +10,7 @@ from psycopg.conninfo import make_conninfo
 from tests.services.transactions import LIBRARIES, opened, result
 from tests.waiting import eventually
 from walferry import Inbox, NoTransaction
-
-if TYPE_CHECKING:
-    from tests.servers.postgres import Source
+lazy from tests.servers.postgres import Source
 
 pytestmark = pytest.mark.postgres
 each_library = pytest.mark.parametrize("library", LIBRARIES)

@@ -1,10 +1,9 @@
 """A message that keeps failing is parked, with no loss or reordering of events."""
 
-from __future__ import annotations
-
 import asyncio
 import os
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Callable
 
 import psycopg
 import pytest
@@ -16,12 +15,8 @@ from tests.services.transactions import LIBRARIES, opened, result, uri
 from tests.waiting import eventually
 from walferry import Inbox, UsageError
 from walferry.inbox import Message
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from cdc.local import LocalPostgres
-    from tests.servers.postgres import Source
+lazy from cdc.local import LocalPostgres
+lazy from tests.servers.postgres import Source
 
 pytestmark = pytest.mark.postgres
 BILLING = Inbox("billing", attempts=2)

@@ -1,13 +1,12 @@
 """The examples in the inbox's guide and reference work as printed."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re
 import sys
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import AsyncIterator
 
 import pytest
 from aiokafka import (
@@ -25,12 +24,8 @@ from tests.services.transactions import uri
 from tests.waiting import eventually
 from walferry import Inbox, UsageError
 from walferry.inbox.offsets import OffsetInbox
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
-    from tests.servers.kafka import Topics
-    from tests.servers.postgres import Source
+lazy from tests.servers.kafka import Topics
+lazy from tests.servers.postgres import Source
 
 PAGE = "".join(one.read_text("utf-8") for one in sorted(ROOT.glob("docs/inbox*.md")))
 BLOCKS = re.findall(r"(?ms)^```(?:python|sql)\n(.*?)^```", PAGE)

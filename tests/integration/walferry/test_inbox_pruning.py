@@ -1,14 +1,12 @@
 """Pruning deletes old ids without blocking consumers."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess
 import sys
 from contextlib import asynccontextmanager
 from datetime import timedelta
-from typing import TYPE_CHECKING
+lazy from collections.abc import AsyncIterator
 
 import psycopg
 import pytest
@@ -17,11 +15,7 @@ from psycopg.conninfo import make_conninfo
 from tests.services.transactions import LIBRARIES, opened, result, uri
 from walferry import Inbox, UsageError
 from walferry import __main__ as program
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
-    from tests.servers.postgres import Source
+lazy from tests.servers.postgres import Source
 
 pytestmark = pytest.mark.postgres
 MONTH = timedelta(days=30)

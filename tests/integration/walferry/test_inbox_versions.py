@@ -1,18 +1,12 @@
 """Events of an aggregate are applied in the order of their versions, without gaps."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 import pytest
 
 from tests.services.transactions import LIBRARIES, opened, result
 from walferry import Inbox, UsageError
 from walferry.errors import VersionMissing
 from walferry.inbox import Message
-
-if TYPE_CHECKING:
-    from tests.servers.postgres import Source
+lazy from tests.servers.postgres import Source
 
 pytestmark = pytest.mark.postgres
 

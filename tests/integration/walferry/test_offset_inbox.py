@@ -1,8 +1,6 @@
 """OffsetInbox skips a record only if its event has been applied."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import psycopg
 import pytest
@@ -14,11 +12,9 @@ from walferry import UsageError
 from walferry.errors import PartitionLost, TopicReplaced
 from walferry.inbox import Message
 from walferry.inbox.offsets import OffsetInbox
-
-if TYPE_CHECKING:
-    from cdc.local import LocalPostgres
-    from tests.servers.kafka import Topics
-    from tests.servers.postgres import Source
+lazy from cdc.local import LocalPostgres
+lazy from tests.servers.kafka import Topics
+lazy from tests.servers.postgres import Source
 
 pytestmark = pytest.mark.postgres
 

@@ -1,8 +1,7 @@
 """A service's migrations create the same outbox table as ``cdc init``."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Awaitable, Callable
 
 import pytest
 import sqlalchemy
@@ -14,11 +13,7 @@ from tests.services.transactions import known_to_django, uri
 from walferry import Inbox
 from walferry.outbox import create_table
 from walferry.sqlalchemy import include_name, outbox_table
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from tests.servers.postgres import Source
+lazy from tests.servers.postgres import Source
 
 pytestmark = pytest.mark.postgres
 

@@ -1,10 +1,8 @@
 """A service's tests see what their own transaction has emitted."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
-from typing import TYPE_CHECKING
+lazy from pathlib import Path
 
 import pytest
 from dramatiq import Message as DramatiqMessage
@@ -19,11 +17,7 @@ from walferry.celery import tasks_in
 from walferry.dramatiq import OutboxBroker
 from walferry.sqlalchemy import outbox_table
 from walferry.testing import assert_emitted, emitted
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from tests.servers.postgres import Source
+lazy from tests.servers.postgres import Source
 
 pytestmark = pytest.mark.postgres
 

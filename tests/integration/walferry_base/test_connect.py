@@ -1,14 +1,13 @@
 """Connections to real servers: pinned settings, keepalives, passwords and errors."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import sys
 import traceback
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from urllib.parse import quote
+lazy from collections.abc import Awaitable, Callable, Iterator
 
 import psycopg
 import pytest
@@ -20,12 +19,8 @@ from walferry_base import errors
 from walferry_base.postgres import PINNED_SETTINGS, Target, connect, translated
 from walferry_base.postgres import target as password
 from walferry_base.postgres.connecting import DEFAULT_TIMEOUTS, REPLICATION
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterator
-
-    from cdc.local import LocalPostgres
-    from tests.servers.postgres import Source
+lazy from cdc.local import LocalPostgres
+lazy from tests.servers.postgres import Source
 
 pytestmark = pytest.mark.postgres
 

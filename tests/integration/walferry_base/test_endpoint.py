@@ -1,12 +1,11 @@
 """The HTTP endpoint, tested over real sockets."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json
 import re
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import AsyncIterator
 
 import pytest
 from prometheus_client import CollectorRegistry, Gauge
@@ -15,10 +14,6 @@ from slots.page import Page
 from walferry_base import endpoint
 from walferry_base.endpoint import Endpoint, parse_listen
 from walferry_base.errors import BadListenAddress
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
 
 PAGE = Page(name="a", level="ok", sentence="All is well", advice=[], sections=[])
 

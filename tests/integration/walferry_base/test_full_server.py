@@ -1,9 +1,7 @@
 """A server with no free connections is recognized in any language, and retried."""
 
-from __future__ import annotations
-
 import contextlib
-from typing import TYPE_CHECKING
+lazy from collections.abc import Callable, Iterator
 
 import psycopg
 import pytest
@@ -12,11 +10,7 @@ from pydantic import SecretStr
 
 from walferry_base.errors import DatabaseMissing, ServerUnavailable
 from walferry_base.postgres import Target, connect
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from cdc.local import LocalPostgres
+lazy from cdc.local import LocalPostgres
 
 pytestmark = pytest.mark.postgres
 

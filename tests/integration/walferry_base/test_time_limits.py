@@ -1,11 +1,10 @@
 """Every statement has a timeout, on the server and in the client."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import select
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import AsyncIterator, Awaitable, Callable
 
 import pytest
 from pydantic import SecretStr
@@ -15,9 +14,6 @@ from tests.servers.postgres import connect as connect_plainly
 from tests.waiting import Stopwatch, eventually
 from walferry_base.errors import QueryInterrupted, ServerUnavailable
 from walferry_base.postgres import Target, connect, statement_limit, translated
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable
 
 pytestmark = pytest.mark.postgres
 

@@ -1,7 +1,5 @@
 """The benchmarks' command line selects what to measure, or explains a mistake."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

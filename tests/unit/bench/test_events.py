@@ -1,7 +1,5 @@
 """Generated loads have the requested size and transactions."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """The statistics of the benchmarks: medians, percentiles, ratios and rates."""
 
-from __future__ import annotations
-
 import pytest
 
 from bench.figures import (

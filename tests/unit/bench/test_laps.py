@@ -1,7 +1,5 @@
 """Runs are compared in pairs, and a pair with a failed run is left out."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """The chart is well-formed SVG, and its lines stay inside their axes."""
 
-from __future__ import annotations
-
 from xml.etree import ElementTree as ET
 
 import pytest

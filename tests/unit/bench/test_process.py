@@ -1,18 +1,13 @@
 """Measured processes: resource usage, a clean environment, and shutdown."""
 
-from __future__ import annotations
-
 import os
 import sys
-from typing import TYPE_CHECKING
+lazy from pathlib import Path
 
 import pytest
 
 from bench.process import Child, Command, fresh_folder, python
 from bench.usage import Usage, grown, usage_of
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 SLEEP = "import time; time.sleep(600)"
 

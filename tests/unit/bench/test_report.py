@@ -1,8 +1,7 @@
 """Results are saved as they arrive, so that no measurement is lost."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from pathlib import Path
 
 import orjson
 import pytest
@@ -11,9 +10,6 @@ from bench.machine import machine
 from bench.picture import Line, Panel
 from bench.report import Report
 from bench.table import Table
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 def stored(folder: Path) -> dict[str, Any]:

@@ -1,18 +1,13 @@
 """Latency under steady load is measured from commit to arrival, after a warm-up."""
 
-from __future__ import annotations
-
 from array import array
-from typing import TYPE_CHECKING
+lazy from collections.abc import Iterable
+lazy from pathlib import Path
 
 import pytest
 
 from bench.reader import event_number
 from bench.steady import Load, times_of
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-    from pathlib import Path
 
 MS = 1_000_000
 WALL = 1_800_000_000_000 * MS

@@ -1,7 +1,5 @@
 """Benchmark tables have the same content on a terminal and in Markdown."""
 
-from __future__ import annotations
-
 import pytest
 
 from bench.figures import Percentiles, Spread

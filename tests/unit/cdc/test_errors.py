@@ -1,7 +1,5 @@
 """An error's class determines how it is handled."""
 
-from __future__ import annotations
-
 import pytest
 
 from cdc.errors import (

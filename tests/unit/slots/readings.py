@@ -1,7 +1,5 @@
 """Builds synthetic readings for the unit tests."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from typing import Any
 

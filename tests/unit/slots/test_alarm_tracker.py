@@ -1,7 +1,5 @@
 """Each raise, level change and clearing of an alarm is reported exactly once."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

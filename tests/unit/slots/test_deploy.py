@@ -1,7 +1,5 @@
 """The alert rules, runbook and dashboard are consistent with the code."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

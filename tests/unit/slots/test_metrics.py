@@ -1,7 +1,5 @@
 """The walferry_slot_ metrics: their names and labels, and when they are absent."""
 
-from __future__ import annotations
-
 from prometheus_client import CollectorRegistry, generate_latest
 
 from slots.alarm_tracker import Alarms

@@ -1,9 +1,5 @@
 """The content of the status page of `slots watch`."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 import pytest
 
 from slots.page import SPAN_S, Figure, Page, curve, instruction, slots_page
@@ -12,9 +8,7 @@ from slots.state.limits import MB, show_bytes
 from slots.watch import View
 from tests.unit.slots.readings import BEGIN, behind, idle, reading, seen, slot
 from walferry_base.errors import ServerUnavailable
-
-if TYPE_CHECKING:
-    from slots.state import Reading, Slot
+lazy from slots.state import Reading, Slot
 
 
 def lost(name: str) -> Slot:

@@ -1,7 +1,5 @@
 """The arguments of emit() become a row, or an error that says what is wrong."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The messages of every client are normalized to the same fields."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Parsing of the duration that ``--keep`` accepts."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 import pytest

@@ -1,7 +1,5 @@
 """LSNs parse, print, compare and subtract like Postgres' pg_lsn."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

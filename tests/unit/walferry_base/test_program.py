@@ -1,7 +1,5 @@
 """The start-up code that both commands share."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Output contains no secrets, whether or not they are known in advance."""
 
-from __future__ import annotations
-
 import pytest
 
 from walferry_base.redaction import SECRET_OPTIONS, forms_of, print_exception, redacted

@@ -1,21 +1,16 @@
 """Builds events for sink tests without a database."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time
 import uuid
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import AsyncIterator, Sequence
 
 from cdc.outbox import Event, EventBatch
 from cdc.sinks.kafka.settings import KafkaSettings, SaslSettings, SslSettings
 from cdc.sinks.kafka.stores.positions import KafkaPositions
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Sequence
-
-    from cdc.sinks.kafka.sink import KafkaSink
+lazy from cdc.sinks.kafka.sink import KafkaSink
 
 _NOW = object()
 

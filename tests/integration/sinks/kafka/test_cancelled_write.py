@@ -1,18 +1,14 @@
 """A write that is cancelled at any point leaves no error for the event loop to log."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
 from cdc.sinks import StoredPosition
 from tests.integration.sinks.kafka.events import options, positions_in
-
-if TYPE_CHECKING:
-    from tests.servers.kafka import Topics
+lazy from tests.servers.kafka import Topics
 
 pytestmark = [pytest.mark.kafka]
 

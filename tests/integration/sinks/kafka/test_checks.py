@@ -1,9 +1,7 @@
 """The Kafka checks report a real cluster's problems, and change nothing in it."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
@@ -12,10 +10,8 @@ from cdc.errors import SinkUnavailable
 from cdc.sinks.kafka.sink import KafkaSink
 from tests.integration.sinks.kafka.events import options, positions_in
 from tests.servers.kafka_security import PROXIED
-
-if TYPE_CHECKING:
-    from tests.servers.kafka import Topics
-    from tests.servers.kafka_security import SharedKafka
+lazy from tests.servers.kafka import Topics
+lazy from tests.servers.kafka_security import SharedKafka
 
 pytestmark = pytest.mark.kafka
 

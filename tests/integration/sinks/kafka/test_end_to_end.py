@@ -1,16 +1,12 @@
 """From a committed row to a record that a consumer reads."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from cdc.sinks.kafka.sink import KafkaSink
 from tests.integration.sinks.kafka.events import options
 from tests.relays.in_process import relay_source, running
-
-if TYPE_CHECKING:
-    from tests.servers.kafka import Topics
-    from tests.servers.postgres import Source
+lazy from tests.servers.kafka import Topics
+lazy from tests.servers.postgres import Source
 
 
 async def test_rows_arrive_in_order_with_key_value_headers_and_commit_time(

@@ -1,8 +1,6 @@
 """Events that are published long after their commit, as after an outage."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
@@ -20,9 +18,7 @@ from tests.integration.sinks.kafka.events import (
 from tests.servers.kafka import Topics
 from tests.servers.kafka_proxy import KafkaProxy
 from tests.servers.kafka_security import PROXIED, SharedKafka
-
-if TYPE_CHECKING:
-    from tests.servers.certificates import Certificate
+lazy from tests.servers.certificates import Certificate
 
 pytestmark = pytest.mark.kafka
 

@@ -1,11 +1,9 @@
 """During a broker outage, deliveries end in time, order holds and logs stay quiet."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import logging
-from typing import TYPE_CHECKING
+lazy from collections.abc import AsyncIterator, Callable, Iterator
 
 import pytest
 
@@ -24,12 +22,8 @@ from tests.integration.sinks.kafka.events import (
 from tests.servers.kafka import Topics
 from tests.servers.proxy import Direction
 from tests.waiting import Stopwatch, eventually
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Iterator
-
-    from cdc.local import LocalKafka
-    from tests.servers.proxy import Proxy
+lazy from cdc.local import LocalKafka
+lazy from tests.servers.proxy import Proxy
 
 pytestmark = pytest.mark.kafka
 

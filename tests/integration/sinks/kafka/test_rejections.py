@@ -1,12 +1,11 @@
 """A rejected record is identified and remembered, and no later event overtakes it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re
 import subprocess
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import AsyncIterator
 
 import pytest
 from aiokafka.errors import kafka_errors
@@ -24,13 +23,9 @@ from tests.integration.sinks.kafka.events import (
     values,
 )
 from tests.servers.kafka_proxy import KafkaProxy
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
-    from cdc.local import LocalKafka
-    from cdc.outbox import Event
-    from tests.servers.kafka import Topics
+lazy from cdc.local import LocalKafka
+lazy from cdc.outbox import Event
+lazy from tests.servers.kafka import Topics
 
 pytestmark = pytest.mark.kafka
 

@@ -1,9 +1,7 @@
 """A Kafka consumer reads exactly what the sink published."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 from aiokafka.admin import NewPartitions
@@ -24,9 +22,7 @@ from tests.integration.sinks.kafka.events import (
     values,
 )
 from tests.waiting import eventually
-
-if TYPE_CHECKING:
-    from tests.servers.kafka import Topics
+lazy from tests.servers.kafka import Topics
 
 pytestmark = pytest.mark.kafka
 

@@ -1,8 +1,6 @@
 """Builds events and sinks for the RabbitMQ tests."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from pydantic import SecretStr
 
@@ -10,9 +8,7 @@ from cdc.outbox import Event, EventBatch, batch_of
 from cdc.sinks.rabbitmq.settings import RabbitmqSettings
 from cdc.sinks.rabbitmq.sink import RabbitmqSink
 from cdc.testing import MemoryPositions
-
-if TYPE_CHECKING:
-    from tests.servers.rabbitmq import Queues, Received
+lazy from tests.servers.rabbitmq import Queues, Received
 
 
 def sink_to(url: str, exchange: str, relay: str = "", **options: Any) -> RabbitmqSink:

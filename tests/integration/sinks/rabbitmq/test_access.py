@@ -1,10 +1,10 @@
 """RabbitMQ access errors name their cause, and each remedy works as printed."""
 
-from __future__ import annotations
-
 import asyncio
 import shlex
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Callable, Iterator
+lazy from pathlib import Path
 
 import pytest
 
@@ -18,13 +18,8 @@ from cdc.local.ports import is_listening
 from tests.integration.sinks.rabbitmq.events import batch, numbers, sink_to
 from tests.servers.certificates import make_certificate
 from tests.waiting import eventually
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
-
-    from cdc.local import LocalRabbitmq
-    from tests.servers.rabbitmq import Queues
+lazy from cdc.local import LocalRabbitmq
+lazy from tests.servers.rabbitmq import Queues
 
 pytestmark = pytest.mark.rabbitmq
 

@@ -1,21 +1,17 @@
 """Ordinary consumers read walferry's events with their default settings."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
 from cdc.outbox import batch_of
 from tests.integration.sinks.rabbitmq.events import event, sink_to
-
-if TYPE_CHECKING:
-    from cdc.local import LocalRabbitmq
-    from tests.servers.rabbitmq import Queues
+lazy from cdc.local import LocalRabbitmq
+lazy from tests.servers.rabbitmq import Queues
 
 pytestmark = pytest.mark.rabbitmq
 

@@ -1,11 +1,9 @@
 """Rows that name their exchange are never lost, and never delay other rows."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shlex
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 from pamqp import commands
@@ -14,11 +12,9 @@ from cdc.outbox import batch_of
 from cdc.outbox.headers_column import PREBUILT_HEADER
 from tests.integration.sinks.rabbitmq.events import batch, event, numbers, sink_to
 from tests.waiting import eventually
-
-if TYPE_CHECKING:
-    from cdc.local import LocalRabbitmq
-    from cdc.outbox import EventBatch
-    from tests.servers.rabbitmq import Queues
+lazy from cdc.local import LocalRabbitmq
+lazy from cdc.outbox import EventBatch
+lazy from tests.servers.rabbitmq import Queues
 
 pytestmark = pytest.mark.rabbitmq
 

@@ -1,10 +1,8 @@
 """Queues from ``cdc init`` lose nothing, and ``cdc check`` reports those that can."""
 
-from __future__ import annotations
-
 import asyncio
 import shlex
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from urllib.parse import urlsplit
 
 import aio_pika
@@ -16,9 +14,7 @@ from cdc.errors import RequirementMissing, SinkDenied
 from tests.integration.sinks.rabbitmq.events import batch, numbers, sink_to
 from tests.servers.rabbitmq import Queues
 from tests.waiting import eventually
-
-if TYPE_CHECKING:
-    from cdc.local import LocalRabbitmq
+lazy from cdc.local import LocalRabbitmq
 
 pytestmark = pytest.mark.rabbitmq
 

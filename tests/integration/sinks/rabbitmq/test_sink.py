@@ -1,9 +1,8 @@
 """A RabbitMQ consumer reads what the sink published, in order, despite faults."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Callable
 
 import pytest
 from pamqp import commands
@@ -23,11 +22,7 @@ from tests.integration.sinks.rabbitmq.events import (
 )
 from tests.servers.rabbitmq import Queues, set_alarm
 from tests.waiting import eventually
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from cdc.local import LocalRabbitmq
+lazy from cdc.local import LocalRabbitmq
 
 pytestmark = pytest.mark.rabbitmq
 

@@ -1,10 +1,8 @@
 """A stream stores every event once, whatever is resent."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 from pamqp import commands
@@ -24,9 +22,7 @@ from cdc.sinks.rabbitmq.stream.sink import StreamSink
 from cdc.testing import MemoryPositions
 from tests.integration.sinks.rabbitmq.events import batch, event, numbers_of
 from tests.servers.rabbitmq import Queues, Streams, set_alarm
-
-if TYPE_CHECKING:
-    from cdc.local import LocalRabbitmq
+lazy from cdc.local import LocalRabbitmq
 
 pytestmark = pytest.mark.rabbitmq
 

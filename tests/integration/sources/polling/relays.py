@@ -1,7 +1,5 @@
 """A polling relay that writes to a file, and writers for it."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager
 

@@ -1,7 +1,5 @@
 """A table is added while the relay runs with its old settings."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.relays.to_file import FileRelay

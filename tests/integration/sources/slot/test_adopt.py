@@ -1,23 +1,17 @@
 """`cdc adopt` resolves each kind of mismatch with one manual command."""
 
-from __future__ import annotations
-
 import asyncio
 import json
-from typing import TYPE_CHECKING
+lazy from collections.abc import Awaitable, Callable
+lazy from pathlib import Path
 
 import pytest
 
 from tests.relays.harness import OPERATOR
 from tests.relays.to_file import FileRelay, accepted_gap
 from walferry_base.lsn import Lsn
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-    from pathlib import Path
-
-    from cdc.local import LocalPostgres
-    from tests.servers.postgres import Source
+lazy from cdc.local import LocalPostgres
+lazy from tests.servers.postgres import Source
 
 
 @pytest.fixture

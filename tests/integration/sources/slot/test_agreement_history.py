@@ -4,11 +4,10 @@ It has the same identifiers, and its WAL may end after the stored position. It w
 stream without an error, and its new commits would be skipped.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING
+lazy from collections.abc import AsyncIterator, Awaitable, Callable
+lazy from pathlib import Path
 
 import pytest
 
@@ -17,13 +16,8 @@ from tests.relays.to_file import FileRelay
 from tests.servers.postgres_copies import base_backup, cold_copy
 from tests.waiting import eventually
 from walferry_base.lsn import Lsn
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable
-    from pathlib import Path
-
-    from cdc.local import LocalPostgres
-    from tests.servers.postgres import Source
+lazy from cdc.local import LocalPostgres
+lazy from tests.servers.postgres import Source
 
 FOREIGN_WAL = "SELECT pg_logical_emit_message(false, 'foreign', repeat('x', 100000))"
 USE_XIDS = (

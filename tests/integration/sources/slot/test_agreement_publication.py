@@ -4,22 +4,16 @@ Rows committed while a table is outside the publication never arrive. The server
 no notice, and its keepalives advance past them.
 """
 
-from __future__ import annotations
-
 import json
-from typing import TYPE_CHECKING
+lazy from collections.abc import Awaitable, Callable
+lazy from pathlib import Path
 
 import pytest
 
 from tests.relays.process import RelayProcess
 from tests.relays.to_file import FileRelay, accepted_gap
 from tests.waiting import eventually
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-    from pathlib import Path
-
-    from tests.servers.postgres import Source
+lazy from tests.servers.postgres import Source
 
 TAKEN_OUT = ["ALTER PUBLICATION walferry DROP TABLE outbox"]
 PUT_BACK = ["ALTER PUBLICATION walferry ADD TABLE outbox"]

@@ -1,9 +1,8 @@
 """Automatic recovery from a lost slot, and what it reports to the operator."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING
+lazy from collections.abc import Awaitable, Callable
+lazy from pathlib import Path
 
 import pytest
 
@@ -14,13 +13,8 @@ from tests.relays.in_process import relay_source, running
 from tests.relays.to_file import FileRelay
 from tests.waiting import eventually
 from walferry_base.errors import ServerUnavailable
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-    from pathlib import Path
-
-    from tests.relays.process import RelayProcess
-    from tests.servers.postgres import Source
+lazy from tests.relays.process import RelayProcess
+lazy from tests.servers.postgres import Source
 
 pytestmark = pytest.mark.postgres
 

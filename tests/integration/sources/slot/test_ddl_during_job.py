@@ -4,8 +4,6 @@ A relay that streams the job afterwards gets the rest of it decoded with the old
 catalog. It must publish the same events as one that reads the job after its commit.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from cdc.local import LocalPostgres

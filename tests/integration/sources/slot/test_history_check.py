@@ -1,10 +1,8 @@
 """Verifying a stored horizon on a server without the help of a stream."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import replace
-from typing import TYPE_CHECKING
+lazy from collections.abc import Awaitable, Callable
 
 import pytest
 from pydantic import SecretStr
@@ -14,11 +12,7 @@ from cdc.sources.slot.verification.history_check import check_horizon
 from tests.relays.in_process import relay_source
 from walferry_base.lsn import Lsn
 from walferry_base.postgres import Target, connect
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from tests.servers.postgres import Source
+lazy from tests.servers.postgres import Source
 
 pytestmark = pytest.mark.postgres
 

@@ -1,23 +1,18 @@
 """The relay waits for a slot with another consumer, and resumes at its position."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 from contextlib import AsyncExitStack, asynccontextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import AsyncIterator, Awaitable, Callable
+lazy from pathlib import Path
 
 import pytest
 
 from tests.relays.harness import OPERATOR
 from tests.relays.to_file import FileRelay
 from tests.waiting import eventually
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable
-    from pathlib import Path
-
-    from tests.servers.postgres import Source
+lazy from tests.servers.postgres import Source
 
 RESNAPSHOT: dict[str, Any] = {"CDC_ON_SLOT_LOSS": "resnapshot"}
 

@@ -1,10 +1,9 @@
 """The periodic catalog check blocks nobody, and never ends a healthy stream."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
+lazy from collections.abc import AsyncIterator, Awaitable, Callable
 
 import pytest
 from pydantic import SecretStr
@@ -19,12 +18,8 @@ from tests.relays.in_process import relay_source, running
 from tests.servers.postgres import connect
 from tests.waiting import eventually
 from walferry_base.postgres import Target
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable
-
-    from cdc.sources.slot.streaming.stream import ReplicationStream
-    from tests.servers.postgres import Source
+lazy from cdc.sources.slot.streaming.stream import ReplicationStream
+lazy from tests.servers.postgres import Source
 
 pytestmark = pytest.mark.postgres
 

@@ -1,7 +1,5 @@
 """wal2json omits rows written under another table name: the relay names that gap."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.relays.to_file import FileRelay

@@ -1,9 +1,8 @@
 """A resnapshot publishes the missed rows, and no others."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Awaitable, Callable
 
 import pytest
 
@@ -16,16 +15,12 @@ from tests.relays.in_process import relay_source, running
 from tests.servers.postgres import connect
 from tests.waiting import eventually
 from walferry_base.errors import SlotBusy, SlotNotReady
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from cdc.local import LocalPostgres
-    from cdc.outbox import Event, EventBatch
-    from cdc.position import Position
-    from cdc.relay.config import RelayConfig
-    from cdc.sinks import Delivery
-    from tests.servers.postgres import Source
+lazy from cdc.local import LocalPostgres
+lazy from cdc.outbox import Event, EventBatch
+lazy from cdc.position import Position
+lazy from cdc.relay.config import RelayConfig
+lazy from cdc.sinks import Delivery
+lazy from tests.servers.postgres import Source
 
 
 @pytest.fixture

@@ -1,8 +1,6 @@
 """A resnapshot omits the rows that the publication's row filter excludes."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+lazy from collections.abc import Awaitable, Callable
 
 import pytest
 
@@ -11,11 +9,7 @@ from cdc.table.snapshot.bounds import Bounds
 from tests.integration.table.snapshot.snapshots import keys, replayed
 from tests.relays.in_process import relay_source
 from tests.servers.postgres import OUTBOX
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from tests.servers.postgres import Source
+lazy from tests.servers.postgres import Source
 
 PARTITIONED = (
     OUTBOX.replace("uuid PRIMARY KEY", "uuid").rstrip().rstrip(")")

@@ -1,21 +1,15 @@
 """A session relays rows from a real server to a well-behaved sink."""
 
-from __future__ import annotations
-
 import json
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING
+lazy from collections.abc import Awaitable, Callable
 
 from cdc.outbox import Columns, Template
 from cdc.testing import MemorySink
 from tests.relays.in_process import relay_source, running
 from tests.waiting import eventually
 from walferry_base.lsn import Lsn
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from tests.servers.postgres import Source
+lazy from tests.servers.postgres import Source
 
 
 async def test_a_committed_row_becomes_an_event_with_its_exact_bytes(

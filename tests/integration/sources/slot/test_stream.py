@@ -1,10 +1,8 @@
 """The replication stream over a real connection."""
 
-from __future__ import annotations
-
 import asyncio
 import time
-from typing import TYPE_CHECKING
+lazy from collections.abc import Awaitable, Callable
 
 import pytest
 from psycopg.conninfo import make_conninfo
@@ -18,12 +16,8 @@ from tests.servers.certificates import make_certificate
 from tests.waiting import eventually
 from walferry_base.lsn import ZERO, Lsn
 from walferry_base.postgres import Target, connect
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from tests.servers.postgres import Source
-    from tests.servers.proxy import Proxy
+lazy from tests.servers.postgres import Source
+lazy from tests.servers.proxy import Proxy
 
 
 async def test_idle_server_is_pinged_and_a_blackhole_is_detected(

@@ -7,8 +7,6 @@ A schema change near a rollback ends in-progress streaming. So a history has eit
 schema changes or rolled-back savepoints, and is streamed to its end, or it has both.
 """
 
-from __future__ import annotations
-
 import copy
 import itertools
 import os

@@ -1,19 +1,14 @@
 """Fixtures for the tests of the Postgres requirements."""
 
-from __future__ import annotations
-
 import uuid
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import AsyncIterator, Awaitable, Callable
 
 import psycopg
 import pytest
 
 from tests.integration.table.requirements.stage import MAJORS, PASSWORD, Stage
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable
-
-    from tests.servers.postgres import Source
+lazy from tests.servers.postgres import Source
 
 
 @pytest.fixture(params=MAJORS, ids=[f"pg{major}" for major in MAJORS])

@@ -1,11 +1,9 @@
 """A source that meets every requirement, for tests that break one of them."""
 
-from __future__ import annotations
-
 import os
 import re
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import psycopg
 from psycopg.conninfo import make_conninfo
@@ -18,10 +16,8 @@ from cdc.sources.slot.verification.requirements import require
 from cdc.table.catalog.source_config import SourceConfig
 from cdc.table.requirements.check import check
 from walferry_base.postgres import Target, connect
-
-if TYPE_CHECKING:
-    from cdc.table.catalog.source_config import SourceInfo
-    from tests.servers.postgres import Source
+lazy from cdc.table.catalog.source_config import SourceInfo
+lazy from tests.servers.postgres import Source
 
 HAS_MATRIX = os.environ.get("WALFERRY_TEST_MATRIX") == "1"
 MAJORS = ["15", "18", *(["14", "16", "17", "19"] if HAS_MATRIX else [])]

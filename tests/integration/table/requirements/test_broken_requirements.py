@@ -1,7 +1,5 @@
 """Each broken requirement is detected, blocks startup, and is fixed by its remedy."""
 
-from __future__ import annotations
-
 import shlex
 
 import pytest

@@ -1,9 +1,6 @@
 """What `cdc init` creates, what it leaves alone, and how it reports failures."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING
 
 import psycopg
 import pytest
@@ -13,9 +10,7 @@ from cdc.outbox import TableName
 from cdc.sources.slot.setup.init import init, plan
 from cdc.table.requirements import init as making
 from tests.integration.table.requirements.stage import PARTITIONED
-
-if TYPE_CHECKING:
-    from tests.integration.table.requirements.stage import Stage
+lazy from tests.integration.table.requirements.stage import Stage
 
 pytestmark = pytest.mark.postgres
 

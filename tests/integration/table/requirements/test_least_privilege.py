@@ -1,7 +1,5 @@
 """A managed Postgres, and roles with minimal privileges."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import psycopg

@@ -1,12 +1,10 @@
 """A connection pooler between the relay and the server."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import struct
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING
+lazy from collections.abc import AsyncIterator
 
 import pytest
 from psycopg.conninfo import make_conninfo
@@ -14,11 +12,7 @@ from psycopg.conninfo import make_conninfo
 from cdc.check_result import Status
 from tests.relays.process import RelayProcess, environment
 from tests.waiting import eventually
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
-    from tests.integration.table.requirements.stage import Stage
+lazy from tests.integration.table.requirements.stage import Stage
 
 pytestmark = pytest.mark.postgres
 

@@ -1,11 +1,9 @@
 """Changes in Postgres 19 that affect a relay."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time
-from typing import TYPE_CHECKING
+lazy from collections.abc import Awaitable, Callable
 
 import pytest
 
@@ -16,12 +14,8 @@ from tests.relays.process import RelayProcess, cdc, environment
 from tests.servers.postgres import OUTBOX
 from tests.waiting import eventually
 from walferry_base.postgres import connect
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from cdc.local import LocalPostgres
-    from tests.servers.postgres import Source
+lazy from cdc.local import LocalPostgres
+lazy from tests.servers.postgres import Source
 
 pytestmark = [pytest.mark.postgres, pytest.mark.matrix]
 

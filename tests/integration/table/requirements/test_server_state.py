@@ -1,7 +1,5 @@
 """How the server's settings, limits and reachability affect a run."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING
 

@@ -1,8 +1,6 @@
 """What a session reads at startup, and which catalog changes end it."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+lazy from collections.abc import Awaitable, Callable
 
 import pytest
 
@@ -12,11 +10,7 @@ from cdc.sources.slot.verification.requirements import still_covered
 from cdc.table.catalog.tables import partition_root
 from tests.integration.table.requirements.stage import PARTITIONED, Stage
 from walferry_base.postgres import connect
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from tests.servers.postgres import Source
+lazy from tests.servers.postgres import Source
 
 pytestmark = pytest.mark.postgres
 

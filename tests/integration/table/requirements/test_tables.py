@@ -1,8 +1,6 @@
 """The catalog query for tables and publications agrees with the server's own views."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+lazy from collections.abc import Awaitable, Callable
 
 import pytest
 from pydantic import SecretStr
@@ -12,11 +10,7 @@ from cdc.table.catalog.tables import Table, read_tables
 from tests.servers.postgres import Source
 from tests.servers.postgres import connect as connect_plainly
 from walferry_base.postgres import Target, connect
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from walferry_base.postgres import Connection
+lazy from walferry_base.postgres import Connection
 
 pytestmark = pytest.mark.postgres
 

@@ -1,18 +1,12 @@
 """Servers with and without ``track_commit_timestamp``."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+lazy from collections.abc import Awaitable, Callable, Iterator
 
 import pytest
 
 from tests.servers.postgres_template import TemplatePostgres
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterator
-
-    from cdc.local import LocalPostgres
-    from tests.servers.postgres import Source
+lazy from cdc.local import LocalPostgres
+lazy from tests.servers.postgres import Source
 
 SETTINGS = {"fsync": "off", "autovacuum": "off", "max_prepared_transactions": "5"}
 TRACKING = SETTINGS | {"track_commit_timestamp": "on"}

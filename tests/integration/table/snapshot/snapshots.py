@@ -1,22 +1,17 @@
 """Reads a test's outbox table through the snapshot reader."""
 
-from __future__ import annotations
-
 from contextlib import aclosing, asynccontextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import AsyncIterator
 
 from pydantic import SecretStr
 
 from cdc.table.snapshot.bounds import Bounds
 from cdc.table.snapshot.reader import open_snapshot
 from walferry_base.postgres import Target, connect
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
-    from cdc.outbox import Event
-    from cdc.relay.config import RelayConfig
-    from cdc.table.snapshot.reader import Snapshot
+lazy from cdc.outbox import Event
+lazy from cdc.relay.config import RelayConfig
+lazy from cdc.table.snapshot.reader import Snapshot
 
 OURS = {"cdc.position", "cdc.xid", "cdc.last", "cdc.committed", "cdc.replay"}
 

@@ -1,11 +1,9 @@
 """Bounds never omit a row that may match, and unusable bounds are reported."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from datetime import datetime
-from typing import TYPE_CHECKING
+lazy from collections.abc import Awaitable, Callable
 
 import pytest
 
@@ -15,12 +13,8 @@ from cdc.table.snapshot.bounds import Bounds, Since, parse_since
 from tests.integration.table.snapshot.snapshots import events_of, keys, opened, replayed
 from tests.relays.in_process import relay_source
 from tests.servers.postgres import OUTBOX, connect
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from cdc.local import LocalPostgres
-    from tests.servers.postgres import Source
+lazy from cdc.local import LocalPostgres
+lazy from tests.servers.postgres import Source
 
 WITHOUT_TIME = OUTBOX.replace("created_at", "made_at")
 

@@ -1,9 +1,7 @@
 """A horizon stays valid across transaction id wraparound."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING
+lazy from collections.abc import Awaitable, Callable
 
 import psycopg
 
@@ -13,12 +11,8 @@ from slots.catalog import create_slot_with_snapshot
 from tests.integration.table.snapshot.snapshots import events_of, keys, opened
 from tests.relays.in_process import relay_source
 from walferry_base.postgres import connect
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from cdc.local import LocalPostgres
-    from tests.servers.postgres import Source
+lazy from cdc.local import LocalPostgres
+lazy from tests.servers.postgres import Source
 
 EPOCH = 1 << 32
 NEXT = EPOCH - 100

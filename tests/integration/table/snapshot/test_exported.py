@@ -1,9 +1,6 @@
 """A new slot's snapshot and its stream together contain every row exactly once."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING
 
 from cdc.table.snapshot.bounds import Bounds
 from cdc.testing import MemorySink
@@ -14,9 +11,7 @@ from tests.servers.postgres import OUTBOX
 from tests.servers.postgres import connect as connect_as_writer
 from tests.waiting import eventually
 from walferry_base.postgres import connect
-
-if TYPE_CHECKING:
-    from tests.servers.postgres import Source
+lazy from tests.servers.postgres import Source
 
 INSERT = (
     "INSERT INTO outbox (aggregatetype, aggregateid, type) VALUES ('order', %s, 'x')"

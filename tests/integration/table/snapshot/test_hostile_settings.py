@@ -1,9 +1,7 @@
 """How unusual roles, databases and publications affect the stream."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING
+lazy from collections.abc import Awaitable, Callable
 
 import pytest
 from psycopg.conninfo import make_conninfo
@@ -15,12 +13,8 @@ from tests.relays.in_process import relay_source, running
 from tests.servers.postgres import OUTBOX, connect
 from tests.waiting import eventually
 from walferry_base.lsn import Lsn
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from cdc.sources.slot.streaming.session import SlotSession
-    from tests.servers.postgres import Source
+lazy from cdc.sources.slot.streaming.session import SlotSession
+lazy from tests.servers.postgres import Source
 
 HOSTILE = {
     "client_min_messages": "error",

@@ -1,12 +1,10 @@
 """A table of any size is read in bounded memory, and reading can stop at any time."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import aclosing
 from pathlib import Path
-from typing import TYPE_CHECKING
+lazy from collections.abc import Awaitable, Callable
 
 import psycopg
 import pytest
@@ -22,14 +20,10 @@ from tests.servers.certificates import make_certificate
 from tests.waiting import eventually
 from walferry_base.errors import ServerUnavailable
 from walferry_base.postgres import connect
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from cdc.local import LocalPostgres
-    from cdc.relay.config import RelayConfig
-    from tests.servers.postgres import Source
-    from walferry_base.postgres import Connection
+lazy from cdc.local import LocalPostgres
+lazy from cdc.relay.config import RelayConfig
+lazy from tests.servers.postgres import Source
+lazy from walferry_base.postgres import Connection
 
 MB = 1 << 20
 

@@ -1,22 +1,15 @@
 """Rows are read in commit order, as far as the table records it."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 import pytest
+lazy from psycopg import AsyncConnection
+lazy from psycopg.rows import DictRow
 
 from cdc.table.snapshot.bounds import Bounds, parse_since
 from tests.integration.table.snapshot.snapshots import keys, opened, replayed
 from tests.relays.in_process import relay_source
 from tests.servers.postgres import connect
 from tests.waiting import eventually
-
-if TYPE_CHECKING:
-    from psycopg import AsyncConnection
-    from psycopg.rows import DictRow
-
-    from tests.servers.postgres import Source
+lazy from tests.servers.postgres import Source
 
 
 async def insert(connection: AsyncConnection[DictRow], *names: str) -> None:

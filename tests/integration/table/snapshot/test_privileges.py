@@ -1,11 +1,9 @@
 """Anything that prevents reading all rows is reported up front, with a remedy."""
 
-from __future__ import annotations
-
 import re
 import uuid
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING
+lazy from collections.abc import AsyncIterator
 
 import pytest
 from psycopg.conninfo import make_conninfo
@@ -19,11 +17,7 @@ from tests.relays.in_process import relay_source
 from tests.servers.postgres import OUTBOX
 from walferry_base.errors import PermissionDenied, ServerRefused
 from walferry_base.postgres import connect
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
-    from tests.servers.postgres import Source
+lazy from tests.servers.postgres import Source
 
 
 @asynccontextmanager

@@ -1,9 +1,7 @@
 """A row read from the table gives the same event as the stream, byte for byte."""
 
-from __future__ import annotations
-
 import time
-from typing import TYPE_CHECKING
+lazy from collections.abc import Awaitable, Callable
 
 import pytest
 
@@ -12,11 +10,7 @@ from cdc.testing import MemorySink
 from tests.integration.table.snapshot.snapshots import keys, replayed, without_marks
 from tests.relays.in_process import relay_source, running
 from tests.servers.postgres import OUTBOX
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from tests.servers.postgres import Source
+lazy from tests.servers.postgres import Source
 
 TYPES = {
     "js": ("json", r"""'{"b": 1.50,  "a":null, "a": "\u00e9"}'"""),

@@ -1,7 +1,5 @@
 """One scan summarizes a table, and later queries skip the rows before the selection."""
 
-from __future__ import annotations
-
 import pytest
 
 from cdc.position import Latest, LeftOut

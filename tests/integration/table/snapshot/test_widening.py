@@ -1,19 +1,13 @@
 """A row's transaction id is widened to 64 bits, also across a wraparound."""
 
-from __future__ import annotations
-
 import random
-from typing import TYPE_CHECKING
+lazy from collections.abc import Awaitable, Callable
 
 import pytest
 from psycopg import sql
 
 from cdc.table.catalog.xid_sql import full_xid
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from tests.servers.postgres import Source
+lazy from tests.servers.postgres import Source
 
 MASK = (1 << 32) - 1
 EDGES = [3, 750, 1 << 31, MASK - 1, MASK, MASK + 1, MASK + 4, 7 << 32, (7 << 32) + MASK]

@@ -1,12 +1,11 @@
 """A task is sent if, and only if, the transaction around it commits."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from contextlib import nullcontext
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 from uuid import uuid4
+lazy from collections.abc import Callable, Iterator
 
 import pytest
 from asgiref.sync import async_to_sync, sync_to_async
@@ -19,6 +18,7 @@ from sqlalchemy import Column, Integer, MetaData, Table, create_engine, text
 from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session
 from sqlalchemy.orm import Session, registry
 from sqlalchemy.pool import NullPool
+lazy from celery import Celery
 
 from docs.lists import ROOT
 from tests.services.shop import OUTBOX, make_app
@@ -26,14 +26,8 @@ from tests.services.transactions import known_to_django, opened, uri
 from walferry import NoTransaction, UsageError
 from walferry.celery import tasks_in
 from walferry.tasks.scope import task_connection
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from celery import Celery
-
-    from cdc.local import LocalRabbitmq
-    from tests.servers.postgres import Source
+lazy from cdc.local import LocalRabbitmq
+lazy from tests.servers.postgres import Source
 
 pytestmark = pytest.mark.postgres
 

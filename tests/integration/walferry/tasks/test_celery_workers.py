@@ -1,12 +1,12 @@
 """Workers receive the same tasks through the relay as directly from Celery."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import UTC, datetime
 from decimal import Decimal
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Callable
+lazy from pathlib import Path
 
 import pytest
 from celery import chain
@@ -20,13 +20,8 @@ from tests.services.celery_worker import CeleryWorker
 from tests.services.shop import DONE, OUTBOX, make_app
 from tests.services.transactions import opened
 from tests.waiting import eventually
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from cdc.local import LocalRabbitmq
-    from tests.servers.postgres import Source
+lazy from cdc.local import LocalRabbitmq
+lazy from tests.servers.postgres import Source
 
 pytestmark = [pytest.mark.postgres, pytest.mark.rabbitmq]
 

@@ -1,9 +1,7 @@
 """Dramatiq's messages belong to the transaction, as Celery's tasks do."""
 
-from __future__ import annotations
-
 import json
-from typing import TYPE_CHECKING
+lazy from collections.abc import Iterator
 
 import dramatiq
 import pytest
@@ -13,12 +11,8 @@ from tests.services.transactions import opened
 from tests.waiting import eventually
 from walferry import NoTransaction
 from walferry.dramatiq import OutboxBroker, tasks_in
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from cdc.local import LocalRabbitmq
-    from tests.servers.postgres import Source
+lazy from cdc.local import LocalRabbitmq
+lazy from tests.servers.postgres import Source
 
 pytestmark = [
     pytest.mark.postgres,

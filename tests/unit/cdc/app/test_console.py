@@ -1,11 +1,10 @@
 """The terminal output for every log event."""
 
-from __future__ import annotations
-
 import ast
 import string
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Iterator
 
 import pytest
 
@@ -20,9 +19,6 @@ from cdc.app.console import (
     show_precise_seconds,
 )
 from cdc.runtime.relay_states import OPERATOR, State
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 LEVELS = {"debug", "info", "warning", "error", "critical", "exception"}
 DYNAMIC: dict[str, set[str]] = {

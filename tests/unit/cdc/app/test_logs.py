@@ -1,10 +1,9 @@
 """The log's format, its filters, and the masking of secrets."""
 
-from __future__ import annotations
-
 import json
 import logging
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Iterator
 
 import pytest
 import structlog
@@ -14,9 +13,6 @@ from cdc.app.logs import secrets_of, set_up_logs
 from cdc.settings.models import LogSettings, Settings
 from cdc.sinks.kafka.settings import SaslSettings
 from cdc.sinks.rabbitmq.settings import RabbitmqSettings
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 RAW = "s3cr3t-Ä/@:%'\"\\"
 PERCENT = "s3cr3t-%C3%84%2F%40%3A%25%27%22%5C"

@@ -1,7 +1,5 @@
 """The progress figures that a terminal shows."""
 
-from __future__ import annotations
-
 import pytest
 
 from cdc.app.progress import Progress, RecentProgress

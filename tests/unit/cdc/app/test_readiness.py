@@ -1,10 +1,8 @@
 """Readiness depends on the sink's response time, not on the age of a commit."""
 
-from __future__ import annotations
-
 import asyncio
 import time
-from typing import TYPE_CHECKING
+lazy from collections.abc import Sequence
 
 import pytest
 
@@ -17,9 +15,6 @@ from cdc.runtime.runtime_state import BEHIND_S, RuntimeState
 from cdc.settings.models import Settings
 from cdc.testing import MemorySink
 from slots.state.limits import Threshold
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 HOUR_S = 3600.0
 

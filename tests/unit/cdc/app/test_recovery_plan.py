@@ -1,7 +1,5 @@
 """The plan of ``cdc recover`` says only what is true."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from cdc.app.recovery_plan import plan_facts, plan_lines

@@ -1,8 +1,7 @@
 """What the relay's status page says, in each state."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Mapping
 
 import pytest
 
@@ -20,11 +19,7 @@ from slots.watch import View
 from tests.unit.cdc.relay.parts import stored_position
 from tests.unit.slots.readings import at, behind, idle, reading, seen, slot
 from walferry_base.errors import ServerUnavailable
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from slots.page import Page
+lazy from slots.page import Page
 
 NOW_S = 1_800_000_000.0
 WELL = {

@@ -1,17 +1,12 @@
 """A missing dependency is reported with the command that installs it."""
 
-from __future__ import annotations
-
 import importlib.util
-from typing import TYPE_CHECKING
+lazy from pathlib import Path
 
 import pytest
 
 from cdc.errors import RequirementMissing
 from cdc.local import LocalKafka, LocalPostgres
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 def test_unknown_postgres_version_lists_the_known_ones() -> None:

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 from cdc.local.postgres_data import access_rules, configuration
 
 

@@ -1,15 +1,10 @@
-from __future__ import annotations
-
 import os
 import signal
 import subprocess
 import sys
-from typing import TYPE_CHECKING
+lazy from pathlib import Path
 
 from cdc.local import watchdog
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 # Announces that it has started, ignores SIGTERM, and keeps running.
 STUBBORN = """

@@ -1,9 +1,8 @@
 """Shared helpers for the tests of the compiled core."""
 
-from __future__ import annotations
-
 import copy
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
+lazy from collections.abc import Iterator, Sequence
 
 import pytest
 
@@ -12,12 +11,8 @@ from cdc.wal.changes import Begin, Column, Relation
 from tests.unit.cdc.relay.parts import OUTBOX_OID, facts
 from tests.unit.cdc.wal import messages
 from walferry_base.lsn import Lsn
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from cdc.outbox import Event
-    from cdc.outbox._rows import Plan
+lazy from cdc.outbox import Event
+lazy from cdc.outbox._rows import Plan
 
 NAMES = ["id", "aggregatetype", "aggregateid", "type", "payload", "extra", "tenant"]
 TEXT, BYTEA = 25, 17

@@ -1,9 +1,5 @@
 """Helpers that build outbox rows and map them to events."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from cdc.outbox import (
     DEFAULT_TOPIC,
     Columns,
@@ -15,9 +11,7 @@ from cdc.outbox import (
 )
 from cdc.wal.changes import Begin, Column, ColumnType, Relation
 from walferry_base.lsn import Lsn
-
-if TYPE_CHECKING:
-    from cdc.wal.changes import Value
+lazy from cdc.wal.changes import Value
 
 OUTBOX = TableName("public", "outbox")
 BEGUN = Begin(xid=742, commit_lsn=Lsn(0xABC), committed_at_us=1_700_000_000_123_456)

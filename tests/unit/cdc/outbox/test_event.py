@@ -1,7 +1,5 @@
 """The position headers of an event."""
 
-from __future__ import annotations
-
 from cdc.outbox.event import commit_lsn_in, position_of
 from walferry_base.lsn import Lsn
 

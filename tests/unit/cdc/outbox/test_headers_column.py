@@ -1,7 +1,5 @@
 """The headers column is parsed losslessly."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

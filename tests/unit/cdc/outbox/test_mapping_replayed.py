@@ -1,10 +1,7 @@
 """A replayed row gives the same event, with a replay header and no position."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 import pytest
 from aiokafka.record.default_records import DefaultRecordBatchBuilder
@@ -14,9 +11,7 @@ from hypothesis import strategies as st
 from cdc.errors import MappingError
 from cdc.outbox import Columns, Event, EventMapping, Template
 from tests.unit.cdc.outbox.rows import OUTBOX, PLAIN, columns, streamed
-
-if TYPE_CHECKING:
-    from cdc.wal.changes import Value
+lazy from cdc.wal.changes import Value
 
 OURS = {"cdc.position", "cdc.xid", "cdc.last", "cdc.committed", "cdc.replay"}
 MAPPING = replace(

@@ -1,7 +1,5 @@
 """Table names, templates and topics as users write them."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

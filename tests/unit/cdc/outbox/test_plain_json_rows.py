@@ -1,7 +1,5 @@
 """The compiled core handles ordinary wal2json rows, and leaves the rest to Python."""
 
-from __future__ import annotations
-
 import json
 from datetime import datetime
 from typing import Any

@@ -1,7 +1,5 @@
 """The compiled core handles ordinary pgoutput rows, and leaves the rest to Python."""
 
-from __future__ import annotations
-
 import os
 import runpy
 import shutil
@@ -9,7 +7,7 @@ import sys
 import sysconfig
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
+lazy from collections.abc import Iterator
 
 import pytest
 from hypothesis import given
@@ -40,11 +38,7 @@ from tests.unit.cdc.outbox.plain_parts import (
 from tests.unit.cdc.relay.parts import OUTBOX_OID
 from tests.unit.cdc.wal import messages
 from walferry_base.lsn import Lsn
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from cdc.wal.frames import Frame
+lazy from cdc.wal.frames import Frame
 
 LATE_LSN = 2**64 - 200
 

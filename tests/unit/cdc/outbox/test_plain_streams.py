@@ -4,11 +4,10 @@ Both get the same frames in the same chunks. Their output, requests and errors m
 match byte for byte.
 """
 
-from __future__ import annotations
-
 import json
 import random
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from typing import Any, NamedTuple, cast
+lazy from collections.abc import Callable, Iterator, Sequence
 
 import pytest
 
@@ -29,13 +28,9 @@ from tests.unit.cdc.outbox.plain_parts import (
 from tests.unit.cdc.relay.parts import OUTBOX_OID, facts
 from tests.unit.cdc.wal import messages
 from walferry_base.lsn import Lsn
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-
-    from cdc.relay.assembler import Decoder
-    from cdc.wal.changes import Relation
-    from cdc.wal.frames import Frame
+lazy from cdc.relay.assembler import Decoder
+lazy from cdc.wal.changes import Relation
+lazy from cdc.wal.frames import Frame
 
 DECODERS: dict[str, Callable[[], Decoder]] = {
     "pgoutput": pgoutput.Decoder,

@@ -1,7 +1,5 @@
 """Rejected events are parked or skipped in stream order."""
 
-from __future__ import annotations
-
 import pytest
 
 from cdc.errors import (

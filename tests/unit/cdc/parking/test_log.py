@@ -1,9 +1,6 @@
 """A parked event is stored whole, and restored unchanged for a retry."""
 
-from __future__ import annotations
-
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 import orjson
 import pytest
@@ -25,10 +22,8 @@ from cdc.parking.order import ParkedHead, RetrySchedule
 from cdc.parking.policy import Refusals
 from cdc.wal.changes import UNCHANGED
 from tests.unit.cdc.outbox.rows import BEGUN, OUTBOX, PLAIN, columns, make
-
-if TYPE_CHECKING:
-    from cdc.outbox import EventMapping
-    from cdc.wal.changes import Value
+lazy from cdc.outbox import EventMapping
+lazy from cdc.wal.changes import Value
 
 NOW_MS = 1_800_000_000_000
 POSITION = "0000-0000000000000ABC-00000000"

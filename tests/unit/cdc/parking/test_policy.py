@@ -1,8 +1,6 @@
 """Which events are withheld: rejected ones, and those that they block."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
@@ -11,9 +9,7 @@ from cdc.parking.log import RejectedEvent
 from cdc.parking.order import ParkedHead
 from cdc.parking.policy import Refusals
 from tests.unit.cdc.outbox.rows import BEGUN, OUTBOX, PLAIN, columns, make
-
-if TYPE_CHECKING:
-    from cdc.outbox import Event
+lazy from cdc.outbox import Event
 
 
 def at(number: int) -> str:

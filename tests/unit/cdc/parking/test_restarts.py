@@ -1,9 +1,7 @@
 """A crash or a failed session neither repeats nor reorders parked events."""
 
-from __future__ import annotations
-
 import time
-from typing import TYPE_CHECKING
+lazy from collections.abc import AsyncIterator
 
 import pytest
 
@@ -22,10 +20,6 @@ from tests.unit.cdc.relay.parts import (
     transaction,
 )
 from tests.waiting import eventually
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 

@@ -1,7 +1,5 @@
 """Parked events are retried or discarded on request, in the order of their keys."""
 
-from __future__ import annotations
-
 import pytest
 
 from cdc.errors import (

@@ -1,7 +1,5 @@
 """The parking store may be absent, unreadable, or changed by another relay."""
 
-from __future__ import annotations
-
 import pytest
 
 from cdc.errors import (

@@ -1,7 +1,5 @@
 """Helpers for position tests: an example record, and a strategy for any record."""
 
-from __future__ import annotations
-
 from dataclasses import fields, replace
 from typing import Any
 

@@ -1,9 +1,6 @@
 """No row that may be unpublished lies below the horizon, in any history."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -29,9 +26,7 @@ from cdc.position.horizon import (
 from cdc.position.record import PollId, Savepoints
 from tests.unit.cdc.relay.parts import stored_position
 from walferry_base.lsn import Lsn
-
-if TYPE_CHECKING:
-    from cdc.position import Position
+lazy from cdc.position import Position
 
 
 @dataclass

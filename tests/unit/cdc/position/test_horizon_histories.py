@@ -1,7 +1,5 @@
 """The horizon's guarantee holds at every step of a simulated server."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from hypothesis import settings

@@ -1,7 +1,5 @@
 """A promoted standby lacks published events."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

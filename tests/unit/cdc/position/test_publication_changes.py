@@ -1,8 +1,6 @@
 """Publication changes that omit rows are detected, without false alarms."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+lazy from collections.abc import Mapping
 
 import pytest
 
@@ -16,9 +14,6 @@ from cdc.position.publication_changes import (
     has_same_filters,
     remembered,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 PUBLICATION_PART, TABLE, SCHEMA = (
     "publication walferry",

@@ -1,7 +1,5 @@
 """A position round-trips through JSON, and malformed records are rejected."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,8 +1,6 @@
 """At the start of a stream, duplicates are dropped and divergence is detected."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import pytest
 from hypothesis import given
@@ -12,9 +10,7 @@ from cdc.position import LastTransaction, Overlap, ResumeFilter, SourceMismatch
 from cdc.wal.changes import Begin, Commit
 from tests.unit.cdc.relay.parts import stored_position
 from walferry_base.lsn import Lsn
-
-if TYPE_CHECKING:
-    from cdc.position import Position
+lazy from cdc.position import Position
 
 SIZE = 10
 

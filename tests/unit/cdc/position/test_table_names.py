@@ -1,7 +1,5 @@
 """wal2json selects rows by table name, so a rename may have left rows out."""
 
-from __future__ import annotations
-
 import pytest
 
 from cdc.position import Publication, SourceMismatch, verify_publication

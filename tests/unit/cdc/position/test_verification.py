@@ -1,9 +1,7 @@
 """Each mismatch between server and position is reported with its remedies."""
 
-from __future__ import annotations
-
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
@@ -31,9 +29,7 @@ from cdc.position.verification import OlderTimeline, refuse_older_timeline
 from slots.state import Slot, WalStatus
 from tests.unit.cdc.relay.parts import stored_position
 from walferry_base.lsn import Lsn
-
-if TYPE_CHECKING:
-    from cdc.position import Position
+lazy from cdc.position import Position
 
 ANCHOR = LastTransaction(Lsn(900), 77, 1_700_000_000_000_000, "e-1")
 FINGERPRINT = {"publication walferry": "1:2", "table public.outbox": "3:4"}

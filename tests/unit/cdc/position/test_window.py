@@ -1,8 +1,6 @@
 """Acknowledgements free the window in any order, but advance the position in order."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+lazy from collections.abc import Iterator
 
 import pytest
 from hypothesis import strategies as st
@@ -11,9 +9,6 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 from cdc.position import LastTransaction
 from cdc.position.window import SentBatch, Window
 from walferry_base.lsn import Lsn
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 LIMIT_BYTES = 100
 

@@ -1,16 +1,11 @@
 """A fake replication stream."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING
 
 from cdc.wal.frames import Keepalive
 from walferry_base.lsn import ZERO, Lsn
-
-if TYPE_CHECKING:
-    from cdc.errors import CdcError
-    from cdc.wal.frames import Frame
+lazy from cdc.errors import CdcError
+lazy from cdc.wal.frames import Frame
 
 
 class ScriptedStream:

@@ -1,9 +1,7 @@
 """Messages become batches of events, without those that were already published."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 import pytest
 from hypothesis import given
@@ -28,9 +26,7 @@ from tests.unit.cdc.relay.parts import (
 )
 from tests.unit.cdc.wal import messages
 from walferry_base.lsn import ZERO, Lsn
-
-if TYPE_CHECKING:
-    from cdc.wal.frames import Frame
+lazy from cdc.wal.frames import Frame
 
 MANY = 5000
 READ_AT_US = 1_800_000_000_123_456

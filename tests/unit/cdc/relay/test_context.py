@@ -1,7 +1,5 @@
 """A process knows which terms were its own, and whether its last stop is recorded."""
 
-from __future__ import annotations
-
 from cdc.relay.context import Terms
 
 

@@ -1,7 +1,5 @@
 """How the error that ended a session is classified and logged."""
 
-from __future__ import annotations
-
 import pytest
 
 from cdc.errors import (

@@ -1,7 +1,5 @@
 """The history identifier that the leader passes to its sink."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from cdc.outbox import TableName

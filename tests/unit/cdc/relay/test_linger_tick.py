@@ -1,7 +1,5 @@
 """A linger's timer does not fire early."""
 
-from __future__ import annotations
-
 import asyncio
 
 import uvloop

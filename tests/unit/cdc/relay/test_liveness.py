@@ -1,16 +1,11 @@
-from __future__ import annotations
-
 import socket
-from typing import TYPE_CHECKING
+lazy from collections.abc import Iterator
 
 import pytest
 
 from cdc.errors import StreamLost
 from cdc.relay.liveness import HeldSlot
 from tests.waiting import eventually
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 
 @pytest.fixture

@@ -1,7 +1,5 @@
 """The lock key is stable across versions, and differs between relay names."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -1,10 +1,8 @@
 """What happens when a session ends."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
-from typing import TYPE_CHECKING
+lazy from collections.abc import Callable
 
 import pytest
 from structlog.testing import capture_logs
@@ -44,9 +42,6 @@ from walferry_base.errors import (
     SlotMissing,
     SlotNotReady,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 

@@ -1,7 +1,5 @@
 """Errors that need an operator: pausing, rechecking and automatic recovery."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING
 

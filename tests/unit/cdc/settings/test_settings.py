@@ -1,8 +1,6 @@
 """Where settings come from, and how invalid ones are reported."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+lazy from pathlib import Path
 
 import pytest
 
@@ -13,9 +11,6 @@ from cdc.settings.models import all_names
 from cdc.settings.redacted import effective
 from slots.state import Limits
 from walferry_base.redaction import MASK
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 @pytest.fixture(autouse=True)

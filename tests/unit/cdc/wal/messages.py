@@ -1,15 +1,10 @@
 """Independent encoders for the output plugins' messages, to build test input."""
 
-from __future__ import annotations
-
 import json
 import struct
-from typing import TYPE_CHECKING
+lazy from collections.abc import Sequence
 
 from hypothesis import strategies as st
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 Cell = str | None
 

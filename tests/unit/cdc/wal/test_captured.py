@@ -1,9 +1,6 @@
 """Both decoders on the output that real walsenders produced for one SQL script."""
 
-from __future__ import annotations
-
 from itertools import pairwise
-from typing import TYPE_CHECKING
 
 import pytest
 
@@ -11,10 +8,8 @@ from cdc.wal import frames, pgoutput, wal2json
 from cdc.wal.changes import UNCHANGED, Begin, Commit, Insert, Relation, Skipped
 from cdc.wal.frames import Keepalive
 from tests.data.capture import CAPTURES, captured, captured_frames
-
-if TYPE_CHECKING:
-    from cdc.relay.assembler import Decoder
-    from cdc.wal.changes import Change, Value
+lazy from cdc.relay.assembler import Decoder
+lazy from cdc.wal.changes import Change, Value
 
 LEAVES = {"parted_old": "parted", "parted_rest": "parted"}
 

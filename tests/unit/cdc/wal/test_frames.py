@@ -1,7 +1,5 @@
 """COPY BOTH frames in both directions."""
 
-from __future__ import annotations
-
 import struct
 from datetime import UTC, datetime
 

@@ -1,7 +1,5 @@
 """Streamed transactions come out as ordinary ones, however the frames are read."""
 
-from __future__ import annotations
-
 import struct
 
 import pytest

@@ -4,8 +4,6 @@ For a long run, run this file alone with ``FRAMES=1000000 SEED=1`` in the enviro
 The frames are divided among the captures.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from random import Random

@@ -1,7 +1,5 @@
 """The pgoutput decoder round-trips valid messages and raises DecodeError for others."""
 
-from __future__ import annotations
-
 import struct
 from datetime import UTC, datetime
 

@@ -1,7 +1,5 @@
 """The wal2json decoder yields the same changes as pgoutput, with every digit intact."""
 
-from __future__ import annotations
-
 import json
 from datetime import UTC, datetime
 

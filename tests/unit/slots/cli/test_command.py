@@ -1,7 +1,5 @@
 """The command line itself: help, version and usage errors."""
 
-from __future__ import annotations
-
 from importlib.metadata import version
 
 import pytest

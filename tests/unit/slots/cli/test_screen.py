@@ -1,7 +1,5 @@
 """Terminal output: plots keep their peaks, and columns fit the width."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

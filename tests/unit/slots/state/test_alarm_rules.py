@@ -1,7 +1,5 @@
 """Every kind of problem is found, with its level, figures and remedy."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Each cause of WAL retention is reported with its risk and remedy."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

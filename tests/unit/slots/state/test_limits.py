@@ -1,7 +1,5 @@
 """Thresholds are parsed from text, and levels clear with hysteresis."""
 
-from __future__ import annotations
-
 import pytest
 
 from slots.state import Level, Limits, Threshold

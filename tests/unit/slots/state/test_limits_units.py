@@ -1,16 +1,11 @@
 """Sizes, durations, shares and counts are parsed and formatted for humans."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+lazy from collections.abc import Callable
 
 import pytest
 
 from slots.state import limits as units
 from slots.state.limits import GB, MB
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 
 @pytest.mark.parametrize(

@@ -1,7 +1,5 @@
 """WAL distances are never negative, and are unknown if either position is."""
 
-from __future__ import annotations
-
 from slots.state import WalStatus
 from slots.state.limits import MB
 from tests.unit.slots.readings import BEGIN, behind, reading, slot

@@ -1,7 +1,5 @@
 """Properties derived from a row of pg_replication_slots."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Growth rates, forecasts and stuck times, derived from successive readings."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

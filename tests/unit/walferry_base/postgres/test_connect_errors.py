@@ -1,7 +1,5 @@
 """libpq's connection failures are translated into our errors."""
 
-from __future__ import annotations
-
 import pytest
 
 from walferry_base import errors

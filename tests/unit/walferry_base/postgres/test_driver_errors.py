@@ -1,7 +1,5 @@
 """psycopg's client-side errors are permanent, unlike a lost connection."""
 
-from __future__ import annotations
-
 import psycopg
 import pytest
 

@@ -1,18 +1,13 @@
 """DSNs are parsed, described and scrubbed without revealing a secret."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
 from urllib.parse import quote
+lazy from pathlib import Path
 
 import pytest
 from pydantic import SecretStr
 
 from walferry_base.errors import BadConnectionSettings
 from walferry_base.postgres.target import Target, address, parse, scrub, secrets
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 PASSWORD = "s3cr3t-Ä/@:%"  # noqa: S105 - a test's
 

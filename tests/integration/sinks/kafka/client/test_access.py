@@ -1,13 +1,13 @@
 """Every authentication mechanism works, and failures are explained without secrets."""
 
-from __future__ import annotations
-
 import base64
 import json
 import sys
 import time
 import types
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Iterator
+lazy from pathlib import Path
 
 import pytest
 from pydantic import SecretStr
@@ -20,13 +20,8 @@ from cdc.sinks.kafka.sink import KafkaSink
 from tests.integration.sinks.kafka.events import batch, entered, event, options
 from tests.servers.certificates import make_certificate
 from tests.servers.kafka_gateway import Gateway
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from tests.servers.kafka import Topics
-    from tests.servers.kafka_security import KafkaSecurity
+lazy from tests.servers.kafka import Topics
+lazy from tests.servers.kafka_security import KafkaSecurity
 
 pytestmark = pytest.mark.kafka
 

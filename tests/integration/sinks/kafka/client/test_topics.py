@@ -1,9 +1,8 @@
 """A missing topic is awaited and reported, and created only on request."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Callable
 
 import pytest
 from aiokafka.protocol.metadata import MetadataRequest
@@ -21,13 +20,9 @@ from tests.integration.sinks.kafka.events import (
 )
 from tests.servers.kafka_proxy import KafkaProxy
 from tests.waiting import eventually
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from cdc.local import LocalKafka
-    from cdc.outbox import Event
-    from tests.servers.kafka import Topics
+lazy from cdc.local import LocalKafka
+lazy from cdc.outbox import Event
+lazy from tests.servers.kafka import Topics
 
 pytestmark = pytest.mark.kafka
 

@@ -1,17 +1,13 @@
 """The settings that the tests of exactly-once delivery share."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
 from tests.integration.sinks.kafka.exactly_once.relay import (
     prepared,
 )
-
-if TYPE_CHECKING:
-    from cdc.sinks.kafka.settings import KafkaSettings
+lazy from cdc.sinks.kafka.settings import KafkaSettings
 
 
 @pytest.fixture

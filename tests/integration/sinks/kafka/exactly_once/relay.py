@@ -1,10 +1,8 @@
 """Drives the Kafka sink as a leading relay does, without a database."""
 
-from __future__ import annotations
-
 import contextlib
 import uuid
-from typing import TYPE_CHECKING
+lazy from collections.abc import AsyncIterator
 
 from cdc.outbox import Event
 from cdc.position import Identity, Position
@@ -12,11 +10,7 @@ from cdc.sinks import StoredPosition
 from cdc.sinks.kafka.sink import KafkaSink
 from tests.integration.sinks.kafka.events import batch, now_ms, options
 from walferry_base.lsn import Lsn
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
-    from cdc.sinks.kafka.settings import KafkaSettings
+lazy from cdc.sinks.kafka.settings import KafkaSettings
 
 RELAY = "shop.walferry"
 

@@ -1,9 +1,7 @@
 """Fencing works while the brokers of a cluster change roles or fail."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING
+lazy from collections.abc import Iterator
 
 import pytest
 
@@ -18,10 +16,6 @@ from tests.integration.sinks.kafka.exactly_once.relay import (
 from tests.servers.kafka import Topics
 from tests.servers.kafka_cluster import KafkaCluster
 from tests.waiting import eventually
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
 
 pytestmark = [pytest.mark.kafka, pytest.mark.slow]
 

@@ -1,13 +1,12 @@
 """The reader lists exactly the committed events of a topic since a given time."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random
 import time
 import tracemalloc
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import AsyncIterator
 
 import pytest
 from aiokafka import AIOKafkaProducer, TopicPartition
@@ -17,12 +16,8 @@ from cdc.errors import SinkUnavailable
 from cdc.sinks.kafka.reader import KafkaReader
 from tests.integration.sinks.kafka.events import options
 from tests.waiting import Stopwatch, eventually
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
-    from tests.servers.kafka import Topics
-    from tests.servers.proxy import Proxy
+lazy from tests.servers.kafka import Topics
+lazy from tests.servers.proxy import Proxy
 
 pytestmark = pytest.mark.kafka
 

@@ -1,10 +1,7 @@
 """Delivery stays exactly-once when a topic grows or is recreated."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 import pytest
 from aiokafka.admin import NewPartitions
@@ -15,11 +12,9 @@ from tests.integration.sinks.kafka.exactly_once.relay import (
     event,
 )
 from tests.waiting import eventually
-
-if TYPE_CHECKING:
-    from cdc.sinks.kafka.settings import KafkaSettings
-    from cdc.sinks.kafka.sink import KafkaSink
-    from tests.servers.kafka import Topics
+lazy from cdc.sinks.kafka.settings import KafkaSettings
+lazy from cdc.sinks.kafka.sink import KafkaSink
+lazy from tests.servers.kafka import Topics
 
 pytestmark = pytest.mark.kafka
 

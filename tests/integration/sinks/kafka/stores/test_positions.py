@@ -4,13 +4,12 @@ The tests inspect records as a consumer sees them. The result of a read must not
 on whether the broker has compacted the topic yet.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc
 import time
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import AsyncIterator, Callable
 
 import pytest
 from aiokafka import AIOKafkaProducer
@@ -24,14 +23,10 @@ from tests.integration.sinks.kafka.events import options, positions_in
 from tests.servers.proxy import Direction
 from tests.waiting import Stopwatch
 from walferry_base.lsn import Lsn
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable
-
-    from cdc.local import LocalKafka
-    from cdc.sinks.kafka.stores.positions import KafkaPositions
-    from tests.servers.kafka import Topics
-    from tests.servers.proxy import Proxy
+lazy from cdc.local import LocalKafka
+lazy from cdc.sinks.kafka.stores.positions import KafkaPositions
+lazy from tests.servers.kafka import Topics
+lazy from tests.servers.proxy import Proxy
 
 pytestmark = pytest.mark.kafka
 

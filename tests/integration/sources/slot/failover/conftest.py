@@ -1,17 +1,13 @@
 """Pairs of a primary and its standby."""
 
-from __future__ import annotations
-
 import contextlib
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import AsyncIterator, Awaitable, Callable
+lazy from pathlib import Path
 
 import pytest
 
 from tests.servers.standby_pair import StandbyPair
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable
-    from pathlib import Path
 
 
 @pytest.fixture

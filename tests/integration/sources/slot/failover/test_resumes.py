@@ -1,20 +1,14 @@
 """After a promotion, the relay resumes without an operator."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING
+lazy from collections.abc import Awaitable, Callable
 
 import pytest
 
 from tests.servers.postgres import connect
 from tests.servers.postgres_copies import promote
 from tests.waiting import eventually
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from tests.servers.standby_pair import StandbyPair
+lazy from tests.servers.standby_pair import StandbyPair
 
 pytestmark = pytest.mark.postgres
 

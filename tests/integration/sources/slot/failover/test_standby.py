@@ -1,9 +1,7 @@
 """How a standby server affects a relay before it is promoted."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING
+lazy from collections.abc import Awaitable, Callable
 
 import pytest
 from pydantic import SecretStr
@@ -13,9 +11,6 @@ from tests.servers.postgres_copies import promote
 from tests.servers.standby_pair import STANDBY_SLOT, StandbyPair
 from tests.waiting import eventually
 from walferry_base.postgres import Target
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
 
 pytestmark = pytest.mark.postgres
 

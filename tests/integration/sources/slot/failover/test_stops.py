@@ -1,18 +1,12 @@
 """After a promotion that may have lost events, the relay stops and explains why."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING
+lazy from collections.abc import Awaitable, Callable
 
 import pytest
 
 from tests.relays.to_file import accepted_gap
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from tests.servers.standby_pair import StandbyPair
+lazy from tests.servers.standby_pair import StandbyPair
 
 pytestmark = pytest.mark.postgres
 

@@ -1,10 +1,9 @@
 # ruff: noqa: ASYNC240 - a test's own small files
 
-from __future__ import annotations
 
 import asyncio
 import os
-from typing import TYPE_CHECKING
+lazy from pathlib import Path
 
 import orjson
 import pytest
@@ -12,9 +11,6 @@ import pytest
 from cdc.check_result import Status
 from cdc.errors import SinkUnavailable, StreamLost
 from cdc.sinks.jsonl.parking import FileParking
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 @pytest.fixture

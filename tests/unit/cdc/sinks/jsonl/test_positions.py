@@ -1,11 +1,10 @@
 # ruff: noqa: ASYNC240 - a test's own small files
 
-from __future__ import annotations
 
 import asyncio
 import os
 import threading
-from typing import TYPE_CHECKING
+lazy from pathlib import Path
 
 import orjson
 import pytest
@@ -16,9 +15,6 @@ from cdc.sinks import StoredPosition
 from cdc.sinks.jsonl.positions import SidecarPositions
 from cdc.sinks.stores.no_positions import NoPositions
 from tests.waiting import eventually
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 @pytest.fixture

@@ -1,12 +1,12 @@
 # ruff: noqa: ASYNC240 - a test's own small files
 
-from __future__ import annotations
 
 import asyncio
 import os
 import tracemalloc
 from concurrent.futures import ThreadPoolExecutor, wait
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from pathlib import Path
 
 import orjson
 import pytest
@@ -14,9 +14,6 @@ import pytest
 from cdc.errors import SinkUnavailable
 from cdc.outbox import Event, EventBatch
 from cdc.sinks.jsonl.sink import JsonlReadBack, JsonlSink
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 def event(event_id: str, topic: str = "orders", time_ms: int = 1000) -> Event:

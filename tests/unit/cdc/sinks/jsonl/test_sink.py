@@ -1,6 +1,5 @@
 # ruff: noqa: ASYNC240 - a test's own small files
 
-from __future__ import annotations
 
 import asyncio
 import base64
@@ -10,7 +9,9 @@ import os
 import sys
 import threading
 from collections import Counter
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Iterator
+lazy from pathlib import Path
 
 import orjson
 import pytest
@@ -21,10 +22,6 @@ from cdc.outbox import Event, EventBatch
 from cdc.sinks import StoredPosition
 from cdc.sinks.jsonl.sink import JsonlSink, OutputClosed
 from tests.waiting import Stopwatch, eventually
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
 
 Header = tuple[str, bytes | None]
 

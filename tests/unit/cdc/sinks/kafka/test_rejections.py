@@ -1,8 +1,5 @@
-from __future__ import annotations
-
 import re
 import ssl
-from typing import TYPE_CHECKING
 
 import pytest
 from aiokafka import errors as kafka_errors
@@ -18,9 +15,7 @@ from cdc.sinks.kafka.client.batches import RecordBatch
 from cdc.sinks.kafka.client.errors import TlsFailure, named
 from cdc.sinks.kafka.rejections import LearnedLimits, larger_records
 from cdc.sinks.kafka.settings import KafkaSettings
-
-if TYPE_CHECKING:
-    from cdc.errors import CdcError
+lazy from cdc.errors import CdcError
 
 NOW_MS = 1_800_000_000_000
 

@@ -1,7 +1,5 @@
 """Runs tests with the Python encoder, and with the C encoder if it is built."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

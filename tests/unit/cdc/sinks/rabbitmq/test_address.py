@@ -1,7 +1,5 @@
 """Parsing AMQP URLs."""
 
-from __future__ import annotations
-
 import pytest
 
 from cdc.sinks.rabbitmq.address import parse_url

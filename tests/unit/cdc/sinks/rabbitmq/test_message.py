@@ -1,7 +1,5 @@
 """Encoded messages, decoded with pamqp."""
 
-from __future__ import annotations
-
 import runpy
 import sys
 from typing import Any

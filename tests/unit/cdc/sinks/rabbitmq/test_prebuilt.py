@@ -1,7 +1,5 @@
 """Prebuilt AMQP messages from rows, decoded with pamqp."""
 
-from __future__ import annotations
-
 import json
 from base64 import b64encode
 from typing import Any

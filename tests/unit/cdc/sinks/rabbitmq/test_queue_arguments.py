@@ -1,7 +1,5 @@
 """Inferring a queue's arguments from the broker's errors, and judging them."""
 
-from __future__ import annotations
-
 import pytest
 
 from cdc.sinks.rabbitmq.queue_arguments import (

@@ -1,7 +1,5 @@
 """When a route may send a message, and when the message counts as delivered."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

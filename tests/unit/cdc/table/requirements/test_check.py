@@ -1,7 +1,5 @@
 """Whether a connection authenticates the server."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

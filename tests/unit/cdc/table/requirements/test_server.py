@@ -1,8 +1,5 @@
-from __future__ import annotations
-
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING
 
 import pytest
 
@@ -17,9 +14,7 @@ from cdc.sources.slot.verification.server_checks import (
 from cdc.table.catalog.server import SenderTimeout, ServerInfo
 from cdc.table.catalog.source_config import SourceConfig
 from cdc.table.requirements.server import clock
-
-if TYPE_CHECKING:
-    from cdc.check_result import CheckResult
+lazy from cdc.check_result import CheckResult
 
 NOW = datetime(2026, 12, 1, tzinfo=UTC)
 GOOD = ServerInfo(

@@ -1,7 +1,5 @@
 """A bound parses as a time, an LSN or an event id, or gives one clear error."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta, timezone
 
 import pytest

@@ -1,8 +1,7 @@
-from __future__ import annotations
-
 import itertools
 import tracemalloc
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Iterator
 
 import pytest
 from aiokafka.record.memory_records import MemoryRecords
@@ -15,11 +14,7 @@ from cdc.outbox.event import ColumnTime
 from cdc.sinks.kafka.client.packer import Packer, spread
 from cdc.sinks.kafka.client.topics import Topic
 from cdc.sinks.kafka.partitioner import partition_of
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from cdc.sinks.kafka.client.batches import RecordBatch
+lazy from cdc.sinks.kafka.client.batches import RecordBatch
 
 LIMIT = 500
 NOW_MS = 1_800_000_000_000

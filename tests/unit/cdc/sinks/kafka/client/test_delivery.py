@@ -1,7 +1,5 @@
 """A delivery follows its record batches in order, and may share them with others."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

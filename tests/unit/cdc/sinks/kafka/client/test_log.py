@@ -1,12 +1,8 @@
-from __future__ import annotations
-
 import logging
-from typing import TYPE_CHECKING
+
+lazy import pytest
 
 from cdc.sinks.kafka.client.library_log import REPEAT_S, install_log_filter, is_logged
-
-if TYPE_CHECKING:
-    import pytest
 
 
 def record(

@@ -1,7 +1,5 @@
 """The read-back recognizes exactly the events that are in the log."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

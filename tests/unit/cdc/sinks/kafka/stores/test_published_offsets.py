@@ -1,7 +1,5 @@
 """Stored offsets never pass an event that the next run may have to read back."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

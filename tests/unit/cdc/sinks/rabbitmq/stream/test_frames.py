@@ -1,7 +1,5 @@
 """Frames of the stream protocol, byte for byte."""
 
-from __future__ import annotations
-
 import struct
 
 from cdc.sinks.rabbitmq.stream.frames import (

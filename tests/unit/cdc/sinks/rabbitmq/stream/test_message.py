@@ -1,7 +1,5 @@
 """Stream messages, and the publishing ids that deduplicate them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Which transaction an LSN given to ``--accept-gap`` identifies."""
 
-from __future__ import annotations
-
 import pytest
 
 from cdc.position import FailedTransaction

@@ -1,9 +1,6 @@
 """Only a lost slot triggers an automatic resnapshot, once per cause."""
 
-from __future__ import annotations
-
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 import pytest
 
@@ -13,9 +10,7 @@ from cdc.settings.models import Settings
 from cdc.sources.slot.recovery.automatic_resnapshot import automatic_request
 from cdc.sources.slot.recovery.resnapshot_plan import FIRST
 from tests.unit.cdc.position.positions import changed, position
-
-if TYPE_CHECKING:
-    from cdc.position import Position
+lazy from cdc.position import Position
 
 RESNAPSHOT = Settings(on_slot_loss="resnapshot")
 LOST = position()

@@ -1,7 +1,5 @@
 """WAL relations are mapped to outbox tables, and the publication is rechecked."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any, cast
 

@@ -1,7 +1,5 @@
 """The spool returns what it was given, and keeps little of it in memory."""
 
-from __future__ import annotations
-
 import errno
 import sys
 import tempfile

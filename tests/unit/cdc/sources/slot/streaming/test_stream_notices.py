@@ -1,7 +1,5 @@
 """Server notices on the stream, in any language."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any, cast
 
