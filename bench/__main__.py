@@ -114,7 +114,6 @@ def options_of(arguments: Sequence[str]) -> Options:
         "--quick", action="store_true", help="one small run of everything, to try it"
     )
     parser.add_argument("--folder", type=Path, help="for the results")
-    parser.add_argument("--walbox-python", type=Path, help="Python 3.13 or later")
     chosen = parser.parse_args(arguments)
     only = tuple(name for name in chosen.only.split(",") if name)
     if unknown := [name for name in only if name not in SCENARIOS]:
@@ -128,7 +127,6 @@ def options_of(arguments: Sequence[str]) -> Options:
         events=chosen.events,
         seconds=chosen.seconds,
         folder=folder.absolute(),
-        walbox_python=chosen.walbox_python,
     )
 
 

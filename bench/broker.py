@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import asynccontextmanager
+from itertools import batched
 from typing import Final, Self
 lazy from collections.abc import AsyncIterator, Mapping, Sequence
 
@@ -123,8 +124,7 @@ class Broker:
         admin = self._admin
         made: list[str] = []
         try:
-            for first in range(0, len(names), _AT_ONCE):
-                part = list(names[first : first + _AT_ONCE])
+            for part in batched(names, _AT_ONCE, strict=False):
                 made += part
                 wanted = [
                     NewTopic(name, partitions, 1, topic_configs=dict(configs or {}))
@@ -135,9 +135,9 @@ class Broker:
             async with Ends(self.direct_address, names, partitions) as ends:
                 yield ends
         finally:
-            for first in range(0, len(made), _AT_ONCE):
+            for part in batched(made, _AT_ONCE, strict=False):
                 async with asyncio.timeout(_ANSWER_DEADLINE_S):
-                    await admin.delete_topics(made[first : first + _AT_ONCE])
+                    await admin.delete_topics(list(part))
 
 
 class Ends:

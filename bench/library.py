@@ -5,8 +5,9 @@ import json
 import time
 from contextlib import closing
 from itertools import product
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from uuid import uuid4
+lazy from collections.abc import Callable, Sequence
 
 import asyncpg
 import django.conf
@@ -20,14 +21,10 @@ from bench.figures import paired_ratio, spread
 from bench.source import Source
 from bench.table import Table, around
 from walferry import Inbox, Message, emit, emit_many
+lazy from bench.session import Session
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from bench.session import Session
-
-    Call = Callable[[Any], Any]
-    Rounds = tuple[list[float], list[float]]
+type Call = Callable[[Any], Any]
+type Rounds = tuple[list[float], list[float]]
 
 _ROUNDS: Final = 31
 _MOST_CALLS: Final = 250

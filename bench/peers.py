@@ -38,7 +38,7 @@ async def peers(session: Session) -> None:
         except RequirementMissing as exc:
             report.left_out(f"Debezium: {exc} -> {exc.hint}")
         try:
-            walbox.append(Walbox(session.options.walbox_python))
+            walbox.append(Walbox())
             report.version("walbox", WALBOX)
         except RequirementMissing as exc:
             report.left_out(f"walbox: {exc} -> {exc.hint}")

@@ -17,7 +17,6 @@ class Options:
         events: the number of events in a catch-up.
         seconds: the duration of a steady load, and of an idle period.
         folder: for the results.
-        walbox_python: an interpreter for walbox; None to search the PATH.
 
     """
 
@@ -26,7 +25,6 @@ class Options:
     events: int
     seconds: float
     folder: Path
-    walbox_python: Path | None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

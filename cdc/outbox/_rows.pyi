@@ -6,14 +6,12 @@
 # before.
 
 from collections.abc import Callable, Iterator, Sequence
-from typing import Self, TypeVar
+from typing import Self
 
 from cdc.outbox.event import Event
 from cdc.outbox.fields import Field, Fields, HeaderTemplate
 from cdc.wal.changes import Begin, Value
 from walferry_base.lsn import Lsn
-
-_Frame = TypeVar("_Frame")
 
 # Maps the rows of one table with one column layout.
 class Plan:
@@ -38,9 +36,9 @@ class Plan:
         timestamp_ms: int,
         /,
     ) -> Event | None: ...  # None: the row is not plain
-    def take(
+    def take[Frame](
         self,
-        frames: Iterator[_Frame],
+        frames: Iterator[Frame],
         transaction: Begin | None,  # the open transaction
         rows: int,  # its outbox rows so far
         room: int,  # bytes; stop after the row that reaches this limit
@@ -55,5 +53,5 @@ class Plan:
         tuple[Begin, Lsn] | None,  # the last of them, and its end LSN
         Begin | None,  # the transaction that is open after the last frame
         int,  # its outbox rows, including earlier ones
-        _Frame | None,  # a frame left to Python; None at the end or at the limit
+        Frame | None,  # a frame left to Python; None at the end or at the limit
     ]: ...

@@ -87,7 +87,7 @@ def make_certificate(
     draft = draft.add_extension(_IS_CA, critical=True)
     for extension in (
         _LOOPBACK,
-        # From Python 3.13 on, clients require these three.
+        # Python's clients require these three.
         _SIGNS,
         x509.SubjectKeyIdentifier.from_public_key(own.public_key()),
         x509.AuthorityKeyIdentifier.from_issuer_public_key(signer.public_key()),

@@ -28,7 +28,7 @@ _DYNAMIC = {
 def _patroni_programs():
     def install(folder):
         # Patroni runs as Postgres' account, which may be unable to read our Python.
-        python = programs("python", "3.13") / "python3"
+        python = programs("python", "3.15") / "python3"
         packages = f"patroni[etcd3]=={PATRONI_VERSION}", "psycopg[binary]"
         new_environment(folder, python, *packages)
 

@@ -1,7 +1,7 @@
 """A slot and its exported snapshot are created together or not at all."""
 
 import asyncio
-from typing import TYPE_CHECKING
+lazy from collections.abc import Awaitable, Callable
 
 import pytest
 from psycopg.conninfo import make_conninfo
@@ -14,16 +14,12 @@ from tests.integration.slots.conftest import MAJORS
 from tests.waiting import eventually
 from walferry_base.errors import ServerRefused, ServerUnavailable, SlotNotReady
 from walferry_base.postgres import Target, connect
+lazy from slots.catalog import Exported
+lazy from tests.integration.slots.stage import Stage
+lazy from tests.servers.proxy import Proxy
+lazy from walferry_base.postgres import Connection
 
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from slots.catalog import Exported
-    from tests.integration.slots.stage import Stage
-    from tests.servers.proxy import Proxy
-    from walferry_base.postgres import Connection
-
-    StageOf = Callable[..., Awaitable[Stage]]
+type StageOf = Callable[..., Awaitable[Stage]]
 
 pytestmark = pytest.mark.postgres
 

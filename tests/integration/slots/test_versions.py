@@ -3,20 +3,16 @@
 import os
 import re
 import tempfile
-from typing import TYPE_CHECKING
+lazy from collections.abc import Awaitable, Callable
 
 import pytest
 
 from slots import catalog
 from tests.integration.slots.conftest import MAJORS
 from walferry_base.lsn import Lsn
+lazy from tests.integration.slots.stage import Command, Stage
 
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from tests.integration.slots.stage import Command, Stage
-
-    StageOf = Callable[..., Awaitable[Stage]]
+type StageOf = Callable[..., Awaitable[Stage]]
 
 pytestmark = pytest.mark.postgres
 

@@ -62,11 +62,11 @@ def test_unavailable_contestant_is_listed_but_does_not_count_as_a_failure(
 ) -> None:
     report = Report(tmp_path, machine())
 
-    report.left_out("walbox: needs Python 3.13")
+    report.left_out("walbox: not installed")
 
     assert not report.has_failures
     assert "## Left out\n\n- walbox: needs" in (tmp_path / "report.md").read_text()
-    assert stored(tmp_path)["left_out"] == ["walbox: needs Python 3.13"]
+    assert stored(tmp_path)["left_out"] == ["walbox: not installed"]
 
 
 def test_chart_file_is_written_only_after_a_panel_is_added(tmp_path: Path) -> None:

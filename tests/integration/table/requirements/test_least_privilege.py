@@ -1,6 +1,6 @@
 """A managed Postgres, and roles with minimal privileges."""
 
-from typing import TYPE_CHECKING
+lazy from collections.abc import Awaitable, Callable
 
 import psycopg
 import pytest
@@ -10,13 +10,9 @@ from cdc.errors import RequirementMissing
 from cdc.sources.slot.setup.init import init
 from cdc.sources.slot.verification.requirements import still_covered
 from walferry_base.postgres import connect
+lazy from tests.integration.table.requirements.stage import Stage
 
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from tests.integration.table.requirements.stage import Stage
-
-    MakeRole = Callable[..., Awaitable[str]]
+type MakeRole = Callable[..., Awaitable[str]]
 
 pytestmark = pytest.mark.postgres
 

@@ -1,7 +1,7 @@
 """How the server's settings, limits and reachability affect a run."""
 
 import asyncio
-from typing import TYPE_CHECKING
+lazy from collections.abc import Awaitable, Callable
 
 import psycopg
 import pytest
@@ -18,16 +18,12 @@ from walferry_base.errors import SlotLost
 from walferry_base.lsn import Lsn
 from walferry_base.postgres import connect
 from walferry_base.postgres.connecting import DEFAULT_TIMEOUTS
+lazy from cdc.local import LocalPostgres
+lazy from tests.servers.postgres import Source
 
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from cdc.local import LocalPostgres
-    from tests.servers.postgres import Source
-
-    MakeSource = Callable[..., Awaitable[Source]]
-    MakePostgres = Callable[..., LocalPostgres]
-    MakeRole = Callable[..., Awaitable[str]]
+type MakeSource = Callable[..., Awaitable[Source]]
+type MakePostgres = Callable[..., LocalPostgres]
+type MakeRole = Callable[..., Awaitable[str]]
 
 pytestmark = pytest.mark.postgres
 

@@ -1,7 +1,8 @@
 """Errors that need an operator: pausing, rechecking and automatic recovery."""
 
 import asyncio
-from typing import TYPE_CHECKING
+lazy from collections.abc import Callable, Iterator, MutableMapping
+lazy from typing import Any
 
 import pytest
 from structlog.testing import capture_logs
@@ -30,11 +31,7 @@ from walferry_base.errors import (
     SlotLost,
 )
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, MutableMapping
-    from typing import Any
-
-    Entry = tuple[bool, Exception | None]
+type Entry = tuple[bool, Exception | None]
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 
