@@ -13,16 +13,10 @@ lazy from tests.servers.postgres import Source
 OWN_SINK = """
 import sys
 
+import cdc.sinks
 
-class Sink:
-    troubles = ()
 
-    async def __aenter__(self):
-        return self
-
-    async def __aexit__(self, *exc):
-        pass
-
+class Sink(cdc.sinks.Sink):
     async def publish(self, batch):
         return self._written(batch)
 
@@ -30,9 +24,6 @@ class Sink:
         for event in batch.events:
             sys.stdout.write(f"{event.topic} {event.key.decode()}\\n")
         sys.stdout.flush()
-
-    async def check(self, topics):
-        return []
 """
 
 

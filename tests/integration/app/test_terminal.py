@@ -13,21 +13,12 @@ lazy from tests.servers.postgres import Source
 SILENT_SINK = """
 import asyncio
 
+import cdc.sinks
 
-class Sink:
-    troubles = ()
 
-    async def __aenter__(self):
-        return self
-
-    async def __aexit__(self, *exc):
-        pass
-
+class Sink(cdc.sinks.Sink):
     async def publish(self, batch):
         return asyncio.get_running_loop().create_future()
-
-    async def check(self, topics):
-        return []
 """
 
 

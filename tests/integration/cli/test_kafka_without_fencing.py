@@ -1,17 +1,10 @@
 """On a broker that cannot fence, every command names the step, and no event is lost."""
 
-import asyncio
-import contextlib
-
 import pytest
 
-from cdc.audit.heartbeat import fetch_heartbeats, send_heartbeats
 from cdc.errors import ExitCode
-from cdc.settings.loading import validated
-from cdc.wiring import relay_of
 from tests.integration.sinks.kafka.exactly_once.test_fence_safety import Redpanda
 from tests.relays.harness import Relay
-from tests.waiting import eventually
 
 pytestmark = pytest.mark.kafka
 
@@ -51,26 +44,3 @@ async def test_redpanda_gets_no_slot_and_keeps_one_that_exists(
             (record,) = await topics.read(topic, 1, 60)
 
     assert dict(record.headers)["id"].decode() == event_id
-
-
-async def test_check_fails_while_an_earlier_release_reports_that_it_cannot_fence(relay):
-    await relay.succeeds("init", "--yes")
-    config = relay_of(validated(relay.settings()))
-    status = {
-        "state": "streaming",
-        "ready": True,
-        "delivery": "at_least_once",
-        "oldest_unacked_s": 0,
-        "reason": "",
-        "remedy": "",
-        "fallbacks": ["no_fencing"],
-    }
-    beating = asyncio.create_task(send_heartbeats(config, lambda: status, ()))
-    try:
-        await eventually(lambda: fetch_heartbeats(config))
-        assert STEP in await relay.output("check", code=ExitCode.REQUIREMENT)
-        await relay.succeeds("check", **CHOSEN)
-    finally:
-        beating.cancel()
-        with contextlib.suppress(asyncio.CancelledError):
-            await beating

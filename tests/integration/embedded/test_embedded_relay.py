@@ -16,6 +16,7 @@ from sqlalchemy import make_url
 
 from cdc.embedded import EmbeddedRelay
 from cdc.errors import RecordRefused, SettingsError
+from cdc.sinks import Sink
 from cdc.testing import FaultScript, MemorySink
 from tests.waiting import eventually
 from walferry_base.errors import PostgresError
@@ -24,22 +25,11 @@ from walferry_base.postgres.target import parse
 pytestmark = pytest.mark.postgres
 
 
-class ListSink:
+class ListSink(Sink):
     """Has no position store, so that several relays share the one in the database."""
-
-    troubles = ()
 
     def __init__(self):
         self.ids = []
-
-    async def __aenter__(self):
-        return self
-
-    async def __aexit__(self, *exc):
-        return
-
-    async def check(self, _topics):
-        return []
 
     async def publish(self, batch):
         self.ids += [event.event_id for event in batch.events]

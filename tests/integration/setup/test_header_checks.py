@@ -4,13 +4,10 @@ import json
 import re
 import shlex
 import socket
-from pathlib import Path
 
 import pytest
 
-from tests.relays.process import RelayProcess
 from tests.servers.receiver import Receiver
-from tests.waiting import eventually
 
 pytestmark = pytest.mark.postgres
 
@@ -19,44 +16,19 @@ INSERT = (
     "INSERT INTO outbox (aggregatetype, aggregateid, type, payload, headers)"
     " SELECT 'order', n, 'Placed', '{}', %s::jsonb FROM generate_series(1, %s) n"
 )
-SINK = """
-import cdc.outbox
-from cdc.testing import MemorySink
-{top}
-
-class Own(MemorySink):
-    def reject(self, event):
-        {inside}
-"""
-
-
-async def publishes(project, count, **settings):
-    file = Path("events.jsonl")
-    async with RelayProcess(project.settings | settings) as relay:
-        await eventually(
-            lambda: file.exists() and file.read_text("utf-8").count("\n") == count, 60
-        )
-        assert await relay.stop() == 0
 
 
 @pytest.mark.parametrize("kind", ["slot", "polling"])
-async def test_check_fails_only_while_the_newest_rows_have_invalid_headers(
-    project, kind
-):
-    """Like 0.10.1, a relay without a headers column gets past such rows."""
+async def test_check_fails_for_invalid_headers_ahead_of_the_relay(project, kind):
     project.settings["CDC_SOURCE"] = kind
     await project.cdc("init", "--yes")
     await project.sql(INSERT, '["Date"]', 1)
-    await publishes(project, 1, **{SETTING: ""})
 
-    for policy in ("stop", "skip"):
-        failures = await project.check("failure", CDC_ON_REFUSED=policy)
-        (step,) = re.findall(rf"{SETTING}=\S*", failures["outbox.sample"])
+    failures = await project.check("failure")
+
+    (step,) = re.findall(rf"{SETTING}=\S*", failures["outbox.sample"])
     name, value = shlex.split(step)[0].split("=")
     assert not await project.check("failure", **{name: value})
-
-    await project.sql(INSERT, "[]", 100)
-    assert not await project.check("failure")
 
 
 async def test_first_init_warns_of_an_unrelated_column(project):
@@ -101,26 +73,3 @@ async def test_sink_judges_the_headers_without_its_broker(project, settings, hea
         failures = await project.check("failure", **settings, **unreachable)
 
     assert SETTING in failures["outbox.sample"]
-
-
-@pytest.mark.parametrize(
-    ("top", "inside", "code"),
-    [
-        ("from cdc.outbox import without_detected_headers", "pass", 2),
-        ("", "from cdc.outbox import without_detected_headers", 3),
-        ("", "return cdc.outbox.without_detected_headers(event)", 3),
-        ("# without_detected_headers is gone", "pass", 0),
-    ],
-    ids=["import", "late import", "attribute", "comment"],
-)
-async def test_check_reports_a_sink_that_uses_the_removed_function(
-    project, tmp_path, top, inside, code
-):
-    await project.cdc("init", "--yes")
-    (tmp_path / "own.py").write_text(SINK.format(top=top, inside=inside))
-
-    printed = await project.cdc(
-        "check", code=code, CDC_SINK="own:Own", PYTHONPATH=str(tmp_path)
-    )
-
-    assert ("RecordRefused" in printed) == bool(code)

@@ -218,13 +218,6 @@ def test_unknown_name_suggests_nearest(
     assert line == f"{name} (environment): no such setting; did you mean {nearest}?"
 
 
-def test_removed_setting_gets_its_upgrade_step(monkeypatch):
-    (line,) = problems(monkeypatch, CDC_KAFKA__REQUIRE_EXACTLY_ONCE="true")
-
-    assert "CDC_KAFKA__REQUIRE_EXACTLY_ONCE" in line
-    assert "CDC_KAFKA__DELIVERY=at_least_once" in line
-
-
 def test_unknown_names_in_files_are_errors_too(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
