@@ -3,3 +3,9 @@
 Add ``walferry.django`` to INSTALLED_APPS. Start with ``schema.py`` for the migration
 operations; ``tasks.py`` is the backend for Django's task framework.
 """
+
+import django  # noqa: F401
+
+from walferry.releases import require_release
+
+require_release("django")
