@@ -1,11 +1,13 @@
 """Runs the relay inside an application. Start at ``relay``."""
 
+lazy from walferry_base.errors import remedy_for_missing
+
 try:
     from cdc.embedded.relay import EmbeddedRelay
 except ModuleNotFoundError as exc:
     # The base package, which applications install, omits the relay's dependencies.
     raise ModuleNotFoundError(
-        f"the relay needs {exc.name}: pip install 'walferry[relay]'", name=exc.name
+        f"the relay needs {exc.name}: {remedy_for_missing(exc, 'relay')}", name=exc.name
     ) from exc
 
 __all__ = ["EmbeddedRelay"]

@@ -2,13 +2,14 @@
 
 import sys
 
+lazy from walferry_base.errors import remedy_for_missing
+
 try:
     from slots.cli.command import app, main
 except ModuleNotFoundError as exc:
     # The base install, meant for applications, omits the commands' dependencies.
-    sys.stderr.write(
-        f"slots: {exc.name} is not installed: pip install 'walferry[relay]'\n"
-    )
+    remedy = remedy_for_missing(exc, "relay")
+    sys.stderr.write(f"slots: {exc.name} is not installed: {remedy}\n")
     raise SystemExit(3) from exc
 
 __all__ = ["app", "main"]
