@@ -29,7 +29,7 @@ x-rabbitmq: &to-rabbitmq
 
 services:
   postgres:
-    image: postgres:17
+    image: postgres:18
     command: [postgres, -c, wal_level=logical, -c, max_slot_wal_keep_size=4GB]
     environment:
       POSTGRES_PASSWORD: demo
@@ -41,7 +41,7 @@ services:
       retries: 30
 
   kafka:
-    image: apache/kafka:4.1.0
+    image: apache/kafka:4.4.0
     environment:
       KAFKA_NODE_ID: "1"
       KAFKA_PROCESS_ROLES: broker,controller
@@ -100,7 +100,7 @@ services:
 
   init-rabbitmq:
     <<: *to-rabbitmq
-    command: [init, --yes, --queue, orders, --single-active-consumer]
+    command: [init, --yes, --queue, orders]
     healthcheck: {disable: true}
     depends_on:
       postgres: {condition: service_healthy}

@@ -1,6 +1,7 @@
 """Our own baseline: the minimal relay in ``go_relay/``, built with conda-forge's Go."""
 
 import hashlib
+import shutil
 from pathlib import Path
 from typing import Final
 lazy from collections.abc import Iterable
@@ -14,7 +15,7 @@ from cdc.local.processes import run
 lazy from bench.contestant import Contestant, Lane
 lazy from bench.report import Report
 
-GO: Final = "1.26.3"
+GO: Final = "1.27"
 _SOURCES: Final = Path(__file__).with_name("go_relay")
 _PROGRAM: Final = "go_relay"
 # Override what a user's own Go may have set. The settings for downloads stay theirs.
@@ -73,7 +74,7 @@ def _digest() -> str:
 
 def _build(folder: Path) -> None:
     # Unlike the package "go", this one does not pull in a C compiler.
-    go = programs("go-nocgo", GO) / "go"
+    go = shutil.which("go") or programs("go-nocgo", GO) / "go"
     run(
         [str(go), "build", "-C", str(_SOURCES), "-o", str(folder / _PROGRAM)],
         environment=_BUILD_VARIABLES,
