@@ -28,6 +28,7 @@ from bench.delayed import delayed
 from bench.distant import distant
 from bench.everyday import everyday, everyday_debezium
 from bench.fleet import fleet
+from bench.groups import groups
 from bench.growth import growth
 from bench.headline import headline
 from bench.large_outbox import large_outbox
@@ -60,6 +61,7 @@ SCENARIOS: Final[Mapping[str, Callable[[Session], Awaitable[None]]]] = {
     "large-outbox": large_outbox,
     "recovery": recovery,
     "commands": commands,
+    "groups": groups,
     "polling": polling,
     "delayed": delayed,
     "library": library,

@@ -20,7 +20,7 @@ from aiokafka.protocol.admin import (
 from tests.waiting import eventually
 lazy from cdc.local import LocalKafka
 
-_TOPIC, _TRANSACTIONAL_ID = 2, 5
+_TOPIC, _GROUP, _TRANSACTIONAL_ID = 2, 3, 5
 _LITERAL, _ALLOW = 3, 3
 _FIRST_OPERATION = 3
 _OPERATIONS = ("Read", "Write", "Create", "Delete", "Alter", "Describe")
@@ -184,6 +184,10 @@ class Topics:
     async def allow(self, topic: str, principal: str, *operations: str) -> None:
         """Add an ACL for a topic, which then denies all principals without one."""
         await self._allow(_TOPIC, topic, principal, *operations)
+
+    async def allow_group(self, name: str, principal: str) -> None:
+        """Add an ACL for a consumer group, which then denies everyone else."""
+        await self._allow(_GROUP, name, principal, "Describe")
 
     async def allow_transactions(self, name: str, principal: str) -> None:
         """Add an ACL for a transactional id, which then denies everyone else."""

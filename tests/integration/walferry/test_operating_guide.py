@@ -119,7 +119,7 @@ async def shop(database, tmp_path):
 
 async def test_status_shows_a_consumer_that_stands_still(database, tmp_path):
     shop = Shop(RedisRelay(source=database, url="redis://unused.invalid"), tmp_path)
-    status, check = commands("What is it doing?")
+    _, status, check = commands("What is it doing?")
     with psycopg.connect(database.dsn, autocommit=True) as connection:
         for name in "billing", "shipping":
             Inbox(name).process(connection, make_message("A", {}), lambda *_: None)

@@ -35,7 +35,12 @@ class Group:
     def __init__(self, kafka, name):
         steps = section("docs/kafka.md", "Adding partitions")
         steps = re.sub(r"outbox\.event\.order|billing", name, steps)
-        self._describe, self._alter = re.findall(r"kafka-\S+\.sh .*", steps)
+        (self._alter,) = re.findall(r"kafka-\S+\.sh .*", steps)
+        (self._check,) = re.findall(r"(?m)^ +cdc (consumers .*)", steps)
+        self._describe = (
+            'kafka-consumer-groups.sh --bootstrap-server "$KAFKA" --describe'
+            f" --group {name}"
+        )
         self._kafka = kafka
         self.partitions = int(self._alter.split()[-1])
 
@@ -48,9 +53,9 @@ class Group:
         head, *rows = lines or [[]]
         return [dict(zip(head, row, strict=False)) for row in rows]
 
-    async def has_no_lag(self):
-        lags = [row.get("LAG") for row in await self.described()]
-        return bool(lags) and set(lags) <= {"0", "1"}  # a transaction marker
+    async def has_no_lag(self, relay):
+        code, *_ = await relay.cdc(*self._check.split())
+        return code == 0
 
     async def has_a_consumer_for_each_partition(self):
         owners = [row.get("CONSUMER-ID", "-") for row in await self.described()]
@@ -81,7 +86,7 @@ async def test_added_kafka_partitions_keep_each_keys_order(
         assert await process.stop(60) == 0
     await place(database, range(300, 600))  # the application keeps writing
     async with running(program, database, KAFKA=servers):
-        await eventually(group.has_no_lag, 120)
+        await eventually(lambda: group.has_no_lag(relay), 120)
         assert await database.value(COUNT) == 300
         await group.add_partitions()
     async with running(program, database, KAFKA=servers):

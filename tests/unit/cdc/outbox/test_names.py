@@ -119,3 +119,11 @@ def test_too_many_tables_are_rejected() -> None:
     assert len(parse_tables(at_limit)) == MAX_TABLES
     with pytest.raises(ValueError, match=f"at most {MAX_TABLES:,} tables"):
         parse_tables(f"{at_limit},one.more")
+
+
+@pytest.mark.parametrize(
+    ("topic", "is_own"),
+    [("a.order.v1", True), ("a.b.c.v1", True), ("axb.v1", False), ("a.b.v12", False)],
+)
+def test_template_matches_the_topics_that_rows_can_name(topic, is_own):
+    assert Template.parse("a.{kind}.v1").matches(topic) is is_own

@@ -1,0 +1,140 @@
+"""Counts the records that consumer groups have not committed.
+
+A difference of offsets would also count transaction markers and aborted records, and so
+never fall to 0. The records are read instead, once for all groups of a partition.
+"""
+
+import asyncio
+from bisect import bisect_left
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import aclosing
+from itertools import batched
+from typing import Final, NamedTuple
+
+from aiokafka.structs import TopicPartition
+
+from cdc.errors import CdcError, SinkDenied, SinkUnavailable
+from cdc.sinks.backlogs import COUNTED, Backlog
+from cdc.sinks.kafka.client.cluster import Extent, KafkaClient
+from cdc.sinks.kafka.groups import committed_offsets
+
+FETCH_BYTES: Final = 64 << 10
+"""Of a group that is far behind, only the first unread record is needed."""
+
+_AT_ONCE: Final = 16
+
+
+class _Unread(NamedTuple):
+    number: int
+    is_estimate: bool = False
+    oldest_ms: int | None = None
+
+
+type _ByOffset = Mapping[int, _Unread | str]
+"""What follows each offset of a partition, or why that is unknown."""
+
+
+async def read_backlogs(
+    client: KafkaClient, topics: Sequence[str], groups: Sequence[str]
+) -> list[Backlog]:
+    """Return the groups' backlogs in the topics in which they have committed."""
+    await client.track(topics)
+    places = {topic: await _places(client, topic) for topic in topics}
+    everywhere = [place for own in places.values() for place in own]
+    committed = await committed_offsets(client, everywhere, groups)
+    # Asked second, so that no group can have got past these ends in the meantime.
+    extents = await client.extents(everywhere)
+    found: list[Backlog] = []
+    starts: dict[tuple[str, str], dict[TopicPartition, int]] = {}
+    wanted: defaultdict[TopicPartition, set[int]] = defaultdict(set)
+    for group, offsets in committed.items():
+        if isinstance(offsets, CdcError):
+            found.append(Backlog(group, "", reason=_why(offsets)))
+            continue
+        for topic in {place.topic for place in offsets}:
+            own = {at: offsets.get(at, extents[at].start) for at in places[topic]}
+            starts[group, topic] = own
+            for place, start in own.items():
+                wanted[place].add(start)
+    unread: dict[TopicPartition, _ByOffset] = {}
+    for some in batched(wanted, _AT_ONCE, strict=False):
+        reads = (_partition(client, at, extents[at], wanted[at]) for at in some)
+        unread |= dict(zip(some, await asyncio.gather(*reads), strict=True))
+    return found + [
+        _total(group, topic, [unread[place][start] for place, start in own.items()])
+        for (group, topic), own in starts.items()
+    ]
+
+
+async def _places(client: KafkaClient, topic: str) -> list[TopicPartition]:
+    # For a topic that the metadata lacks, the second call raises if an ACL is missing.
+    numbers = client.connections.partitions(topic) or await client.partitions(topic)
+    return [TopicPartition(topic, number) for number in sorted(numbers)]
+
+
+async def _partition(
+    client: KafkaClient, place: TopicPartition, extent: Extent, starts: set[int]
+) -> _ByOffset:
+    kept = sorted(start for start in starts if extent.start <= start <= extent.end)
+    gone = {
+        start: f"partition {place.partition} no longer has the group's offset {start}"
+        for start in starts.difference(kept)
+    }
+    try:
+        return {**gone, **await _count(client, place, extent, kept)}
+    except (SinkDenied, SinkUnavailable) as error:
+        return dict.fromkeys(starts, _why(error))
+
+
+async def _count(
+    client: KafkaClient, place: TopicPartition, extent: Extent, starts: Iterable[int]
+) -> dict[int, _Unread]:
+    """Count the records from each of these ascending offsets on."""
+    found: dict[int, _Unread] = {}
+    seen: list[tuple[int, int]] = []
+    is_whole = False
+    for start in starts:
+        is_seen = bool(seen) and start <= seen[-1][0] and extent.end - start > COUNTED
+        if not (is_whole or is_seen):
+            seen, is_whole = await _read(client, place, extent, start)
+        at = bisect_left(seen, (start,))
+        if at == len(seen):
+            found[start] = _Unread(0)
+        else:
+            offset, time_ms = seen[at]
+            number = len(seen) - at if is_whole else extent.end - offset
+            found[start] = _Unread(number, not is_whole, time_ms)
+    return found
+
+
+async def _read(
+    client: KafkaClient, place: TopicPartition, extent: Extent, start: int
+) -> tuple[list[tuple[int, int]], bool]:
+    """Return records' offsets and times, and whether they reach the partition's end."""
+    seen: list[tuple[int, int]] = []
+    tail = client.tail(place.topic, place.partition, start, extent)
+    async with aclosing(tail) as chunks:
+        async for chunk in chunks:
+            seen += [(record.offset, record.timestamp) for record in chunk]
+            if extent.end - seen[0][0] > COUNTED and seen[-1][0] + 1 < extent.end:
+                return seen, False
+    return seen, True
+
+
+def _total(group: str, topic: str, partitions: Sequence[_Unread | str]) -> Backlog:
+    if reasons := [one for one in partitions if isinstance(one, str)]:
+        return Backlog(group, topic, reason=reasons[0])
+    known = [one for one in partitions if isinstance(one, _Unread)]
+    times = [one.oldest_ms for one in known if one.oldest_ms is not None]
+    return Backlog(
+        group,
+        topic,
+        sum(one.number for one in known),
+        any(one.is_estimate for one in known),
+        min(times, default=None),
+    )
+
+
+def _why(error: CdcError) -> str:
+    return f"{error}: {error.hint}" if isinstance(error, SinkDenied) else str(error)
