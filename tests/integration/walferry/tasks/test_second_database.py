@@ -7,6 +7,7 @@ import redis
 from psycopg.conninfo import conninfo_to_dict
 
 from cdc.local import LocalRedis
+from cdc.sinks.stores.position_table import TablePositions
 from tests.integration.embedded.test_runrelay import Project
 from tests.waiting import eventually
 
@@ -22,9 +23,9 @@ from walferry import UsageError
 from walferry.celery import OutboxAMQP, tasks_in
 from walferry.dramatiq import OutboxBroker
 
-def attempt(name, send):
+def attempt(name, send, block=transaction.atomic("reports")):
     try:
-        with transaction.atomic("reports"):
+        with block:
             send(name)
     except UsageError as error:
         print(name, "refused:", error)
@@ -56,6 +57,42 @@ unittest.FunctionTestCase(lambda: attempt("test", send)).debug()
 with override_settings(DATABASE_ROUTERS=[OnlyReports()]):
     attempt("only", send)
 """
+REQUESTS = """
+from contextlib import nullcontext, suppress
+from functools import partial
+from django.core.handlers.base import BaseHandler
+from django.db import connections
+
+connections.settings["archive"] = connections.settings["reports"].copy()
+for database in connections.settings.values():
+    database["ATOMIC_REQUESTS"] = True
+send = current_app.send_task
+
+def request(callback, then=lambda: None):
+    def view():
+        transaction.on_commit(callback)
+        then()
+
+    with suppress(ZeroDivisionError):
+        BaseHandler().make_view_atomic(view)()
+
+async def receiver():
+    send("receiver")
+
+@transaction.atomic("reports")
+def decorated():
+    attempt("decorated", send, nullcontext())
+
+request(partial(send, "committed"))
+request(async_to_sync(receiver))
+request(partial(send, "failed"), lambda: 1 / 0)
+request(partial(send, "alone"), partial(transaction.set_rollback, True, "reports"))
+request(partial(attempt, "savepoint", send))
+with transaction.atomic():
+    transaction.on_commit(partial(attempt, "opened", send))
+    transaction.on_commit(decorated)
+attempt("no_request", lambda name: request(partial(send, name)))
+"""
 
 
 class TwoDatabases(Project):
@@ -85,6 +122,23 @@ async def test_only_a_database_that_nobody_chose_is_refused(
     assert re.findall(r"(\w+) refused:", said) == ["celery", "receiver", "dramatiq"]
     rows = await database.fetch("SELECT type FROM outbox ORDER BY type")
     assert [row["type"] for row in rows] == ["chosen", "named", "only", "test"]
+
+
+async def test_callback_ignores_only_the_requests_other_transactions(
+    database, source_of, tmp_path
+):
+    project = TwoDatabases(tmp_path, database, await source_of(), "memory://")
+    await database.execute(
+        f"{TablePositions.create.format(TablePositions.name)};"
+        " INSERT INTO walferry_position VALUES ('relay', 1, '{}')"
+    )
+
+    said = await project.send(REQUESTS)
+
+    refused = re.findall(r"(\w+) refused:", said)
+    assert refused == ["savepoint", "opened", "decorated", "no_request"]
+    rows = await database.fetch("SELECT type FROM outbox ORDER BY type")
+    assert [row["type"] for row in rows] == ["alone", "committed", "receiver"]
 
 
 @pytest.mark.slow
