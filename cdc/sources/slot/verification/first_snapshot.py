@@ -1,0 +1,31 @@
+"""The errors around ``CDC_SNAPSHOT=outbox``, for a relay without a stored position."""
+
+from cdc.errors import FirstStart, RequirementMissing, SettingsError
+from cdc.sinks.stores.no_positions import NoPositions
+lazy from cdc.relay.config import RelayConfig
+lazy from cdc.sinks import PositionStore
+
+
+def require_position_store(config: RelayConfig, positions: PositionStore) -> None:
+    """Raise SettingsError if nothing could record that a first snapshot is complete."""
+    if config.first_snapshot and isinstance(positions, NoPositions):
+        raise SettingsError(
+            "CDC_SNAPSHOT=outbox needs a position, which stdout and pipes lack",
+            hint="set CDC_JSONL__PATH to a file; or, to omit the rows that are already"
+            " in the outbox: CDC_SNAPSHOT=never",
+        )
+
+
+def first_start(slot: str, *, is_there: bool) -> FirstStart | RequirementMissing:
+    """Return the error that begins a first snapshot, or says why none is possible."""
+    if not is_there:
+        return FirstStart(f"slot {slot} is created with a snapshot of the outbox")
+    return RequirementMissing(
+        f"slot {slot} exists, but this relay has no stored position: rows from before"
+        " the slot would be missing, and only a new slot comes with a snapshot",
+        # Dropping the slot would lose events whose rows are already deleted.
+        hint="start with CDC_SNAPSHOT=never, which resumes at the slot. If the rows"
+        " from before it were published, as to another sink, also set"
+        " CDC_SLOT__TAKEOVER=true; only if they were not, then run:"
+        " cdc replay --since 1970-01-01 --yes",
+    )
