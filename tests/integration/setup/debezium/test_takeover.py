@@ -82,6 +82,7 @@ async def test_takeover_and_rollback_lose_nothing_and_keep_keys_in_order(
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(write(source, done))
         await follow("Import the configuration", environment)
+        await follow("Add `txid` and `seq`", environment)
         await confirms(source)
         await follow("Compare the records", environment)
         for name in ({}, {"CDC_NAME": "again"}):
