@@ -4,9 +4,11 @@ import re
 from pathlib import Path
 
 import pytest
+from redis.asyncio import Redis
 
 from cdc.local import PortLease
 from tests.servers.certificates import make_certificate
+from tests.servers.redis import redis_server
 from tests.waiting import eventually
 
 pytestmark = [pytest.mark.postgres, pytest.mark.redis]
@@ -75,6 +77,53 @@ async def test_relay_that_has_run_is_only_warned_of_missing_persistence(stock):
         assert "appendonly" in await stock.output("check")
 
     assert "redis_not_durable" in relay.stderr
+
+
+@pytest.mark.slow
+async def test_move_to_a_redis_without_persistence_is_refused(shop):
+    await deliver(shop, 3)
+    await shop.commit(2)
+
+    with redis_server("redis", {"appendonly": "no"}) as other:
+        shop.overrides["CDC_REDIS__URL"] = other.url
+        async with Redis.from_url(other.url) as shop.client:
+            said = await shop.output("run", code=3)
+            await shop.output("run", code=3)
+            assert "appendonly" in await shop.output("check", code=3)
+            assert await shop.client.dbsize() == 0
+
+            await shop.client.execute_command(re.search(r"CONFIG SET [\w ]+", said)[0])
+            async with shop.process():
+                await eventually(lambda: shop.client.xlen(shop.stream))
+                assert await shop.numbers() == [3, 4]
+
+
+async def test_redis_that_has_restarted_empty_is_not_refused(stock):
+    await deliver(stock, 3, CDC_REDIS__REQUIRE_PERSISTENCE="false")
+    stock.server.kill()
+    stock.server.start()
+    await stock.commit(1)
+
+    async with Redis.from_url(stock.server.url) as stock.client:
+        assert await stock.client.dbsize() == 0
+        await stock.output("check")
+        async with stock.process():
+            await eventually(lambda: stock.client.xlen(stock.stream))
+
+
+async def test_promoted_replica_at_another_address_is_not_refused(shop_on):
+    shop = await shop_on("redis", {"repl-diskless-sync-delay": "0"})
+    await deliver(shop, 3)
+    follow = {"replicaof": f"127.0.0.1 {shop.server.port}", "appendonly": "no"}
+
+    with redis_server("redis", follow) as replica:
+        async with Redis.from_url(replica.url) as shop.client:
+            await shop.has_each_once()
+            await shop.client.replicaof("NO", "ONE")
+            shop.overrides["CDC_REDIS__URL"] = replica.url
+
+            await shop.output("check")
+            await deliver(shop, 3)
 
 
 async def test_unknown_database_number_names_the_setting(shop):
