@@ -200,6 +200,42 @@ async def test_connection_is_replaced_after_a_server_error_and_when_it_is_old(
         assert len(connections) == 4  # the first is the probe
 
 
+@pytest.mark.parametrize(
+    "head",
+    [
+        b"OK\r\ncontent-security-policy: " + b"x" * 20_000,
+        b"OK" + b"\r\nset-cookie: a=b" * 300,
+        b"OK" * 10_000,
+    ],
+    ids=["long header", "many headers", "long reason"],
+)
+async def test_response_with_a_large_head_is_accepted(head):
+    async with scripted(b"HTTP/1.1 204 %s\r\n\r\n" % head) as (sink, _):
+        await sink.send(event())
+
+
+@pytest.mark.parametrize("size", [10, 1 << 20])
+async def test_put_that_aiohttp_repeats_keeps_its_body(size):
+    bodies, value = [], b"x" * size
+
+    async def drop_the_second(reader, writer):
+        with closing(writer), suppress(ConnectionError, EOFError):
+            while head := await reader.readuntil(b"\r\n\r\n"):
+                length = re.search(rb"(?i)content-length: (\d+)", head)[1]
+                bodies.append(await reader.readexactly(int(length)))
+                if len(bodies) == 2:
+                    return
+                writer.write(NO_CONTENT)
+
+    async with await asyncio.start_server(drop_the_second, "127.0.0.1", 0) as server:
+        url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        async with sink_for(url, method="PUT", timeout_s=10) as sink:
+            for _ in range(2):
+                await (await sink.publish(batch_of([event(value=value)])))
+
+    assert bodies == [value] * 3
+
+
 async def test_fixed_headers_are_sent_and_a_listed_status_counts_as_delivered(receiver):
     async def conflict(_seen):
         return web.Response(status=409)

@@ -1,0 +1,72 @@
+"""The HTTP sink uses every address of the receiver's name."""
+
+import asyncio
+import socket
+from collections import deque
+from contextlib import AsyncExitStack, ExitStack, closing, suppress
+
+import pytest
+
+from cdc.errors import SinkUncertain
+from cdc.sinks.http import access
+from tests.integration.sinks.http.test_requests import sink_for
+from tests.unit.cdc.sinks.http.test_request import event
+
+ADDRESSES = ["127.0.0.1", "127.0.0.2", "127.0.0.3"]
+
+
+def resolve_name(monkeypatch, step=0):
+    """Give any name ``ADDRESSES``, rotated by ``step`` after each lookup."""
+    order = deque(ADDRESSES)
+
+    async def look_up(host, port, **_options):
+        hosts = [host] if host in ADDRESSES else list(order)
+        order.rotate(0 if host in ADDRESSES else step)
+        kind = socket.AF_INET, socket.SOCK_STREAM, 0, ""
+        return [(*kind, (one, port)) for one in hosts]
+
+    monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", look_up)
+
+
+async def listen(stack, addresses, port, status):
+    """Answer every request with ``status``; return the port and who was asked."""
+    asked = []
+
+    async def reply(reader, writer):
+        with closing(writer), suppress(ConnectionError, EOFError):
+            while await reader.readuntil(b"\r\n\r\n"):
+                asked.append(writer.get_extra_info("sockname")[0])
+                writer.write(b"HTTP/1.1 %d -\r\ncontent-length: 0\r\n\r\n" % status)
+
+    for address in addresses:
+        server = await asyncio.start_server(reply, address, port)
+        await stack.enter_async_context(server)
+        port = server.sockets[0].getsockname()[1]
+    return port, asked
+
+
+@pytest.mark.parametrize("step", [0, 1, -1])
+async def test_retries_reach_every_address(monkeypatch, step):
+    resolve_name(monkeypatch, step)
+    async with AsyncExitStack() as stack:
+        port, asked = await listen(stack, ADDRESSES, 0, 500)
+        async with sink_for(f"http://localhost:{port}") as sink:
+            for _ in ADDRESSES:
+                with pytest.raises(SinkUncertain):
+                    await sink.send(event())
+
+    assert sorted(asked) == ADDRESSES
+
+
+async def test_silent_first_address_does_not_stop_delivery(monkeypatch):
+    resolve_name(monkeypatch)
+    monkeypatch.setattr(access, "CONNECT_LIMIT_S", 5)
+    with ExitStack() as sockets:
+        full = sockets.enter_context(socket.create_server((ADDRESSES[0], 0), backlog=0))
+        sockets.enter_context(socket.create_connection(full.getsockname()))
+        async with AsyncExitStack() as stack:
+            port, asked = await listen(stack, ADDRESSES[1:], full.getsockname()[1], 200)
+            async with sink_for(f"http://localhost:{port}") as sink:
+                await sink.send(event())
+
+    assert len(asked) == 1
