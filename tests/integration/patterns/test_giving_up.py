@@ -28,7 +28,7 @@ async def test_no_event_of_the_customer_is_sent(source_of):
         settings = {"CDC_SINK": "http", "CDC_HTTP_SINK__URL": receiver.url}
         relay = Relay(source=database, overrides=settings | {"CDC_ON_REFUSED": "park"})
         await relay.succeeds("init", "--yes")
-        for key in ("acme-17", "other-1"):
+        for key in ("acme-17", "acme-labs-17"):
             for payload in ("large", "small"):
                 await database.insert_event(key=key, payload=payload)
         async with relay.process() as process:
@@ -43,5 +43,5 @@ async def test_no_event_of_the_customer_is_sent(source_of):
             assert await shell.wait() == 0
             await process.shows("walferry_parked_events", 2)
 
-        assert "acme" not in await relay.succeeds("parked", "list")
+        assert "acme-17" not in await relay.succeeds("parked", "list")
     assert {seen.body for seen in receiver.requests} == {b'"large"'}

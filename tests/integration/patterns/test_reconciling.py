@@ -5,6 +5,7 @@ import json
 from itertools import cycle
 
 import pytest
+from psycopg.conninfo import make_conninfo
 
 from tests.guides import blocks
 from tests.servers.postgres import connect
@@ -105,6 +106,27 @@ async def test_new_consumer_is_filled_from_existing_rows(running):
     assert len(await programs.run("reconcile.py")) == 20
 
     await assert_equal(shop, reports)
+
+
+async def test_order_that_a_policy_hides_is_not_reported_as_deleted(install, topic):
+    relay, reports, programs = await install()
+    shop = relay.source
+    await add_item(await shop.open(), "42", is_lost=True)
+    await reports.execute("INSERT INTO order_total VALUES ('42', 5)")
+    await shop.execute(
+        f"CREATE ROLE {topic}; GRANT ALL ON orders, outbox TO {topic};"
+        " ALTER TABLE orders ENABLE ROW LEVEL SECURITY"
+    )
+    programs.environment["SHOP_URL"] = make_conninfo(
+        shop.dsn, options=f"-c role={topic}"
+    )
+
+    try:
+        await programs.run("reconcile.py", code=1)
+    finally:
+        await shop.execute(f"DROP OWNED BY {topic}; DROP ROLE {topic}")
+
+    assert await shop.value("SELECT count(*) FROM outbox") == 0
 
 
 async def caught_up_once(shop, reports):
