@@ -14,7 +14,9 @@ import pytest
 
 from tests.guides import is_shown, section
 from tests.relays.harness import Relay
+from tests.servers.rabbitmq import Queues
 from tests.servers.redis import redis_server
+from tests.services.patterns import returns, traffic
 from tests.services.queues import Redis
 from tests.services.transactions import uri
 from tests.waiting import eventually
@@ -25,6 +27,12 @@ pytestmark = [pytest.mark.postgres, pytest.mark.redis]
 
 PAGE = "docs/operating-a-consumer.md"
 BILLED = "SELECT coalesce(array_agg(total ORDER BY number), '{}') FROM invoice"
+IS_REFUNDED_ONCE = """
+SELECT ARRAY(SELECT (event_id, amount) FROM refund ORDER BY 1) = ARRAY(
+    SELECT (id::text, amount) FROM outbox, unnest(ARRAY[0, payload::text::int]) amount
+    ORDER BY 1
+)
+"""
 
 
 def commands(heading):
@@ -45,8 +53,11 @@ class Shop:
 
     def __init__(self, relay, folder):
         self.relay, self.database, self._folder = relay, relay.source, folder
-        self.stream = Redis(relay.url, "outbox.event.order")
         self.broken = set()
+
+    @property
+    def stream(self):
+        return Redis(self.relay.url, "outbox.event.order")
 
     async def type_in(self, block, code=0, **variables):
         """Run a block in a shell, and compare the output that it shows."""
@@ -81,13 +92,13 @@ class Shop:
         await connection.execute("INSERT INTO invoice VALUES (%s)", [event.json()])
 
     @asynccontextmanager
-    async def billing(self, *types, database=None):
+    async def billing(self, *types, database=None, stream=None, handler=None):
         inbox, stop = Inbox("billing"), asyncio.Event()
-        handlers = dict.fromkeys(types, self.bill) | {"*": None}
+        handlers = dict.fromkeys(types, handler or self.bill) | {"*": None}
         dsn = (database or self.database).dsn
         async with (
             await psycopg.AsyncConnection.connect(dsn) as connection,
-            self.stream.source(is_async=True) as source,
+            (stream or self.stream).source(is_async=True) as source,
         ):
             task = asyncio.create_task(
                 inbox.run(source, connection, handlers, stop=stop)
@@ -148,36 +159,120 @@ async def test_planned_pause(shop):
         await shop.has_billed(1, 2, 3)
 
 
-async def test_new_handler_gets_earlier_events_once(shop):
-    (replay,) = commands("A new handler for last month's events")
+async def test_new_handler_gets_earlier_events_once_and_nobody_else_does(shop):
+    replay, _ = commands("A new handler for last month's events")
+    own = Redis(shop.relay.url, "billing.order")
     shop.emit("OrderShipped", 1, 2)
     shop.emit("OrderPlaced", 3)
     async with shop.billing("OrderPlaced"):
         await shop.has_billed(3)
 
-    async with shop.billing("OrderPlaced", "OrderShipped") as inbox:
+    types = "OrderPlaced", "OrderShipped"
+    async with shop.billing(*types), shop.billing(*types, stream=own) as inbox:
         shop.emit("OrderShipped", 4)
         await shop.has_billed(3, 4)
-        await shop.type_in(replay)
-        await eventually(lambda: shop.stream.left() == 0)
+        async with traffic(shop.database, lambda on: emit(on, "order", 1, "Seen", 0)):
+            await shop.type_in(replay)
+            await shop.type_in(replay)
+        with shop.stream.client() as client:
+            shared = [fields for _, fields in client.xrange(shop.stream.name)]
+        assert not any(b"cdc.replay" in fields for fields in shared)
+        await eventually(lambda: inbox.status().duplicates == 4, 60)
         await shop.has_billed(3, 4, 1, 2)
-        assert inbox.status().duplicates == 1
 
 
-async def test_forgotten_events_are_applied_once_more(shop):
-    listing, forget, replay = commands("Applying events again")
-    shop.broken = {3, 4}
-    *_, discarded = shop.emit("OrderRefunded", 1, 2, 3, 4)
-    shop.emit("OrderPlaced", 5)
+@pytest.mark.rabbitmq
+async def test_earlier_events_reach_only_the_queue_of_the_new_exchange(
+    database, rabbitmq, queues, topic, tmp_path
+):
+    _, replay = commands("A new handler for last month's events")
+    billing, shipping = f"{topic}.billing", f"{topic}.shipping"
+    settings = {
+        "CDC_SINK": "rabbitmq",
+        "CDC_RABBITMQ__URL": rabbitmq.url,
+        "CDC_RABBITMQ__EXCHANGE": topic,
+    }
+    relay = Relay(source=database, overrides=settings)
+    shop = Shop(relay, tmp_path)
+    await relay.succeeds("init", "--yes")
+    await queues.create(shipping)
 
-    async with shop.billing("OrderPlaced", "OrderRefunded"):
-        await shop.has_billed(1, 2, 5)
+    async with Queues(rabbitmq.url, billing) as own, relay.process() as process:
+        await process.streaming()
+        (shipped,) = shop.emit("OrderShipped", 1)
+        shop.emit("OrderPlaced", 2)
+        await queues.read(shipping, 2)
+        await own.create_exchange()
+        await own.create(billing)
+
+        await shop.type_in(replay.replace("=billing", f"={billing}"))
+
+        (message,) = await own.read(billing, 1)
+        assert message.properties.message_id == str(shipped)
+        await queues.read(shipping, 2)
+
+
+def refunding(sign):
+    """Return a handler that writes a refund and its fee, which is never wrong."""
+
+    async def refund(connection, event):
+        rows = [event.id, sign * event.json(), event.id]
+        await connection.execute("INSERT INTO refund VALUES (%s, %s), (%s, 0)", rows)
+
+    return refund
+
+
+@pytest.fixture
+async def wrongly_refunded(shop):
+    await shop.database.execute("CREATE TABLE refund (event_id text, amount int)")
+    ids = shop.emit("OrderRefunded", 1, 2, 3)
+    async with shop.billing("OrderRefunded", handler=refunding(-1)):
+        await returns(shop.database, "SELECT sum(amount) FROM refund", -6)
+    return ids
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("wrongly_refunded")
+async def test_wrong_effects_are_replaced_once_however_the_steps_are_repeated(shop):
+    undo, replay = commands("Applying events again")
+    database = shop.database
+    shop.emit("OrderRefunded", 4)
+
+    async with (
+        shop.billing("OrderRefunded", handler=refunding(1)),
+        traffic(database, lambda on: emit(on, "order", 1, "OrderRefunded", 5)),
+    ):
+        await returns(database, "SELECT count(*) FROM refund WHERE amount = 4", 1)
+        for step in undo, undo, replay, undo, replay:
+            await shop.type_in(step)
+    async with shop.billing("OrderRefunded", handler=refunding(1)):
+        await eventually(lambda: shop.stream.left() == 0, 60)
+        await returns(database, IS_REFUNDED_ONCE, expected=True)
+
+    await shop.type_in(f"{replay.strip()} && test ! -s redo.txt")
+
+
+async def test_effect_is_not_undone_if_its_event_is_pruned(shop, wrongly_refunded):
+    undo, _ = commands("Applying events again")
+    await shop.database.execute("DELETE FROM outbox WHERE id = %s", wrongly_refunded[0])
+
+    await shop.type_in(undo, code=5)
+
+    assert await shop.database.value("SELECT sum(amount) FROM refund") == -6
+
+
+async def test_discarded_event_is_applied_once_it_is_forgotten(shop, tmp_path):
+    (forget,) = re.findall(r"`(walferry inbox forget .*?)`", section(PAGE, "`forget`"))
+    shop.broken = {1}
+    discarded, _ = shop.emit("OrderPlaced", 1, 2)
+    (tmp_path / "ids.txt").write_text(f"{discarded}\n")
+
+    async with shop.billing("OrderPlaced"):
+        await shop.has_billed(2)
         await shop.type_in(f"walferry inbox discard billing {discarded}")
         shop.broken = set()
-        for command in listing, forget, replay:
-            await shop.type_in(command)
-        shop.emit("OrderPlaced", 6)
-        await shop.has_billed(1, 2, 5, 1, 2, 6)
+        await shop.type_in(f"{forget} --discarded && cdc replay --ids-from ids.txt")
+        await shop.has_billed(2, 1)
 
 
 async def test_moved_inbox_keeps_its_ids_its_pause_and_its_stored_events(
