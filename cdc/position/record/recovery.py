@@ -87,6 +87,8 @@ class RecoveryState:
 
     Attributes:
         unfinished: the recovery that has started but not completed, if any.
+        on_copy: the same for a recovery on a copy of the database, while the position
+            still describes the original.
         overlap: the transactions that a recovery has published, and that the new slot
             will stream again.
         given_up: the LSN below which the relay skips events, even undelivered ones.
@@ -100,6 +102,7 @@ class RecoveryState:
     """
 
     unfinished: Unfinished | None = None
+    on_copy: Unfinished | None = None
     overlap: Overlap | None = None
     given_up: Lsn = ZERO
     doubt: str = ""

@@ -63,7 +63,7 @@ async def moved(private_postgres, source_of, tmp_path):
     """Return a function that moves a relay's database to a new cluster."""
     async with AsyncExitStack() as stack:
 
-        async def move(how, settings=None, *, before=(), after=()):
+        async def move(how, settings=None, *, before=(), after=(), unpublished=()):
             old, new = private_postgres("15"), private_postgres("15")
             source = await source_of("15", server=old)
             relay = FileRelay(
@@ -77,6 +77,8 @@ async def moved(private_postgres, source_of, tmp_path):
             for statement in after:
                 await source.execute(statement)
             await delivered(relay)
+            for statement in unpublished:
+                await source.execute(statement)
             await source.disconnect()
             if how == "pg_upgrade":
                 await asyncio.to_thread(upgrade, old, new)
