@@ -27,6 +27,7 @@ typedef struct {
 typedef struct {
     PyObject *headers;
     Py_ssize_t size, reserved;
+    int lacks_type;
 } Draft;
 
 static PyObject *name_id, *name_type, *reserved_header, *no_key;
@@ -180,9 +181,33 @@ is_reserved(Text name)
 }
 
 static int
+has_type_column(const Mapping *mapping)
+{
+    return column_of(PyTuple_GET_ITEM(mapping->fields, TYPE)) >= 0;
+}
+
+/* Make a member the event's type, which sinks expect in second place. */
+static int
+set_type(Draft *draft, const Mapping *mapping, const Cell *value)
+{
+    PyObject *header = header_of(name_type, bytes_of(value));
+    if (header == NULL)
+        return 0;
+    draft->lacks_type = 0;
+    draft->size += size_of(PyTuple_GET_ITEM(header, 1));
+    if (has_type_column(mapping))
+        return PyList_SetItem(draft->headers, 1, header) == 0;
+    int failed = PyList_Insert(draft->headers, 1, header);
+    Py_DECREF(header);
+    return !failed;
+}
+
+static int
 add_member(Draft *draft, const Mapping *mapping, Text name, const Cell *value)
 {
     Py_ssize_t size = name.end - name.at;
+    if (draft->lacks_type && equals(name, "type", 4))
+        return set_type(draft, mapping, value);
     if (is_reserved(name)) {
         draft->reserved++;
         return 1;
@@ -205,7 +230,10 @@ add_member(Draft *draft, const Mapping *mapping, Text name, const Cell *value)
 static int
 add_column(Draft *draft, const Mapping *mapping, Text text)
 {
-    if (SKIP(&text, "null") || SKIP(&text, "[]") || SKIP(&text, "\"\""))
+    /* The usual ways to write no headers; Python recognizes the others. */
+    if (text.at == text.end || SKIP(&text, "null") || SKIP(&text, "[]")
+        || SKIP(&text, "\"\"") || SKIP(&text, "\"{}\"") || SKIP(&text, "\"[]\"")
+        || SKIP(&text, "\"null\""))
         return text.at == text.end;
     if (!skip_token(&text, '{'))
         return 0;
@@ -268,7 +296,8 @@ static int
 add_headers(Draft *draft, const Mapping *mapping, const Cell *cells, PyObject **values,
             PyObject *ours)
 {
-    int has_type = column_of(PyTuple_GET_ITEM(mapping->fields, TYPE)) >= 0;
+    int has_type = has_type_column(mapping);
+    draft->lacks_type = values[TYPE] == Py_None;
     /* Reserve room for the usual number: growing a list copies it. */
     if ((draft->headers = PyList_New(10)) == NULL)
         return 0;

@@ -39,9 +39,11 @@ def test_headers_keep_their_order_and_json_text(
 @pytest.mark.parametrize(
     "column",
     [
-        "",
-        " ",
         "[1]",
+        "[{}]",
+        "0",
+        "false",
+        '"0"',
         '"text"',
         "1",
         "{",
