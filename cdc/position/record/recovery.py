@@ -6,10 +6,13 @@ has told the relay, with ``cdc adopt``, not to publish.
 
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from typing import NamedTuple, Self
+from typing import Final, NamedTuple, Self
 
 from cdc.wal.visibility import Visibility
 from walferry_base.lsn import ZERO, Lsn
+
+_LOOP_MS: Final = 3_600_000
+"""A slot that is lost again so soon after a recovery would go on being lost."""
 
 
 class Overlap(NamedTuple):
@@ -96,6 +99,7 @@ class RecoveryState:
         doubt: why the server's WAL may differ from what the relay read earlier, as
             after a restore from a backup. It is empty if nothing suggests a difference.
         recovered: the causes of the slot losses that the relay handled automatically.
+        recovered_at_ms: when the last recovery ended, in Unix milliseconds.
         failed: the transaction that the relay last failed to process, or None.
         skipped: commit LSNs of the transactions that an operator has skipped.
 
@@ -107,5 +111,10 @@ class RecoveryState:
     given_up: Lsn = ZERO
     doubt: str = ""
     recovered: tuple[str, ...] = ()
+    recovered_at_ms: int = 0
     failed: FailedTransaction | None = None
     skipped: tuple[Lsn, ...] = ()
+
+    def recent_losses(self, now_ms: int) -> tuple[str, ...]:
+        """Return the causes in ``recovered`` whose return would now be a loop."""
+        return self.recovered if now_ms - self.recovered_at_ms < _LOOP_MS else ()

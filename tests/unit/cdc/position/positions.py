@@ -102,6 +102,7 @@ positions = st.builds(
     given_up=lsns,
     doubt=texts,
     recovered=st.lists(texts, max_size=2).map(tuple),
+    recovered_at_ms=numbers,
     server_started_us=numbers,
     failed=st.none() | st.builds(FailedTransaction, lsns, st.booleans()),
     skipped=st.lists(lsns, max_size=2).map(tuple),

@@ -38,6 +38,7 @@ FULL = position(
     samples=(TransactionSample(739, 745, Lsn(900), 1_700_000_000_000),),
     unfinished=Unfinished(run_id="r", bounds={"since": "t"}, began_at_ms=7),
     overlap=Overlap("739:745:740,741", Lsn(1200)),
+    on_copy=Unfinished(run_id="c", bounds={"stored": ""}, began_at_ms=8),
     doubt="another volume",
     recovered=("dropped:",),
     server_started_us=1_700_000_000_000_000,

@@ -1,5 +1,6 @@
-"""Only a lost slot triggers an automatic resnapshot, once per cause."""
+"""Only a lost slot triggers an automatic resnapshot, and not in a loop."""
 
+import time
 from dataclasses import replace
 
 import pytest
@@ -18,6 +19,7 @@ BEGUN = Unfinished(run_id="r", bounds={}, began_at_ms=1)
 
 
 def lost(reason: str = "wal_removed", **changes: object) -> SlotGone:
+    changes.setdefault("recovered_at_ms", time.time_ns() // 1_000_000)
     known = changed(LOST, **changes)  # type: ignore[arg-type]
     return SlotGone(
         "lost", cause=MismatchCause.INVALIDATED, reason=reason, position=known
@@ -28,7 +30,7 @@ def mismatch(known: Position, cause: MismatchCause, message: str) -> SourceMisma
     return SourceMismatch(message, cause=cause, position=known)
 
 
-def test_lost_slot_is_recovered_once_per_cause() -> None:
+def test_lost_slot_is_recovered_once_an_hour_per_cause() -> None:
     request = automatic_request(RESNAPSHOT, lost())
     assert request is not None
     assert request.is_automatic
@@ -37,6 +39,10 @@ def test_lost_slot_is_recovered_once_per_cause() -> None:
     assert automatic_request(RESNAPSHOT, lost(recovered=answered)) is None
     assert automatic_request(RESNAPSHOT, lost("", recovered=answered)) is None
     assert automatic_request(RESNAPSHOT, lost("idle_timeout", recovered=answered))
+    for minutes, is_loop in (59, True), (61, False):
+        at_ms = int(time.time() - minutes * 60) * 1000
+        again = lost(recovered=answered, recovered_at_ms=at_ms)
+        assert (automatic_request(RESNAPSHOT, again) is None) == is_loop
 
 
 def test_interrupted_resnapshot_resumes_without_counting_again() -> None:
