@@ -4,8 +4,8 @@ import struct
 
 import pytest
 
-from cdc.wal.frames import Keepalive
-from cdc.wal.visibility import Visibility, first_unseen
+from cdc.wal.frames import POSTGRES_EPOCH_US, Keepalive
+from cdc.wal.visibility import Visibility, first_unseen, has_commit_after
 from cdc.wal.xids import RANGE, truncated
 
 SNAPSHOT = Visibility.parse("10:14:10,12")
@@ -66,3 +66,17 @@ class TestFirstUnseen:
     def test_may_be_one_whose_rows_have_not_arrived(self, is_json, rest):
         frames = transaction(12, is_json=is_json)[:1] + rest
         assert first_unseen(frames, SNAPSHOT, is_json=is_json) == (0, 12)
+
+
+@pytest.mark.parametrize(
+    "begin",
+    [
+        b"B" + struct.pack("!QqI", 1, 2, 11),
+        b'{"action":"B","xid":11,"timestamp":"2000-01-01 00:00:00.000002+00"}',
+    ],
+    ids=["pgoutput", "wal2json"],
+)
+def test_commit_time_is_read_from_the_begin(begin):
+    frames, is_json = [KEEPALIVE, b"C", begin], begin.startswith(b"{")
+    assert has_commit_after(frames, POSTGRES_EPOCH_US + 1, is_json=is_json)
+    assert not has_commit_after(frames, POSTGRES_EPOCH_US + 2, is_json=is_json)
