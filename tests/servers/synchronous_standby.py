@@ -10,7 +10,6 @@ from cdc.wal.frames import WAL_DATA_HEADER, status_update
 from walferry_base.lsn import Lsn
 
 NAME = "standby_1"
-_REPORT_S = 0.2
 
 
 class SynchronousStandby:
@@ -18,13 +17,14 @@ class SynchronousStandby:
 
     Attributes:
         lag_s: how long it waits before each acknowledgement.
+        report_s: how often it reports while no WAL arrives.
 
     """
 
     def __init__(self, dsn):
         self._dsn = dsn
         self._is_stalled = False
-        self.lag_s = 0.0
+        self.lag_s, self.report_s = 0.0, 0.2
 
     async def __aenter__(self):
         self._connection = await psycopg.AsyncConnection.connect(
@@ -67,12 +67,12 @@ class SynchronousStandby:
                     status_update(received=flushed, confirmed=flushed, now_us=now_us)
                 )
                 pgconn.flush()
-                await _readable(pgconn.socket)
+                await _readable(pgconn.socket, self.report_s)
 
 
-async def _readable(descriptor):
+async def _readable(descriptor, limit_s):
     loop, ready = asyncio.get_running_loop(), asyncio.Event()
-    timer = loop.call_later(_REPORT_S, ready.set)
+    timer = loop.call_later(limit_s, ready.set)
     loop.add_reader(descriptor, ready.set)
     try:
         await ready.wait()

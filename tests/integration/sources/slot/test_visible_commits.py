@@ -175,6 +175,34 @@ async def test_relay_does_not_stand_in_for_a_stalled_standby(cluster_of, names, 
         assert await relay.stop() == 0
 
 
+@pytest.mark.slow
+async def test_relay_prompts_a_lost_reply_and_otherwise_commits_nothing(cluster_of):
+    """A stall that ends in silence stands for a reply that Postgres has ignored."""
+    shop, standby = await cluster_of(names="*")
+    source, standby.report_s = shop.source, 60
+    waits = "SELECT count(*) = 0 FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
+    next_xid = "SELECT pg_snapshot_xmax(pg_current_snapshot())::text"
+    await source.execute("ALTER SYSTEM SET autovacuum = off")
+    await source.execute("SELECT pg_reload_conf()")
+    async with shop.process():
+        await shop.has(await source.insert_event())
+        for _ in range(2):  # every 15 s, the server writes WAL by itself
+            with standby.stalled():
+                async with waiting_commit(source, NO_EVENT):
+                    await reports(source, 1)
+            await eventually(lambda: source.value(waits), 6)
+
+        async def monitor_rounds(count):
+            asked = "SELECT FROM pg_stat_activity WHERE usename = 'relay' AND"
+            for _ in range(count):
+                now = await source.value("SELECT now() + interval '1.5 s'")
+                again = f"{asked} backend_type = 'client backend' AND query_start > %s"
+                await eventually(lambda q=again, now=now: source.fetch(q, now))
+            return await source.value(next_xid)
+
+        assert await monitor_rounds(1) == await monitor_rounds(2)
+
+
 @pytest.mark.parametrize("names", [NAME, pytest.param("*", marks=pytest.mark.slow)])
 async def test_fast_shutdown_drains_the_slot(cluster_of, names):
     shop, standby = await cluster_of(names=names)
