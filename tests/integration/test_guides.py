@@ -14,6 +14,7 @@ from tests.relays.harness import Relay
 from tests.relays.terminal import CTRL_C, Terminal
 from tests.relays.to_file import FileRelay
 from tests.waiting import eventually
+from walferry import Inbox
 from walferry.outbox import create_table
 
 pytestmark = pytest.mark.postgres
@@ -93,8 +94,10 @@ async def test_documented_table_is_the_one_that_walferry_creates(source_of):
 
 async def test_producer_needs_only_insert_and_consumer_detects_a_duplicate(source_of):
     source = await source_of()
-    table, produce, inbox, take, _ = blocks("docs/outbox-table.md", "sql")
-    await source.execute(f"{table} {inbox} {ORDERS}")
+    table, produce, _ = blocks("docs/outbox-table.md", "sql")
+    _, take = blocks("docs/other-languages.md", "sql")
+    await source.execute(f"{table} {ORDERS}")
+    await source.execute(Inbox.create_table())
     await source.execute("GRANT ALL ON orders TO PUBLIC")
     await source.execute("GRANT INSERT ON outbox TO PUBLIC")
 
@@ -102,7 +105,7 @@ async def test_producer_needs_only_insert_and_consumer_detects_a_duplicate(sourc
         connection.execute("SET ROLE pg_signal_backend")  # has no table privileges
         connection.execute(produce)
         connection.execute("RESET ROLE")
-        event = connection.execute("SELECT id FROM outbox").fetchone()
+        event = connection.execute("SELECT 'billing', id::text FROM outbox").fetchone()
         cursor = psycopg.RawCursor(connection)
 
         assert [cursor.execute(take, event).rowcount for _ in range(2)] == [1, 0]

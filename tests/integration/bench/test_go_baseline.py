@@ -1,6 +1,6 @@
 """The Go baseline does the work that it is measured on, and delivers at least once.
 
-These tests are slow, which also keeps Go out of ``make test`` and ``.ci/run``.
+These tests are slow, which also keeps Go out of ``make test``.
 """
 
 import asyncio
