@@ -7,7 +7,7 @@ from aiokafka import AIOKafkaConsumer, AIOKafkaProducer, TopicPartition
 
 from tests.integration.walferry.test_inbox_run import shop  # noqa: F401 - a fixture
 from tests.servers.kafka import run_as_printed
-from tests.services.kafka_consumers import send
+from tests.services.kafka_consumers import EFFECTS, send
 from tests.waiting import eventually
 from walferry import UsageError
 
@@ -26,27 +26,58 @@ async def consume(shop, *names):
             await asyncio.to_thread(consumer.close)
 
 
-@pytest.mark.parametrize(
-    "has_remedy", [False, pytest.param(True, marks=pytest.mark.slow)]
-)
-async def test_consumer_stops_at_a_gap_until_its_group_is_moved(
-    shop, topics, local_kafka, has_remedy
-):
+async def test_consumer_stops_at_a_gap(shop, topics):
     await topics.create(shop.topic, partitions=1)
     await shop.send("a0")
     await consume(shop, "a0")
     await shop.send("a1", "a2", "a3")
     await topics.delete_records(shop.topic, 0, 3)
 
-    with pytest.raises(UsageError, match=r"offsets 1 to 2 .* may be missing") as raised:
+    with pytest.raises(UsageError, match=r"offsets 1 to 2 .* may be missing"):
         await consume(shop)
 
     await shop.applies("a0")
     assert await shop.committed() == 1
-    if has_remedy:
-        remedy = str(raised.value).replace('"$GROUP"', shop.topic)
-        await asyncio.to_thread(run_as_printed, local_kafka, remedy)
-        await consume(shop, "a0", "a3")
+
+
+@pytest.mark.slow
+async def test_one_remedy_passes_every_gap_and_moves_no_other_partition(
+    shop, topics, local_kafka
+):
+    async def send_to_each_partition(*numbers):
+        async with AIOKafkaProducer(bootstrap_servers=shop.servers) as producer:
+            for partition, key in enumerate("abc"):
+                for number in numbers:
+                    name = f"{key}{number}"
+                    await send(producer, shop.topic, name, partition=partition)
+
+    async def run_until(*names):
+        async def are_applied():
+            return set(await shop.database.value(EFFECTS)) == set(names)
+
+        consumer = shop.consumer()
+        async with shop.running(consumer=consumer) as task:
+            await eventually(are_applied, 60)
+            assert not task.done()
+        if shop.client != "aiokafka":
+            await asyncio.to_thread(consumer.close)
+
+    await topics.create(shop.topic, partitions=3)
+    await send_to_each_partition(0)
+    await run_until("a0", "b0", "c0")
+    await send_to_each_partition(1, 2)
+    for partition in 0, 1:
+        await topics.delete_records(shop.topic, partition, 2)
+    with pytest.raises(UsageError, match="may be missing") as raised:
+        await consume(shop)
+
+    remedy = str(raised.value).replace('"$GROUP"', shop.topic)
+    await asyncio.to_thread(run_as_printed, local_kafka, remedy)
+
+    # A partition that was moved back would now repeat its first event.
+    await shop.database.execute("DELETE FROM walferry_inbox WHERE event_id = 'c0'")
+    await run_until("a0", "b0", "c0", "a2", "b2", "c1", "c2")
+    assert (await shop.database.value(EFFECTS)).count("c0") == 1
 
 
 async def test_markers_and_deletions_behind_the_group_stop_nothing(shop, topics):
