@@ -393,7 +393,7 @@ async def test_crash_loop_loses_nothing_to_the_delivery_limit(
     shop, request, topic, broker
 ):
     if broker == "rabbit":
-        arguments = {"x-queue-type": "quorum", "x-delivery-limit": 12}
+        arguments = {"x-queue-type": "quorum", "x-delivery-limit": 5}
         queue = Rabbit(request.getfixturevalue("rabbitmq").url, topic, arguments)
     else:
         queue = Sqs(sqs := request.getfixturevalue("sqs"), topic)

@@ -78,6 +78,26 @@ async def test_lossy_queue_is_reported(
     assert ("--single-active-consumer" in found.remedy) == is_single
 
 
+@pytest.mark.parametrize(
+    ("further", "status"),
+    [
+        ({}, Status.FAILURE),
+        ({"x-dead-letter-exchange": "d"}, Status.OK),
+        (
+            {"x-dead-letter-exchange": "d", "x-single-active-consumer": True},
+            Status.FAILURE,
+        ),
+    ],
+)
+async def test_delivery_limit_that_no_consumer_survives_fails(
+    rabbitmq, queues, topic, further, status
+):
+    arguments = {"x-queue-type": "quorum", "x-delivery-limit": 2} | further
+    await queues.create(topic, arguments=arguments)
+
+    assert (await sink_to(rabbitmq.url, topic).check_queue(topic)).status is status
+
+
 LIMITED = {"x-max-length": 100, "x-overflow": "reject-publish"}
 
 

@@ -4,11 +4,13 @@ import pytest
 
 from cdc.sinks.rabbitmq.queue_arguments import (
     QueueSettings,
+    fatal_delivery_limit,
     first_guess,
     losses,
     reorders_when_full,
     safe_arguments,
 )
+from walferry.inbox.queues.rabbitmq import _MANY_DELIVERIES
 
 REFUSAL = "PRECONDITION_FAILED - inequivalent arg '{}' for queue 'q' in vhost '/': {}"
 
@@ -124,3 +126,16 @@ def test_only_a_classic_queue_that_rejects_reorders(arguments, reorders):
         assert (
             reorders_when_full(QueueSettings(arguments=known | arguments)) == reorders
         )
+
+
+@pytest.mark.parametrize("limit", [None, *range(-1, 6)])
+def test_limit_is_fatal_if_the_consumer_would_store_too_late(limit):
+    given = {} if limit is None else {"x-delivery-limit": limit}
+    of_workers = given | {"x-dead-letter-exchange": "dead"}
+    ordered = of_workers | {"x-single-active-consumer": True}
+    fatal = limit if limit in range(_MANY_DELIVERIES) else None
+
+    assert [
+        fatal_delivery_limit(QueueSettings(arguments=one))
+        for one in (given, ordered, of_workers)
+    ] == [fatal, fatal, None]
