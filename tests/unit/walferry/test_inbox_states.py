@@ -9,7 +9,7 @@ from walferry.inbox.states import (
     Origin,
     dump_headers,
     load_headers,
-    load_queue,
+    load_queues,
     queue_marks,
 )
 
@@ -29,7 +29,7 @@ def test_headers_and_origin_come_back_whole(headers, queue, awaits):
     stored = dump_headers(headers, ORIGIN, 5, queue=queue, awaits_redelivery=awaits)
 
     assert load_headers(stored) == (headers, ORIGIN)
-    assert load_queue(stored) == (queue or None)
+    assert load_queues(stored) == ([queue] if queue else [])
     other, any_queue = queue_marks("refunds")
     assert (other in stored, any_queue in stored) == (False, queue is not None)
     assert (queue_marks("payments")[0] in stored) == (queue == "payments")
