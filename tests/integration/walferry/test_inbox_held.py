@@ -1,7 +1,9 @@
 """An event whose type has no handler waits with its key, until a release names it."""
 
 import logging
+from collections import OrderedDict
 from dataclasses import replace
+from enum import StrEnum
 
 import pytest
 
@@ -122,3 +124,50 @@ def test_mapping_that_changes_between_calls_is_checked_again(db):
     for _ in range(2):
         with pytest.raises(UsageError, match="the handler"):
             inbox.process(db, event("b"), handlers)
+
+
+@pytest.mark.parametrize("retry", [Inbox.retry_due, Inbox.retry_parked])
+@pytest.mark.parametrize(
+    ("handlers", "tries"),
+    [
+        ({"Placed": succeed, "*": hold}, 0),
+        ({"Noted": hold, "*": succeed}, 0),
+        (OrderedDict({"*": hold}), 2),
+    ],
+)
+def test_restarted_release_warns_once_and_a_dict_tries_no_held_event(
+    db, caplog, retry, handlers, tries
+):
+    Inbox("billing").process_many(db, HISTORY[1:3], {"*": hold})
+    caplog.clear()
+    inbox = Inbox("billing")
+
+    for _ in range(2):
+        failed_ago(db, 300)
+        assert retry(inbox, db, handlers) == 0
+
+    assert [one.attempts for one in inbox.parked(db)] == [1 + tries, 0]
+    assert ["Noted" in record.getMessage() for record in caplog.records] == [True]
+
+
+@pytest.mark.parametrize(
+    "name", ["Noted", 'a"] é\\', "it's", "a has no handler: b", ""]
+)
+def test_held_type_is_recognized_whatever_its_name(db, name):
+    inbox, member = Inbox("billing"), StrEnum("Type", {"NEW": name})["NEW"]
+    inbox.process(db, event("a1", name.encode()), {"*": hold})
+    failed_ago(db, 300)
+
+    assert inbox.retry_due(db, {member: succeed, "*": hold}) == 1
+
+
+@pytest.mark.parametrize("retry", [Inbox.retry_due, Inbox.retry_parked])
+def test_held_event_that_another_instance_has_applied_is_removed(db, retry):
+    inbox = Inbox("billing")
+    inbox.process(db, HISTORY[1], {"*": hold})
+    db.execute("INSERT INTO walferry_inbox VALUES ('billing', 'a2')")
+    failed_ago(db, 300)
+
+    retry(inbox, db, {"*": hold})
+
+    assert inbox.parked(db) == []
