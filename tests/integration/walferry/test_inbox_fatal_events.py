@@ -1,0 +1,144 @@
+"""A stored event that kills the process is parked, and a healthy one is not."""
+
+import asyncio
+
+import pytest
+
+from tests.integration.walferry.test_inbox_parked import (  # noqa: F401 - a fixture
+    db,
+    event,
+    failed_ago,
+    raising,
+    succeed,
+)
+from tests.integration.walferry.test_inbox_queues import (  # noqa: F401 - fixtures
+    is_async,
+    redis_url,
+    shop,
+)
+from tests.integration.walferry.test_inbox_sources import STORED, command, store
+from tests.services.kafka_consumers import apply
+from tests.services.queues import Rabbit, Redis
+from tests.services.transactions import uri
+from tests.waiting import eventually
+from walferry import Inbox, TransientError, hold
+from walferry.__main__ import main
+
+# ruff: noqa: F811 - fixtures
+pytestmark = pytest.mark.postgres
+ROWS = "SELECT event_id, is_parked, error FROM walferry_inbox_failed ORDER BY number"
+PARKED = "SELECT array_agg(event_id) FROM walferry_inbox_failed WHERE is_parked"
+
+
+class Death(BaseException):
+    """Like SIGKILL, it leaves the inbox no chance to count it."""
+
+
+def dies(db, pause_s):
+    failed_ago(db, pause_s)
+    try:
+        Inbox("billing").retry_due(db, raising(Death))
+    except Death:
+        return True
+    return False
+
+
+def store_untried(db):
+    inbox = Inbox("billing", attempts=1)
+    inbox.process_many(db, [event("a0"), event("a1"), event("a2")], raising(KeyError))
+    db.execute("DELETE FROM walferry_inbox_failed WHERE event_id = 'a0'")
+    db.execute("UPDATE walferry_inbox_failed SET is_parked = false")
+
+
+def test_three_deaths_park_an_event_with_its_key_for_ever_longer(db, database, capsys):
+    store_untried(db)
+
+    assert [dies(db, 1) for _ in range(5)] == [True, True, True, False, False]
+
+    assert [row[:2] for row in db.execute(ROWS)] == [("a1", True), ("a2", True)]
+    main(["inbox", "parked", "--all", "--dsn", uri(database.dsn)])
+    assert "Unfinished" in capsys.readouterr().out.splitlines()[0]
+    for pause_s in 16, 64, 256, 1024:
+        assert (dies(db, pause_s / 2), dies(db, pause_s)) == (False, True)
+    failed_ago(db, 4096)
+    assert Inbox("billing").retry_due(db, succeed) == 2
+
+
+@pytest.mark.parametrize("before", [hold, raising(KeyError)], ids=["held", "failed"])
+def test_parked_event_that_begins_to_kill_rests_until_an_operator_asks(
+    db, database, before
+):
+    Inbox("billing", attempts=1).process(db, event("a1"), {"*": before})
+    retry = ["inbox", "retry", "billing", "--dsn", uri(database.dsn)]
+    assert main(retry) == 0
+
+    assert [dies(db, 5) for _ in range(4)] == [True, True, True, False]
+    assert main(retry) == 0
+    assert [dies(db, 5) for _ in range(2)] == [True, False]
+    assert main(retry) == 0
+    assert Inbox("billing").retry_due(db, succeed) == 1
+
+
+def test_transient_errors_are_no_deaths(db):
+    store_untried(db)
+
+    for _ in range(6):
+        failed_ago(db, 1)
+        Inbox("billing").retry_due(db, raising(TransientError))
+
+    assert db.execute(ROWS).fetchall() == [("a1", False, None), ("a2", False, None)]
+
+
+async def count_deaths(shop, queue, handler, **options):
+    """Restart the consumer until it has parked an event."""
+    for deaths in range(12):
+        shop.inbox = Inbox("billing")
+        try:
+            async with shop.running(queue, handler, **options) as task:
+                await eventually(lambda: task.done() or shop.inbox.status().parked, 60)
+        except Death:
+            continue
+        return deaths
+    pytest.fail("the consumer still dies")
+
+
+@pytest.mark.rabbitmq
+@pytest.mark.slow
+async def test_crash_loop_on_a_quorum_queue_ends(shop, rabbitmq, topic):
+    queue = Rabbit(rabbitmq.url, topic)
+    queue.send("a1", "a2", "b1")
+
+    def handler(connection, event):
+        if event.id == "a1":
+            raise Death
+        return apply(connection, event)
+
+    assert await count_deaths(shop, queue, handler) == 6
+
+    assert await shop.effects(1) == ["b1"]
+    assert await command(shop, "retry", "billing") == 0
+    async with shop.running(queue):
+        assert await shop.effects(3) == ["b1", "a1", "a2"]
+
+
+@pytest.mark.redis
+@pytest.mark.slow
+@pytest.mark.parametrize("is_async", [True])
+async def test_event_that_runs_beside_a_fatal_one_is_not_parked(shop, redis_url, topic):
+    queue = Redis(redis_url, topic)
+    queue.send("a1", "b1")
+    await store(shop, queue, 2)
+
+    async def handler(connection, event):
+        # Each death comes while b1 is at work, if that runs at the same time.
+        await asyncio.sleep(0.3 if event.id == "a1" else 1)
+        if event.id == "a1":
+            raise Death
+        await apply(connection, event)
+
+    await count_deaths(shop, queue, handler, concurrency=4, retry_delay_s=0.1)
+
+    async with shop.running(queue, handler, concurrency=4):
+        assert await shop.effects(1) == ["b1"]
+    assert await shop.database.value(PARKED) == ["a1"]
+    assert await shop.database.value(STORED) == 1
