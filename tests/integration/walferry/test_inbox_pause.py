@@ -3,6 +3,7 @@
 import asyncio
 import threading
 from contextlib import AsyncExitStack, asynccontextmanager
+from datetime import timedelta
 
 import psycopg
 import pytest
@@ -20,9 +21,10 @@ from tests.integration.walferry.test_inbox_queues import (  # noqa: F401 - fixtu
     waiting_at,
 )
 from tests.services import kafka_consumers as kafka
+from tests.services.patterns import returns
 from tests.services.queues import Redis
 from tests.waiting import eventually
-from walferry import Inbox
+from walferry import Inbox, Message
 from walferry.__main__ import main
 from walferry.prometheus import register
 from walferry.transactions import ask, complete
@@ -206,3 +208,25 @@ async def test_pause_lasts_through_a_database_outage(
 
         await operate(dsn, "resume", "billing")
         await eventually(lambda: inbox.status().applied == 2, 60)
+
+
+@pytest.mark.redis
+async def test_nothing_is_pruned_during_a_pause(shop, redis_url, topic):
+    database = shop.database
+    await database.execute(
+        "INSERT INTO walferry_inbox VALUES ('billing', 'old', now() - interval '9 d')"
+    )
+    await operate(database.dsn, "pause", "billing", "--for", "1h")
+    old = "SELECT count(*) FROM walferry_inbox WHERE event_id = 'old'"
+
+    async with shop.running(Redis(redis_url, topic), keep=timedelta(days=1)):
+        await eventually(lambda: shop.inbox.status().parked == 0)
+        # Pruning would come before the next scan, which finds this.
+        with psycopg.connect(database.dsn) as db:
+            message = Message(headers=(("id", b"a1"),))
+            Inbox("billing", attempts=1).failed(db, message, "a bug")
+        await eventually(lambda: shop.inbox.status().parked)
+        assert await database.value(old) == 1
+
+        await operate(database.dsn, "resume", "billing")
+        await returns(database, old, 0)
