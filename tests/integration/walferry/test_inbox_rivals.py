@@ -10,7 +10,7 @@ from psycopg_pool import ConnectionPool
 from tests.integration.walferry.test_inbox_queues import redis_url  # noqa: F401
 from tests.services.queues import Redis
 from tests.waiting import eventually
-from walferry import Inbox, UsageError
+from walferry import Inbox, UsageError, hold
 from walferry.inbox import RedisStream
 
 # ruff: noqa: F811 - fixtures
@@ -67,3 +67,36 @@ async def test_call_stops_before_it_acknowledges_what_another_handler_got(
         errors = [type(one.exception()) for one in running if one.exception()]
 
         assert (errors, pending()) == (([UsageError], 2) if is_refused else ([], 0))
+
+
+@pytest.mark.parametrize(("second", "is_refused"), [(mail, True), (bill, False)])
+async def test_two_groups_with_other_handlers_cannot_share_a_held_event(
+    database, redis_url, topic, second, is_refused
+):
+    queue, inbox, stop = Redis(redis_url, topic), Inbox("shop"), threading.Event()
+
+    def pending():
+        return sum(one["pending"] + one["lag"] for one in client.xinfo_groups(topic))
+
+    def run(group, handler):
+        handlers = {"Paid": handler, "*": hold}
+        inbox.run(RedisStream(client, topic, group), pool, handlers, stop=stop)
+
+    with (
+        queue.client() as client,
+        ConnectionPool(database.dsn, open=False) as pool,
+        ThreadPoolExecutor() as threads,
+    ):
+        for group in "ab":
+            client.xgroup_create(topic, group, mkstream=True)
+        queue.send("a1")
+        try:
+            running = [threads.submit(run, "a", bill)]
+            await eventually(lambda: pending() == 1)
+            running.append(threads.submit(run, "b", second))
+            await eventually(lambda: running[1].done() or not pending())
+        finally:
+            stop.set()
+        errors = [type(one.exception()) for one in running if one.exception()]
+
+        assert (errors, pending()) == (([UsageError], 1) if is_refused else ([], 0))
