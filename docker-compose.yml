@@ -100,7 +100,7 @@ services:
 
   init-rabbitmq:
     <<: *to-rabbitmq
-    command: [init, --yes, --queue, orders]
+    command: [init, --yes, --queue, orders, --single-active-consumer]
     healthcheck: {disable: true}
     depends_on:
       postgres: {condition: service_healthy}

@@ -65,7 +65,7 @@ def test_unavailable_contestant_is_listed_but_does_not_count_as_a_failure(
     report.left_out("walbox: not installed")
 
     assert not report.has_failures
-    assert "## Left out\n\n- walbox: needs" in (tmp_path / "report.md").read_text()
+    assert "## Left out\n\n- walbox: not" in (tmp_path / "report.md").read_text()
     assert stored(tmp_path)["left_out"] == ["walbox: not installed"]
 
 
