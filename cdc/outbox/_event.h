@@ -7,10 +7,10 @@
 
 #include "_json.h"
 
-#define EVENT_FIELDS 8
-#define HEADERS_FIELD 4
-#define RECENT_HEADERS 32
-#define RECENT_BYTES 256
+constexpr int EVENT_FIELDS = 8;
+constexpr int HEADERS_FIELD = 4;
+constexpr int RECENT_HEADERS = 32;
+constexpr int RECENT_BYTES = 256;
 
 enum role { ID, KEY, TYPE, PAYLOAD, HEADERS, PARTITION_KEY, PARTITION, TIMESTAMP, ROLES };
 
@@ -49,12 +49,12 @@ unhexed(const Cell *cell)
 {
     Text text = {cell->data, cell->data + cell->size};
     /* wal2json drops the prefix, except for a domain. */
-    int has_prefix = cell->is_string ? SKIP(&text, "\\\\x") : SKIP(&text, "\\x");
+    bool has_prefix = cell->is_string ? SKIP(&text, "\\\\x") : SKIP(&text, "\\x");
     if ((!has_prefix && !cell->is_string) || (text.end - text.at) % 2)
-        return NULL;
-    PyObject *bytes = PyBytes_FromStringAndSize(NULL, (text.end - text.at) / 2);
-    if (bytes == NULL)
-        return NULL;
+        return nullptr;
+    PyObject *bytes = PyBytes_FromStringAndSize(nullptr, (text.end - text.at) / 2);
+    if (bytes == nullptr)
+        return nullptr;
     unsigned char seen = 0, *to = (unsigned char *)PyBytes_AS_STRING(bytes);
     for (; text.at < text.end; text.at += 2) {
         unsigned char high = digit_of(text.at[0]), low = digit_of(text.at[1]);
@@ -73,13 +73,13 @@ read_field(PyObject *field, const Cell *cells)
     Py_ssize_t at = column_of(field);
     if (at < 0)
         return Py_NewRef(Py_None);
-    int is_hex = PyTuple_GET_ITEM(field, 1) == Py_True && cells[at].data != NULL;
+    bool is_hex = PyTuple_GET_ITEM(field, 1) == Py_True && cells[at].data != nullptr;
     PyObject *value = is_hex ? unhexed(&cells[at]) : bytes_of(&cells[at]);
     PyObject *convert = PyTuple_GET_ITEM(field, 2);
-    if (value != NULL && convert != Py_None) {
+    if (value != nullptr && convert != Py_None) {
         Py_SETREF(value, PyObject_CallOneArg(convert, value));
         /* Python raises it again, and names the row. */
-        if (value == NULL && PyErr_ExceptionMatches(PyExc_Exception))
+        if (value == nullptr && PyErr_ExceptionMatches(PyExc_Exception))
             PyErr_Clear();
     }
     return value;
@@ -90,10 +90,10 @@ static PyObject *
 render(PyObject *parts, const Cell *cells)
 {
     PyObject *text = PyBytes_FromStringAndSize("", 0);
-    for (Py_ssize_t i = 0; text != NULL && i < PyTuple_GET_SIZE(parts); i++) {
+    for (Py_ssize_t i = 0; text != nullptr && i < PyTuple_GET_SIZE(parts); i++) {
         PyObject *part = PyTuple_GET_ITEM(parts, i);
         part = PyBytes_Check(part) ? Py_NewRef(part) : read_field(part, cells);
-        if (part == NULL || PyTuple_GET_SIZE(parts) == 1)
+        if (part == nullptr || PyTuple_GET_SIZE(parts) == 1)
             Py_SETREF(text, part);
         else if (part == Py_None)
             Py_DECREF(part);
@@ -107,10 +107,10 @@ render(PyObject *parts, const Cell *cells)
 static PyObject *
 header_of(PyObject *name, PyObject *value)
 {
-    PyObject *header = value ? PyTuple_New(2) : NULL;
-    if (header == NULL) {
+    PyObject *header = value ? PyTuple_New(2) : nullptr;
+    if (header == nullptr) {
         Py_XDECREF(value);
-        return NULL;
+        return nullptr;
     }
     PyTuple_SET_ITEM(header, 0, Py_NewRef(name));
     PyTuple_SET_ITEM(header, 1, value);
@@ -138,17 +138,17 @@ equals(Text text, const void *data, Py_ssize_t size)
 static int
 add_header(Draft *draft, PyObject *name, PyObject *value, Py_ssize_t overhead)
 {
-    if (value == NULL)
+    if (value == nullptr)
         return 0;
     Py_ssize_t size = size_of(value);
-    int is_short = PyBytes_Check(value) && overhead + size <= RECENT_BYTES;
+    bool is_short = PyBytes_Check(value) && overhead + size <= RECENT_BYTES;
     PyObject **slot = recent_header(draft), *header = *slot;
     if (is_short && header && PyTuple_GET_ITEM(header, 0) == name
         && equals(text_of(PyTuple_GET_ITEM(header, 1)), PyBytes_AS_STRING(value), size)) {
         Py_INCREF(header);
         Py_DECREF(value);
     }
-    else if ((header = header_of(name, value)) == NULL)
+    else if ((header = header_of(name, value)) == nullptr)
         return 0;
     else if (is_short)
         Py_XSETREF(*slot, Py_NewRef(header));
@@ -164,7 +164,7 @@ add_templates(Draft *draft, const Mapping *mapping, const Cell *cells)
     for (Py_ssize_t size, i = 0; i < PyTuple_GET_SIZE(mapping->templates); i++) {
         PyObject *template = PyTuple_GET_ITEM(mapping->templates, i);
         PyObject *name = PyTuple_GET_ITEM(template, 0);
-        if (PyUnicode_AsUTF8AndSize(name, &size) == NULL
+        if (PyUnicode_AsUTF8AndSize(name, &size) == nullptr
             || !add_header(draft, name, render(PyTuple_GET_ITEM(template, 1), cells),
                            mapping->header_overhead + size))
             return 0;
@@ -191,7 +191,7 @@ static int
 set_type(Draft *draft, const Mapping *mapping, const Cell *value)
 {
     PyObject *header = header_of(name_type, bytes_of(value));
-    if (header == NULL)
+    if (header == nullptr)
         return 0;
     draft->lacks_type = 0;
     draft->size += size_of(PyTuple_GET_ITEM(header, 1));
@@ -214,12 +214,12 @@ add_member(Draft *draft, const Mapping *mapping, Text name, const Cell *value)
     }
     if (size > 0 && equals(text_of(mapping->forbidden), name.at, size))
         return 0;
-    PyObject *last = *recent_header(draft), *text = last ? PyTuple_GET_ITEM(last, 0) : NULL;
+    PyObject *last = *recent_header(draft), *text = last ? PyTuple_GET_ITEM(last, 0) : nullptr;
     if (text && PyUnicode_IS_ASCII(text)
         && equals(name, PyUnicode_DATA(text), PyUnicode_GET_LENGTH(text)))
         Py_INCREF(text);
     else
-        text = PyUnicode_DecodeUTF8((const char *)name.at, size, NULL);
+        text = PyUnicode_DecodeUTF8((const char *)name.at, size, nullptr);
     int is_added =
         text && add_header(draft, text, bytes_of(value), mapping->header_overhead + size);
     Py_XDECREF(text);
@@ -239,10 +239,10 @@ add_column(Draft *draft, const Mapping *mapping, Text text)
         return 0;
     for (int count = 0; !skip_token(&text, '}'); count = 1) {
         Cell name, value;
-        PyObject *copy = NULL;
+        PyObject *copy = nullptr;
         if ((count && !skip_token(&text, ',')) || !read_name(&text, &name)
             || !read_value(&text, &value, MAX_DEPTH)
-            || (name.is_escaped && (copy = unescaped(&name)) == NULL))
+            || (name.is_escaped && (copy = unescaped(&name)) == nullptr))
             return 0;
         Text plain = copy ? text_of(copy) : (Text){name.data, name.data + name.size};
         int is_added = add_member(draft, mapping, plain, &value);
@@ -260,14 +260,14 @@ topic_of(const Mapping *mapping, const Cell *cells)
     Py_ssize_t count = PyTuple_GET_SIZE(mapping->places);
     if (count == 0)
         return Py_NewRef(mapping->topic);
-    PyObject *key = PyTuple_New(count), *topic = NULL;
-    for (Py_ssize_t i = 0; key != NULL && i < count; i++) {
+    PyObject *key = PyTuple_New(count), *topic = nullptr;
+    for (Py_ssize_t i = 0; key != nullptr && i < count; i++) {
         PyObject *value = read_field(PyTuple_GET_ITEM(mapping->places, i), cells);
         PyTuple_SET_ITEM(key, i, value);
-        if (value == NULL)
+        if (value == nullptr)
             Py_CLEAR(key);
     }
-    if (key != NULL)
+    if (key != nullptr)
         topic = PyDict_GetItemWithError(mapping->topics,
                                         count == 1 ? PyTuple_GET_ITEM(key, 0) : key);
     Py_XDECREF(key);
@@ -281,7 +281,7 @@ count_anomaly(const Mapping *mapping, PyObject *name, Py_ssize_t more)
         return 1;
     PyObject *count = PyDict_GetItem(mapping->anomalies, name);
     count = PyLong_FromSsize_t(more + (count ? PyLong_AsSsize_t(count) : 0));
-    int is_counted = count && PyDict_SetItem(mapping->anomalies, name, count) == 0;
+    bool is_counted = count && PyDict_SetItem(mapping->anomalies, name, count) == 0;
     Py_XDECREF(count);
     return is_counted;
 }
@@ -299,7 +299,7 @@ add_headers(Draft *draft, const Mapping *mapping, const Cell *cells, PyObject **
     int has_type = has_type_column(mapping);
     draft->lacks_type = values[TYPE] == Py_None;
     /* Reserve room for the usual number: growing a list copies it. */
-    if ((draft->headers = PyList_New(10)) == NULL)
+    if ((draft->headers = PyList_New(10)) == nullptr)
         return 0;
     Py_SET_SIZE(draft->headers, 0);
     if (!add_header(draft, name_id, Py_NewRef(values[ID]), 0)
@@ -321,9 +321,9 @@ tuple_of(PyTypeObject *type, PyObject **fields)
 {
     PyObject *event = type->tp_alloc(type, EVENT_FIELDS);
     for (int i = 0; i < EVENT_FIELDS; i++) {
-        if (fields[i] == NULL)
+        if (fields[i] == nullptr)
             Py_CLEAR(event);
-        if (event != NULL)
+        if (event != nullptr)
             PyTuple_SET_ITEM(event, i, fields[i]);
         else
             Py_XDECREF(fields[i]);
@@ -335,12 +335,12 @@ tuple_of(PyTypeObject *type, PyObject **fields)
 static PyObject *
 event_of(const Mapping *mapping, const Cell *cells, PyObject *ours, PyObject *timestamp)
 {
-    PyObject *event = NULL, *values[ROLES] = {0}, *topic = topic_of(mapping, cells);
+    PyObject *event = nullptr, *values[ROLES] = {0}, *topic = topic_of(mapping, cells);
     Draft draft = {.size = mapping->event_overhead};
-    int is_read = topic != NULL;
+    int is_read = topic != nullptr;
     for (int role = 0; is_read && role < ROLES; role++) {
         values[role] = read_field(PyTuple_GET_ITEM(mapping->fields, role), cells);
-        is_read = values[role] != NULL;
+        is_read = values[role] != nullptr;
     }
     PyObject *id = values[ID], *key = values[KEY], *payload = values[PAYLOAD];
     if (is_read && PyBytes_Check(id) && first_of(key, payload) != Py_None

@@ -7,7 +7,7 @@
 
 #include "_cells.h"
 
-#define MAX_DEPTH 64
+constexpr int MAX_DEPTH = 64;
 
 typedef struct {
     const unsigned char *at, *end;
@@ -232,9 +232,9 @@ write_utf8(unsigned char *to, uint64_t code)
 static PyObject *
 unescaped(const Cell *cell)
 {
-    PyObject *bytes = PyBytes_FromStringAndSize(NULL, cell->size);
-    if (bytes == NULL)
-        return NULL;
+    PyObject *bytes = PyBytes_FromStringAndSize(nullptr, cell->size);
+    if (bytes == nullptr)
+        return nullptr;
     unsigned char *first = (unsigned char *)PyBytes_AS_STRING(bytes), *to = first;
     Text rest = {cell->data, cell->data + cell->size};
     while (rest.at < rest.end) {
@@ -255,9 +255,9 @@ unescaped(const Cell *cell)
 static PyObject *
 bytes_of(const Cell *cell)
 {
-    if (cell->data == NULL)
+    if (cell->data == nullptr)
         return Py_NewRef(Py_None);
-    if (cell->object != NULL)
+    if (cell->object != nullptr)
         return Py_NewRef(cell->object);
     if (cell->is_escaped)
         return unescaped(cell);

@@ -27,11 +27,11 @@ json_table(PyObject *frame)
     Text text = text_of(frame);
     Cell ignored;
     if (!skip_to_table(&text))
-        return NULL;
+        return nullptr;
     const unsigned char *first = text.at;
     if (!SKIP(&text, "\"schema\":\"") || !read_string(&text, &ignored)
         || !SKIP(&text, ",\"table\":\"") || !read_string(&text, &ignored))
-        return NULL;
+        return nullptr;
     return PyBytes_FromStringAndSize((const char *)first, text.at - first);
 }
 

@@ -9,7 +9,7 @@
 #include "_boundaries.h"
 #include "_event.h"
 
-#define MAX_COLUMNS 256
+constexpr int MAX_COLUMNS = 256;
 
 typedef struct {
     PyObject_HEAD
@@ -57,7 +57,7 @@ static PyObject *name_position, *name_xid, *name_committed, *last_header;
 static int
 read_cells(const Plan *plan, PyObject *frame, Cell *cells)
 {
-    return plan->prefixes == NULL
+    return plan->prefixes == nullptr
                ? read_tuple(frame, plan->oid, plan->columns, cells)
                : read_json(frame, plan->prefixes, plan->columns, cells);
 }
@@ -69,16 +69,16 @@ read_row(Plan *plan, PyObject *plans, PyObject *frame, Cell *cells)
 {
     if (read_cells(plan, frame, cells))
         return (Plan *)Py_NewRef(plan);
-    if (plans == NULL || PyBytes_GET_SIZE(frame) < 5)
-        return NULL;
+    if (plans == nullptr || PyBytes_GET_SIZE(frame) < 5)
+        return nullptr;
     PyObject *key = plan->prefixes
                         ? json_table(frame)
                         : PyLong_FromUnsignedLong(big_endian(text_of(frame).at + 1, 4));
-    PyObject *other = key ? PyDict_GetItemWithError(plans, key) : NULL;
+    PyObject *other = key ? PyDict_GetItemWithError(plans, key) : nullptr;
     Py_XDECREF(key);
-    if (other == NULL || Py_TYPE(other) != Py_TYPE(plan)
+    if (other == nullptr || Py_TYPE(other) != Py_TYPE(plan)
         || !read_cells((Plan *)other, frame, cells))
-        return NULL;
+        return nullptr;
     return (Plan *)Py_NewRef(other);
 }
 
@@ -135,7 +135,7 @@ our_headers(const Plan *plan, const Transaction *open)
     *--at = '-';
     at = prepend_number(at, plan->epoch, 16, 4);
     PyObject *ours = header_of(name_position, PyBytes_FromStringAndSize(at, end - at));
-    if (ours != NULL)
+    if (ours != nullptr)
         Py_SETREF(ours, PyTuple_Pack(3, ours, open->xid_header, open->committed_header));
     return ours;
 }
@@ -148,15 +148,15 @@ static int
 take_row(Plan *plan, PyObject *frame, Transaction *open, Run *run)
 {
     Cell cells[MAX_COLUMNS];
-    PyObject *ours = NULL, *event = NULL;
-    plan = open->is_open ? read_row(plan, run->plans, frame, cells) : NULL;
-    if (plan != NULL && (open->timestamp != NULL || write_headers(plan, open) == 0))
+    PyObject *ours = nullptr, *event = nullptr;
+    plan = open->is_open ? read_row(plan, run->plans, frame, cells) : nullptr;
+    if (plan != nullptr && (open->timestamp != nullptr || write_headers(plan, open) == 0))
         ours = our_headers(plan, open);
-    if (ours != NULL)
+    if (ours != nullptr)
         event = event_of(&plan->mapping, cells, ours, open->timestamp);
     Py_XDECREF(ours);
     Py_XDECREF(plan);
-    if (event == NULL)
+    if (event == nullptr)
         return PyErr_Occurred() ? -1 : 0;
     run->size += PyLong_AsSsize_t(PyTuple_GET_ITEM(event, EVENT_FIELDS - 1));
     int failed = PyList_Append(run->events, event);
@@ -176,7 +176,7 @@ take_begin(const Plan *plan, PyObject *frame, Transaction *open)
                          : read_begin(frame, &begin)))
         return 0;
     open->is_open = 1;
-    open->given = NULL;
+    open->given = nullptr;
     open->commit_lsn = begin.commit_lsn;
     open->committed_at_us = begin.committed_at_us;
     open->read_at_us = 0;
@@ -235,13 +235,13 @@ take_frame(Plan *plan, PyObject *frame, Transaction *open, Run *run)
 static PyObject *
 begin_of(const Plan *plan, const Transaction *one)
 {
-    if (one->given != NULL)
+    if (one->given != nullptr)
         return Py_NewRef(one->given);
     PyObject *lsn = PyObject_CallFunction(plan->lsn, "K",
                                           (unsigned long long)one->commit_lsn);
     return lsn ? PyObject_CallFunction(plan->begin, "INL", (unsigned int)one->xid, lsn,
                                        (long long)one->committed_at_us)
-               : NULL;
+               : nullptr;
 }
 
 /* Return the last completed transaction and its end LSN, or None. */
@@ -253,7 +253,7 @@ last_of(const Plan *plan, const Run *run)
     PyObject *begin = begin_of(plan, &run->last);
     PyObject *end = PyObject_CallFunction(plan->lsn, "K",
                                           (unsigned long long)run->last_end_lsn);
-    PyObject *last = begin && end ? PyTuple_Pack(2, begin, end) : NULL;
+    PyObject *last = begin && end ? PyTuple_Pack(2, begin, end) : nullptr;
     Py_XDECREF(begin);
     Py_XDECREF(end);
     return last;
@@ -265,11 +265,11 @@ result_of(const Plan *plan, const Run *run, const Transaction *open, PyObject *f
 {
     PyObject *now = open->is_open ? begin_of(plan, open) : Py_NewRef(Py_None);
     PyObject *last = last_of(plan, run);
-    if (now == NULL || last == NULL) {
+    if (now == nullptr || last == nullptr) {
         Py_XDECREF(now);
         Py_XDECREF(last);
         Py_XDECREF(frame);
-        return NULL;
+        return nullptr;
     }
     return Py_BuildValue("(OnLnnNNnN)", run->events, run->size,
                          (long long)run->first_at_us, run->ended, run->whole, last, now,
@@ -282,12 +282,12 @@ PyDoc_STRVAR(take_doc, "See cdc/outbox/_rows.pyi.");
 static PyObject *
 plan_take(Plan *plan, PyObject *arguments)
 {
-    PyObject *frames, *begun, *plans = NULL, *result = NULL, *frame = NULL;
+    PyObject *frames, *begun, *plans = nullptr, *result = nullptr, *frame = nullptr;
     Transaction open = {0};
     Py_ssize_t room;
     if (!PyArg_ParseTuple(arguments, "OOnn|O!", &frames, &begun, &open.rows, &room,
                           &PyDict_Type, &plans))
-        return NULL;
+        return nullptr;
     if (!PyIter_Check(frames))
         return PyErr_Format(PyExc_TypeError, "frames are no iterator");
     if (begun != Py_None) {
@@ -297,7 +297,7 @@ plan_take(Plan *plan, PyObject *arguments)
         int is_from_origin;
         if (!PyArg_ParseTuple(begun, "IKLpL", &xid, &commit_lsn, &committed_at_us,
                               &is_from_origin, &read_at_us))
-            return NULL;
+            return nullptr;
         open.is_open = 1;
         open.given = begun;
         open.xid = xid;
@@ -306,12 +306,12 @@ plan_take(Plan *plan, PyObject *arguments)
         open.read_at_us = read_at_us;
     }
     Run run = {.plans = plans, .events = PyList_New(0)};
-    if (run.events == NULL)
-        return NULL;
+    if (run.events == nullptr)
+        return nullptr;
     int done = 1;
     while (done == 1 && (run.size == 0 || run.size < room)) {
         frame = PyIter_Next(frames);
-        if (frame == NULL)
+        if (frame == nullptr)
             break;
         done = take_frame(plan, frame, &open, &run);
         if (done == 1)
@@ -331,9 +331,9 @@ plan_event(Plan *plan, PyObject *const *arguments, Py_ssize_t count)
 {
     if (count != 3 || !PyTuple_Check(arguments[1]))
         return PyErr_Format(PyExc_TypeError, "expected values, a tuple and a timestamp");
-    PyObject *event = NULL, *values = PySequence_Tuple(arguments[0]);
+    PyObject *event = nullptr, *values = PySequence_Tuple(arguments[0]);
     Cell cells[MAX_COLUMNS];
-    int is_plain = values != NULL && PyTuple_GET_SIZE(values) >= plan->columns;
+    bool is_plain = values != nullptr && PyTuple_GET_SIZE(values) >= plan->columns;
     for (int i = 0; is_plain && i < plan->columns; i++) {
         PyObject *one = PyTuple_GET_ITEM(values, i);
         cells[i] = (Cell){0};
@@ -387,8 +387,8 @@ static PyObject *
 plan_new(PyTypeObject *type, PyObject *arguments, PyObject *Py_UNUSED(names))
 {
     Plan *plan = (Plan *)type->tp_alloc(type, 0);
-    if (plan == NULL)
-        return NULL;
+    if (plan == nullptr)
+        return nullptr;
     Mapping *to = &plan->mapping;
     plan->arguments = Py_NewRef(arguments);
     plan->committed.second = INT64_MIN;
@@ -401,10 +401,10 @@ plan_new(PyTypeObject *type, PyObject *arguments, PyObject *Py_UNUSED(names))
                           &PyType_Type, &to->event, &plan->begin, &plan->lsn)
         || !is_valid(plan)) {
         Py_DECREF(plan);
-        return PyErr_Occurred() ? NULL : PyErr_Format(PyExc_ValueError, "invalid plan");
+        return PyErr_Occurred() ? nullptr : PyErr_Format(PyExc_ValueError, "invalid plan");
     }
     if (PyTuple_GET_SIZE(plan->prefixes) == 0)
-        plan->prefixes = NULL;
+        plan->prefixes = nullptr;
     return (PyObject *)plan;
 }
 
@@ -420,14 +420,14 @@ plan_dealloc(Plan *plan)
 static PyMethodDef plan_methods[] = {
     {"take", (PyCFunction)plan_take, METH_VARARGS, take_doc},
     {"event", (PyCFunction)(void (*)(void))plan_event, METH_FASTCALL, take_doc},
-    {NULL, NULL, 0, NULL},
+    {nullptr, nullptr, 0, nullptr},
 };
 
 static PyType_Slot plan_slots[] = {
     {Py_tp_new, plan_new},
     {Py_tp_dealloc, plan_dealloc},
     {Py_tp_methods, plan_methods},
-    {0, NULL},
+    {0, nullptr},
 };
 
 static PyType_Spec plan_spec = {
@@ -444,10 +444,10 @@ static struct PyModuleDef module = {
 };
 
 PyMODINIT_FUNC
-PyInit__rows(void)
+PyInit__rows()
 {
     PyObject *made = PyModule_Create(&module);
-    PyObject *plan = made ? PyType_FromSpec(&plan_spec) : NULL;
+    PyObject *plan = made ? PyType_FromSpec(&plan_spec) : nullptr;
     name_id = PyUnicode_InternFromString("id");
     name_type = PyUnicode_InternFromString("type");
     name_position = PyUnicode_InternFromString("cdc.position");

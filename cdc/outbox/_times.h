@@ -5,10 +5,10 @@
 #include "_json_cells.h"
 
 /* 2000-01-01. */
-#define POSTGRES_EPOCH_US INT64_C(946684800000000)
+constexpr int64_t POSTGRES_EPOCH_US = 946684800000000;
 /* The years 1 to 9999, as in cdc/wal/changes.py. */
-#define OLDEST_US INT64_C(-62135596800000000)
-#define NEWEST_US INT64_C(253402300799000000)
+constexpr int64_t OLDEST_US = -62135596800000000;
+constexpr int64_t NEWEST_US = 253402300799000000;
 
 /* Parse a date into days since 1970-01-01. */
 static int
@@ -21,7 +21,7 @@ read_date(Text *text, int64_t *days)
         || !read_number(text, 2, 2, 10, &month) || !SKIP(text, "-")
         || !read_number(text, 2, 2, 10, &day) || year < 1970 || month < 1 || month > 12)
         return 0;
-    int has_leap_day = month == 2 && year % 4 == 0 && (year % 100 || year % 400 == 0);
+    bool has_leap_day = month == 2 && year % 4 == 0 && (year % 100 || year % 400 == 0);
     if (day < 1 || (int)day > before[month] - before[month - 1] + has_leap_day)
         return 0;
     /* Count the leap days before this date. */
@@ -51,7 +51,7 @@ read_time(Text *text, int64_t *us)
         for (Py_ssize_t digits = text->at - first; digits < 6; digits++)
             fraction *= 10;
     }
-    int is_behind = SKIP(text, "-");
+    bool is_behind = SKIP(text, "-");
     if ((!is_behind && !SKIP(text, "+")) || !read_number(text, 2, 2, 10, &ahead_h)
         || (SKIP(text, ":") && !read_number(text, 2, 2, 10, &ahead_min)) || ahead_h > 23
         || ahead_min > 59)
@@ -85,7 +85,7 @@ typedef struct {
     char text[27]; /* 2026-01-31T12:00:00.123456Z */
 } TimeText;
 
-#define FRACTION_AT 20
+constexpr int FRACTION_AT = 20;
 
 static void
 write_second(char *to, int64_t seconds)
