@@ -9,6 +9,8 @@ import uuid
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
+lazy import boto3
+
 from bench.events import PAYLOAD_BYTES
 from cdc.local.aws import aws_environment
 
@@ -42,8 +44,6 @@ def entry_of(topic: str) -> dict[str, object]:
 
 def send(endpoint: str, topic: str, count: int) -> None:
     """Send the batches, and check each response."""
-    import boto3  # noqa: PLC0415 - the other benchmarks do not need it
-
     os.environ.update(aws_environment(endpoint))
     client, entry = boto3.client("sqs", endpoint_url=endpoint), entry_of(topic)
 

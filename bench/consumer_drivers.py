@@ -4,8 +4,6 @@ Usage: ``python -m bench.consumer_drivers DRIVER DSN REDIS STREAM EVENTS ROUNDS`
 prints the rates of both as JSON. Each round reads the stream under a new name.
 """
 
-# ruff: noqa: PLC0415 - only the measured driver is loaded
-
 import asyncio
 import json
 import sys
@@ -19,6 +17,11 @@ lazy from collections.abc import Awaitable, Callable
 import redis
 import redis.asyncio
 from psycopg.conninfo import conninfo_to_dict
+lazy import asyncpg
+lazy import django.conf
+lazy from django.db import connection, transaction
+lazy from psycopg_pool import ConnectionPool
+lazy from sqlalchemy import create_engine, orm, text
 
 from walferry import Inbox, Message, hold
 from walferry.inbox import RedisStream
@@ -41,8 +44,6 @@ class _Driver(NamedTuple):
 
 
 async def _psycopg(dsn: str, stack: AsyncExitStack) -> _Driver:
-    from psycopg_pool import ConnectionPool
-
     def bill(db: Any, order: Any) -> None:
         db.execute(insert, (order["id"], order["total"]))
 
@@ -57,8 +58,6 @@ async def _psycopg(dsn: str, stack: AsyncExitStack) -> _Driver:
 
 
 async def _asyncpg(dsn: str, stack: AsyncExitStack) -> _Driver:
-    import asyncpg
-
     def bill(db: Any, order: Any) -> Any:
         return db.execute(insert, order["id"], order["total"])
 
@@ -77,8 +76,6 @@ async def _asyncpg(dsn: str, stack: AsyncExitStack) -> _Driver:
 
 
 async def _sqlalchemy(dsn: str, stack: AsyncExitStack) -> _Driver:
-    from sqlalchemy import create_engine, orm, text
-
     def bill(db: Any, order: Any) -> None:
         db.execute(insert, {"a": order["id"], "b": order["total"]})
 
@@ -95,9 +92,6 @@ async def _sqlalchemy(dsn: str, stack: AsyncExitStack) -> _Driver:
 
 
 async def _django(dsn: str, stack: AsyncExitStack) -> _Driver:
-    import django.conf
-    from django.db import connection, transaction
-
     def bill(db: Any, order: Any) -> None:
         with db.cursor() as cursor:
             cursor.execute(insert, (order["id"], order["total"]))

@@ -5,8 +5,6 @@ as a JSON array. It prints its rate from the first event to the last commit, and
 peak memory.
 """
 
-# ruff: noqa: PLC0415 - another broker's client would add to the peak memory
-
 import json
 import os
 import sys
@@ -18,9 +16,13 @@ from uuid import uuid4
 lazy from collections.abc import Iterator
 
 from psycopg_pool import ConnectionPool
+lazy import boto3
+lazy from confluent_kafka import Consumer
+lazy from redis import Redis
 
 from bench.usage import usage_of
 from walferry import Inbox, Message
+lazy from walferry.inbox import RabbitQueue, RedisStream, SqsQueue
 
 KAFKA, RABBITMQ, REDIS, SQS = "Kafka", "RabbitMQ", "Redis", "SQS"
 RUN: Final = "run()"
@@ -83,24 +85,12 @@ class _Billing:
 def connect(loop: Loop, address: str, queue: str, stack: ExitStack) -> Any:
     """Return the first argument of ``Inbox.run()``."""
     if loop.broker == RABBITMQ:
-        from walferry.inbox import RabbitQueue
-
         return RabbitQueue(address, queue)
     if loop.broker == REDIS:
-        from redis import Redis
-
-        from walferry.inbox import RedisStream
-
         return RedisStream(stack.enter_context(Redis.from_url(address)), queue)
     if loop.broker == SQS:
-        import boto3
-
-        from walferry.inbox import SqsQueue
-
         sqs = boto3.client("sqs", endpoint_url=address)
         return SqsQueue(stack.enter_context(closing(sqs)), queue)
-    from confluent_kafka import Consumer
-
     settings = {
         "bootstrap.servers": address,
         "group.id": str(uuid4()),

@@ -4,8 +4,6 @@ Usage: ``python -m bench.slow_consumers WORK DSN ADDRESS QUEUE``, with a ``Work`
 JSON array. It prints a ``Result`` in the same form.
 """
 
-# ruff: noqa: PLC0415 - another broker's client would add to the peak memory
-
 import asyncio
 import json
 import os
@@ -20,6 +18,9 @@ lazy from collections.abc import Callable
 
 import psycopg
 from psycopg_pool import AsyncConnectionPool, ConnectionPool
+lazy from faststream.confluent import KafkaBroker
+lazy from faststream.rabbit import Channel, RabbitBroker, RabbitQueue
+lazy from faststream.redis import RedisBroker, StreamSub
 
 from bench.consumer_loops import KAFKA, RABBITMQ, RUN, SQS, Loop, connect
 from bench.usage import usage_of
@@ -186,8 +187,6 @@ def _faststream(work: Work, address: str, queue: str) -> tuple[Any, Any]:
     """Return a broker, and the decorator for its handler."""
     broker: Any
     if work.broker == KAFKA:
-        from faststream.confluent import KafkaBroker
-
         broker = KafkaBroker(address, logger=None)
         return broker, broker.subscriber(
             queue,
@@ -196,15 +195,11 @@ def _faststream(work: Work, address: str, queue: str) -> tuple[Any, Any]:
             max_workers=work.workers,
         )
     if work.broker == RABBITMQ:
-        from faststream.rabbit import Channel, RabbitBroker, RabbitQueue
-
         broker = RabbitBroker(address, logger=None)
         channel = Channel(prefetch_count=work.workers)
         return broker, broker.subscriber(
             RabbitQueue(queue, declare=False), channel=channel
         )
-    from faststream.redis import RedisBroker, StreamSub
-
     broker = RedisBroker(address, logger=None)
     stream = StreamSub(queue, last_id="0", max_records=100)
     return broker, broker.subscriber(stream=stream, max_workers=work.workers)

@@ -6,11 +6,13 @@ import sys
 
 import psycopg
 from aiokafka import ConsumerRecord, TopicPartition
+lazy from celery import Celery
 
 from cdc.settings import Settings
 from cdc.sinks.rabbitmq.stream.message import publishing_id_of
 from walferry import Inbox
 from walferry.inbox.offsets import OffsetInbox
+lazy from walferry.celery import tasks_in
 
 try:
     from cdc.wiring import sink_of
@@ -45,10 +47,6 @@ async def stream_numbering():
 
 
 def store(dsn):
-    from celery import Celery  # noqa: PLC0415 - slow, and the tests do not need it
-
-    from walferry.celery import tasks_in  # noqa: PLC0415
-
     with psycopg.connect(dsn) as connection:
         connection.execute(Inbox.create_table())
         inbox, offsets = Inbox("billing", attempts=1), OffsetInbox("search")

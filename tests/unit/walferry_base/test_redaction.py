@@ -1,6 +1,7 @@
 """Output contains no secrets, whether or not they are known in advance."""
 
 import pytest
+lazy from psycopg.pq import Conninfo
 
 from walferry_base.redaction import SECRET_OPTIONS, forms_of, print_exception, redacted
 
@@ -39,8 +40,6 @@ def test_known_secret_is_masked_in_every_form() -> None:
 
 
 def test_secret_options_include_all_that_libpq_marks() -> None:
-    from psycopg.pq import Conninfo  # noqa: PLC0415
-
     marked = {
         one.keyword.decode() for one in Conninfo.get_defaults() if one.dispchar == b"*"
     }

@@ -10,6 +10,7 @@ import sys
 import threading
 from collections import Counter
 from typing import Any
+lazy import select
 lazy from collections.abc import Iterator
 lazy from pathlib import Path
 
@@ -325,8 +326,6 @@ async def test_stalled_pipe_does_not_block_exit() -> None:
 
 
 def _is_full(descriptor: int) -> bool:
-    import select  # noqa: PLC0415 - for this check only
-
     return not select.select([], [descriptor], [], 0)[1]
 
 
