@@ -142,3 +142,14 @@ async def test_event_that_runs_beside_a_fatal_one_is_not_parked(shop, redis_url,
         assert await shop.effects(1) == ["b1"]
     assert await shop.database.value(PARKED) == ["a1"]
     assert await shop.database.value(STORED) == 1
+
+
+def test_listing_blames_no_earlier_event_for_the_first_of_a_key(db, database, capsys):
+    store_untried(db)
+
+    for is_suspect in False, False, True:
+        main(["inbox", "parked", "--all", "--dsn", uri(database.dsn)])
+        first, second, _ = capsys.readouterr().out.splitlines()
+        assert ("earlier" in first, "earlier" in second) == (False, True)
+        assert ("Unfinished" in first) == is_suspect
+        assert dies(db, 1)
