@@ -52,7 +52,7 @@ async def test_custom_sink_gets_every_event(
         assert await process.stop() == 0
 
 
-async def test_polling_relay_is_replaced_without_loss_or_duplicates(
+async def test_poller_that_deletes_its_rows_is_replaced(
     source: Source, tmp_path: Path
 ) -> None:
     relay = FileRelay(source=source, path=tmp_path / "events")

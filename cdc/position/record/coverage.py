@@ -283,6 +283,8 @@ class Coverage:
         slot_takeover: set if the relay took its slot over from another publisher, such
             as Debezium. The earlier rows count as published, although this relay never
             sent them.
+        has_cut_over: whether that publisher was a poller, which had sent only the rows
+            that match ``CDC_ALREADY_PUBLISHED``. This relay has sent the others.
         inherited: set if the relay started without a position and found rows, which an
             operator has not yet accepted as published.
         old_additions: the transactions that added a partition over two billion
@@ -305,6 +307,7 @@ class Coverage:
     resnapshots: tuple[PastResnapshot, ...] = ()
     restored_seq: int = 0
     slot_takeover: SlotTakeover | None = None
+    has_cut_over: bool = False
     inherited: SlotTakeover | None = None
     old_additions: tuple[int, ...] = ()
     older_rows: OlderRows | None = None
