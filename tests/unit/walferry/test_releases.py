@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-RUN = "walferry.Inbox('billing').run(None, None, print)"
+RUN = "inbox.run(None, None, print)"
 RECEIVER = "from walferry.inbox.queues.redis import RedisReceiver as R; R(0, 's', 'g', is_async=False)"  # noqa: E501
 
 
@@ -15,12 +15,14 @@ RECEIVER = "from walferry.inbox.queues.redis import RedisReceiver as R; R(0, 's'
         ("django", "5.2.20", "6.1", "import walferry.django.tasks"),
         ("alembic", "1.9.4", "1.18", "import walferry.alembic"),
         ("psycopg_pool", "3.2.8", "3.3", RUN),
+        ("psycopg_pool", "3.2.8", "3.3", "walferry.Inbox('billing')"),
         ("redis", "6.4.0", "7.0", RECEIVER),
     ],
-    ids=["django", "alembic", "psycopg_pool", "redis"],
+    ids=["django", "alembic", "psycopg_pool", "without_run", "redis"],
 )
 def test_old_release_is_refused(name, old, needed, use):
-    program = f"import walferry, {name}; {name}.__version__ = {old!r}\n{use}"
+    start = "import walferry; inbox = walferry.Inbox('billing')"
+    program = f"{start}\nimport {name}; {name}.__version__ = {old!r}\n{use}"
 
     done = subprocess.run(
         [sys.executable, "-c", program],
