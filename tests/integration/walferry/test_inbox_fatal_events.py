@@ -2,6 +2,7 @@
 
 import asyncio
 
+import psycopg
 import pytest
 
 from tests.integration.walferry.test_inbox_parked import (  # noqa: F401 - a fixture
@@ -85,6 +86,27 @@ def test_transient_errors_are_no_deaths(db):
     for _ in range(6):
         failed_ago(db, 1)
         Inbox("billing").retry_due(db, raising(TransientError))
+
+    assert db.execute(ROWS).fetchall() == [("a1", False, None), ("a2", False, None)]
+
+
+async def test_cancellations_are_no_deaths(db, database):
+    store_untried(db)
+    has_begun = asyncio.Event()
+
+    async def wait(_connection, _event):
+        has_begun.set()
+        await asyncio.Future()
+
+    async with await psycopg.AsyncConnection.connect(database.dsn) as connection:
+        for _ in range(3):
+            failed_ago(db, 1)
+            has_begun.clear()
+            task = asyncio.create_task(Inbox("billing").retry_due(connection, wait))
+            await asyncio.wait_for(has_begun.wait(), 30)
+            task.cancel()
+            with pytest.raises(asyncio.CancelledError):
+                await task
 
     assert db.execute(ROWS).fetchall() == [("a1", False, None), ("a2", False, None)]
 
