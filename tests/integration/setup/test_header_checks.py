@@ -26,7 +26,7 @@ async def test_check_fails_for_invalid_headers_ahead_of_the_relay(project, kind)
 
     failures = await project.check("failure")
 
-    (step,) = re.findall(rf"{SETTING}=\S*", failures["outbox.sample"])
+    (step,) = re.findall(rf"{SETTING}=[^\s;]*", failures["outbox.sample"])
     name, value = shlex.split(step)[0].split("=")
     assert not await project.check("failure", **{name: value})
 
