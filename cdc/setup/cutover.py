@@ -4,8 +4,8 @@ from typing import Final
 
 from cdc.check_result import failure, ok, warning
 from cdc.position.inheritance import inherited_below
+from cdc.position.record.recovery import FIRST
 from cdc.relay.leadership import stored_position
-from cdc.sources.slot.recovery.resnapshot_plan import FIRST
 from cdc.table.snapshot.condition import BadCondition
 from cdc.table.snapshot.old_poller import count_rows
 from cdc.wiring import relay_of, sink_of

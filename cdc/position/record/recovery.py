@@ -11,6 +11,12 @@ from typing import Final, NamedTuple, Self
 from cdc.wal.visibility import Visibility
 from walferry_base.lsn import ZERO, Lsn
 
+FIRST: Final = "first"
+"""The key in ``Unfinished.bounds`` that marks a relay's first snapshot.
+
+Its value is the condition for the rows that are already published, or empty.
+"""
+
 _LOOP_MS: Final = 3_600_000
 """A slot that is lost again so soon after a recovery would go on being lost."""
 

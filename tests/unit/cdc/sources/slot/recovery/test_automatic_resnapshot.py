@@ -7,9 +7,9 @@ import pytest
 
 from cdc.errors import FirstStart, OperatorNeeded
 from cdc.position import MismatchCause, SlotGone, SourceMismatch, Unfinished
+from cdc.position.record.recovery import FIRST
 from cdc.settings.models import Settings
 from cdc.sources.slot.recovery.automatic_resnapshot import automatic_request
-from cdc.sources.slot.recovery.resnapshot_plan import FIRST
 from tests.unit.cdc.position.positions import changed, position
 lazy from cdc.position import Position
 
