@@ -2,7 +2,12 @@
 
 from cdc.position import Gap, covering, gaps_of, interrupted, parse
 from cdc.position.gaps import with_gaps
-from cdc.position.inheritance import has_inherited_rows, inheriting, taken_over
+from cdc.position.inheritance import (
+    has_inherited_rows,
+    inherited_below,
+    inheriting,
+    taken_over,
+)
 from tests.unit.cdc.position.positions import SYSTEM, position
 
 FULL, EMPTY, ADDED = 1, 2, 3
@@ -42,3 +47,11 @@ def test_empty_outbox_has_nothing_to_inherit():
     first = covering(position(), [EMPTY], whole=[EMPTY], next_xid=100)
 
     assert inheriting(first) == first
+
+
+def test_takeover_bounds_the_inherited_rows_only_on_its_cluster():
+    accepted = taken_over(first_start())
+
+    assert inherited_below(accepted) == 100
+    assert inherited_below(accepted.with_identity(system_id="1")) == 0
+    assert inherited_below(first_start()) == inherited_below(None) == 0
