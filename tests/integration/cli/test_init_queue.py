@@ -66,5 +66,6 @@ async def test_single_active_consumer_needs_a_rabbitmq_queue(source_of, queue):
         nowhere = aws_environment(f"http://127.0.0.1:{unused.port}")
         code, said, error = await relay.cdc("init", *queue, SINGLE, **nowhere)
 
-    assert (code, said) == (2, "")
+    changes = [line for line in said.splitlines() if not line.startswith("Database:")]
+    assert (code, changes) == (2, [])
     assert SINGLE in error
