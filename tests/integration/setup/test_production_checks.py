@@ -4,8 +4,8 @@ import re
 
 import pytest
 
-from slots.state.limits import parse_bytes
 from tests.relays.terminal import Terminal
+from walferry_base.units import parse_bytes
 
 pytestmark = pytest.mark.postgres
 

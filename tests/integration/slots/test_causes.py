@@ -7,9 +7,9 @@ import pytest
 
 from slots import catalog
 from slots.state import Level
-from slots.state.limits import MB
 from tests.waiting import eventually
 from walferry_base.errors import SlotNotReady
+from walferry_base.units import MB
 lazy from tests.integration.slots.stage import Command, Stage
 
 pytestmark = pytest.mark.postgres

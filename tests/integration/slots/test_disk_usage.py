@@ -5,8 +5,8 @@ import re
 import pytest
 
 from slots import catalog
-from slots.state.limits import MB
 from tests.waiting import eventually
+from walferry_base.units import MB
 
 pytestmark = pytest.mark.postgres
 

@@ -12,9 +12,9 @@ from cdc.wal import frames
 from slots import catalog
 from slots.cli import render
 from slots.state import Limits
-from slots.state.limits import MB
 from tests.waiting import eventually
 from walferry_base.lsn import ZERO, Lsn
+from walferry_base.units import MB
 lazy from tests.integration.slots.stage import Command, Stage
 lazy from walferry_base.postgres import Connection
 

@@ -5,9 +5,9 @@ from typing import Any
 
 from slots.alarm_tracker import Alarms
 from slots.state import Blocker, History, Limits, Reading, Server, Slot, WalStatus
-from slots.state.limits import GB, MB
 from slots.watch import View
 from walferry_base.lsn import Lsn
+from walferry_base.units import GB, MB
 
 START = datetime(2026, 12, 1, 12, 0, tzinfo=UTC)
 BEGIN = 100 * GB

@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 
 from slots.alarm_tracker import Alarms, AlarmState, Change
 from slots.state import Finding, History, Kind, Level, Limits, Reading, WalStatus
-from slots.state.limits import GB, MB
 from tests.unit.slots.readings import at, behind, idle, reading, slot
+from walferry_base.units import GB, MB
 
 RAISED, CLEARED = AlarmState.RAISED, AlarmState.CLEARED
 

@@ -5,9 +5,9 @@ from prometheus_client import CollectorRegistry, generate_latest
 from slots.alarm_tracker import Alarms
 from slots.metrics import SlotMetrics
 from slots.state import History, Limits, Reading, WalStatus
-from slots.state.limits import MB
 from tests.unit.slots.readings import BEGIN, at, behind, idle, reading, slot
 from walferry_base.lsn import Lsn
+from walferry_base.units import MB
 
 LABELS = {"slot_name": "a", "slot_type": "logical", "database": "shop"}
 

@@ -14,11 +14,11 @@ from cdc.sinks import TopicCount
 from cdc.sources.slot.watch import own_slot
 from slots.alarm_tracker import Alarms
 from slots.state import Finding, History, Limits, WalStatus
-from slots.state.limits import MB
 from slots.watch import View
 from tests.unit.cdc.relay.parts import stored_position
 from tests.unit.slots.readings import at, behind, idle, reading, seen, slot
 from walferry_base.errors import ServerUnavailable
+from walferry_base.units import MB
 lazy from slots.page import Page
 
 NOW_S = 1_800_000_000.0

@@ -4,7 +4,7 @@ import asyncio
 
 import uvloop
 
-from cdc.relay.source import TICK_S
+from cdc.relay.waiting import TICK_S
 
 TIMERS = 200
 

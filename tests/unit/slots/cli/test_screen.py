@@ -8,10 +8,10 @@ from rich.console import Console
 from slots.alarm_tracker import Alarms
 from slots.cli import render
 from slots.state import History, Limits, Reading, Trend, WalStatus, diagnose
-from slots.state.limits import MB
 from slots.watch import View
 from tests.unit.slots.readings import BEGIN, at, behind, idle, reading, slot
 from walferry_base.errors import ServerUnavailable
+from walferry_base.units import MB
 
 LIMITS = Limits()
 

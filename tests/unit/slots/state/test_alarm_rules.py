@@ -22,10 +22,10 @@ from slots.state import (
     server_health,
 )
 from slots.state.alarm_rules import forecast_note
-from slots.state.limits import GB, MB
 from slots.state.wal_limit import higher_limit
 from tests.unit.slots.readings import BEGIN, at, behind, idle, reading, seen, slot
 from walferry_base.lsn import Lsn
+from walferry_base.units import GB, MB
 
 GROWING = Trend(growth_bytes_s=1 * MB, is_settled=True)
 

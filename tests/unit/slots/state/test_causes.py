@@ -20,10 +20,10 @@ from slots.state import (
 )
 from slots.state.alarm_rules import DISK_HINT
 from slots.state.causes import absent_standbys, all_causes, describe_blocker
-from slots.state.limits import GB, MB
 from slots.state.slot import Checkpoint
 from tests.unit.slots.readings import BEGIN, at, behind, idle, reading, slot
 from walferry_base.lsn import Lsn
+from walferry_base.units import GB, MB
 
 OLD = Blocker(
     xid=7,

@@ -3,8 +3,8 @@
 import pytest
 
 from slots.state.disk_usage import DiskUsage, disk_causes
-from slots.state.limits import GB, MB
 from tests.unit.slots.readings import behind, reading, slot
+from walferry_base.units import GB, MB
 
 
 def sizes(*slots, **facts):

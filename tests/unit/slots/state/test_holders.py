@@ -6,10 +6,10 @@ import pytest
 
 from slots.state import Blocker, Limits, Trend, Written, diagnose
 from slots.state.holders import holders
-from slots.state.limits import MB
 from slots.state.slot import Checkpoint
 from tests.unit.slots.readings import BEGIN, at, behind, reading
 from walferry_base.lsn import Lsn
+from walferry_base.units import MB
 
 SLOT = behind(0, 100 * MB)
 OPEN = Blocker(xid=7, age_transactions=9, pid=3, open_s=3600.0)

@@ -3,7 +3,7 @@
 import pytest
 
 from slots.state import Level, Limits, Threshold
-from slots.state.limits import GB
+from walferry_base.units import GB
 
 RISING = Threshold(100, 200)
 FALLING = Threshold(100, 50, falls=True)

@@ -7,9 +7,9 @@ import pytest
 from slots.alarm_tracker import Alarms
 from slots.state import History, Limits, Written, diagnoses
 from slots.state.causes import all_causes
-from slots.state.limits import MB
 from tests.unit.slots.readings import BEGIN, at, behind, idle, reading, seen
 from walferry_base.lsn import Lsn
+from walferry_base.units import MB
 
 HOUR = range(0, 3600, 10)
 STALL = [("raised", "no_progress", "warning"), ("raised", "no_progress", "critical")]

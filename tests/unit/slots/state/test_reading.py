@@ -1,9 +1,9 @@
 """WAL distances are never negative, and are unknown if either position is."""
 
 from slots.state import WalStatus
-from slots.state.limits import MB
 from tests.unit.slots.readings import BEGIN, behind, reading, slot
 from walferry_base.lsn import Lsn
+from walferry_base.units import MB
 
 
 def test_retained_wal_is_lag_plus_the_distance_from_restart_to_confirmed_lsn() -> None:

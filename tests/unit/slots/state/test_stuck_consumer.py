@@ -3,9 +3,9 @@
 from dataclasses import replace
 
 from slots.state import History, Level, Limits, Trend, Written, causes, diagnoses
-from slots.state.limits import MB
 from tests.unit.slots.readings import BEGIN, at, behind, idle, reading
 from walferry_base.lsn import Lsn
+from walferry_base.units import MB
 
 WRITTEN = (Written(at(-600), Lsn(BEGIN - 290 * MB)),)
 

@@ -17,10 +17,10 @@ from slots.state import (
     is_replaced,
     time_to_loss_s,
 )
-from slots.state.limits import GB, MB
 from slots.state.trend import DISK
 from tests.unit.slots.readings import BEGIN, at, behind, idle, reading, slot
 from walferry_base.lsn import Lsn
+from walferry_base.units import GB, MB
 
 RATE = 1 * MB
 

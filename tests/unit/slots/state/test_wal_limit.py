@@ -7,9 +7,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from slots.state import Level, Limits, Trend, describe_risk, diagnose, server_health
-from slots.state.limits import GB, MB, parse_bytes
 from slots.state.wal_limit import first_limit, higher_limit
 from tests.unit.slots.readings import behind, reading, slot
+from walferry_base.units import GB, MB, parse_bytes
 
 
 def size_in(remedy):

@@ -4,8 +4,8 @@ lazy from collections.abc import Callable
 
 import pytest
 
-from slots.state import limits as units
-from slots.state.limits import GB, MB
+from walferry_base import units
+from walferry_base.units import GB, MB
 
 
 @pytest.mark.parametrize(
@@ -93,3 +93,7 @@ def test_age_threshold_has_a_warning_and_a_critical_level(text, levels):
     threshold = units.parse_age_threshold(text)
 
     assert (threshold.warning, threshold.critical) == levels
+
+
+def test_unix_time_is_shown_in_utc():
+    assert units.iso_time(86_400_500) == "1970-01-02T00:00:00Z"
