@@ -3,8 +3,8 @@
 from typing import Final
 
 from cdc.check_result import failure, ok, warning
-from cdc.position.inheritance import inherited_below
 from cdc.position.record.recovery import FIRST
+from cdc.position.rows_before_takeover import inherited_below
 from cdc.relay.leadership import stored_position
 from cdc.table.snapshot.condition import BadCondition
 from cdc.table.snapshot.old_poller import count_rows

@@ -135,7 +135,7 @@ class Covered(NamedTuple):
 class OlderRows(NamedTuple):
     """The rows that were unproven before an incident, and that its recovery leaves out.
 
-    See :mod:`cdc.position.older_rows`.
+    See :mod:`cdc.position.rows_before_incident`.
 
     Attributes:
         below: the incident's own rows have at least this xid; 0 if that is unknown.

@@ -3,7 +3,7 @@
 A row is published if its transaction is below the position's horizon, unless:
 
 - it is in a gap, a range of transactions that the relay never read (``gaps``).
-  ``preexisting_rows`` records such a gap for the rows that predate the relay;
+  ``rows_before_relay`` records such a gap for the rows that predate the relay;
 - polling has no receipt for it (``receipts``);
 - its event was parked, skipped or discarded (:mod:`cdc.parking.outcomes`).
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from cdc.position import parse
-from cdc.position.inheritance import has_inherited_rows, taken_over
+from cdc.position.rows_before_takeover import has_inherited_rows, taken_over
 
 RECORDINGS = sorted(Path(__file__).parents[3].glob("released/*/inherited_rows.json"))
 

@@ -7,7 +7,7 @@ import structlog
 from cdc.position import (
     Position,
     covering,
-    inheritance,
+    rows_before_takeover,
     uncovered_tables,
     with_attachments,
 )
@@ -93,17 +93,19 @@ async def take_over(
 
 def warn_of_leftover_takeover(position: Position) -> None:
     """Warn that ``CDC_SLOT__TAKEOVER`` is set, unless it has rows to take over."""
-    if not inheritance.has_inherited_rows(position):
+    if not rows_before_takeover.has_inherited_rows(position):
         _log.warning(
             "settings_warning",
-            reason=inheritance.LEFTOVER,
-            remedy=inheritance.LEFTOVER_REMEDY,
+            reason=rows_before_takeover.LEFTOVER,
+            remedy=rows_before_takeover.LEFTOVER_REMEDY,
         )
 
 
 def warn_of_inherited_rows(position: Position) -> None:
     """Warn if the operator has yet to say whether the rows found were published."""
-    if inheritance.has_inherited_rows(position):
+    if rows_before_takeover.has_inherited_rows(position):
         _log.warning(
-            "rows_not_in_stream", reason=inheritance.REASON, remedy=inheritance.REMEDY
+            "rows_not_in_stream",
+            reason=rows_before_takeover.REASON,
+            remedy=rows_before_takeover.REMEDY,
         )

@@ -3,14 +3,14 @@
 from cdc.position import UNCHANGED, Covered, Gap, Latest, PastResnapshot, parse
 from cdc.position.gaps import EVERYTHING, NO_END, interrupted
 from cdc.position.losses import until_replayed
-from cdc.position.older_rows import (
+from cdc.position.record import TableIdentity
+from cdc.position.record.coverage import NO_OLDER_ROWS, OlderRows
+from cdc.position.rows_before_incident import (
     older_rows,
     older_rows_elsewhere,
     still_unproven,
     with_uncovered,
 )
-from cdc.position.record import TableIdentity
-from cdc.position.record.coverage import NO_OLDER_ROWS, OlderRows
 from tests.unit.cdc.position.positions import position
 
 NAME = "public.outbox"

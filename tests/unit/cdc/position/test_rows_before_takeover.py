@@ -2,7 +2,7 @@
 
 from cdc.position import Gap, covering, gaps_of, interrupted, parse
 from cdc.position.gaps import with_gaps
-from cdc.position.inheritance import (
+from cdc.position.rows_before_takeover import (
     has_inherited_rows,
     inherited_below,
     inheriting,

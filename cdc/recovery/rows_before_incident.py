@@ -1,4 +1,4 @@
-"""Finds the rows of :mod:`cdc.position.older_rows` in the outbox's partitions."""
+"""Finds :mod:`cdc.position.rows_before_incident` in the outbox's partitions."""
 
 from cdc.table.catalog.partitions import read_partitions
 from cdc.table.snapshot.bounds import Older
