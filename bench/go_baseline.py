@@ -1,4 +1,4 @@
-"""Our own baseline: the minimal relay in ``go_relay/``, built with conda-forge's Go."""
+"""Our own baseline: the minimal relay in ``go_relay/``."""
 
 import hashlib
 import shutil
@@ -40,6 +40,7 @@ class GoBaseline:
     note = f"{name}: our own minimal relay, which delivers only at least once."
     writes_to_kafka = True
     markers = 0
+    flags: tuple[str, ...] = ()
 
     def __init__(self) -> None:
         self._program = cached(f"go-relay-{GO}-{_digest()}", _build) / _PROGRAM
@@ -47,7 +48,14 @@ class GoBaseline:
     def command(self, lane: Lane) -> Command:
         """Return the command that relays this lane."""
         where = [lane.dsn, lane.slot, PUBLICATION, lane.bootstrap_servers, lane.prefix]
-        return Command(argv=[str(self._program), *where])
+        return Command(argv=[str(self._program), *self.flags, *where])
+
+
+class CheckingGoBaseline(GoBaseline):
+    """The baseline with walferry's check that a commit is visible."""
+
+    name = "Go with the check"
+    flags = ("-visible",)
 
 
 def go_baseline(report: Report) -> list[Contestant]:

@@ -1,7 +1,7 @@
 // Command go_relay is the benchmarks' own baseline: the minimal outbox relay that a team
 // would write in Go, with pglogrepl and franz-go.
 //
-//	go_relay DSN SLOT PUBLICATION BROKER TOPIC_PREFIX
+//	go_relay [-visible] DSN SLOT PUBLICATION BROKER TOPIC_PREFIX
 //
 // It delivers at least once: after a restart, it repeats the events since the last
 // position that it confirmed. It checks nothing about the server, the slot or the
@@ -11,8 +11,8 @@ package main
 import (
 	"context"
 	"encoding/json"
+	"flag"
 	"log"
-	"os"
 	"sync"
 	"time"
 
@@ -33,6 +33,7 @@ type relay struct {
 	kafka       *kgo.Client
 	topicPrefix string
 	columns     map[string]int // each column's index in a row
+	visible     *visibility    // nil without -visible
 
 	pending      *sync.WaitGroup    // this interval's unacknowledged records
 	lastCommit   pglogrepl.LSN      // the end of the last transaction that was read
@@ -40,11 +41,13 @@ type relay struct {
 }
 
 func main() {
-	if len(os.Args) != 6 {
-		log.Fatal("usage: go_relay DSN SLOT PUBLICATION BROKER TOPIC_PREFIX")
+	waits := flag.Bool("visible", false, "publish a transaction only once it is visible")
+	flag.Parse()
+	if flag.NArg() != 5 {
+		log.Fatal("usage: go_relay [-visible] DSN SLOT PUBLICATION BROKER TOPIC_PREFIX")
 	}
-	dsn, slot, publication := os.Args[1], os.Args[2], os.Args[3]
-	broker, topicPrefix := os.Args[4], os.Args[5]
+	dsn, slot, publication := flag.Arg(0), flag.Arg(1), flag.Arg(2)
+	broker, topicPrefix := flag.Arg(3), flag.Arg(4)
 	ctx := context.Background()
 	r := relay{
 		kafka:        newProducer(broker),
@@ -53,6 +56,9 @@ func main() {
 		columns:      map[string]int{},
 		pending:      &sync.WaitGroup{},
 		acknowledged: make(chan pglogrepl.LSN, 1),
+	}
+	if *waits {
+		r.visible = newVisibility(ctx, dsn)
 	}
 	r.acknowledged <- 0 // Postgres ignores this position
 	r.run(ctx)
@@ -138,6 +144,10 @@ func (r *relay) handle(ctx context.Context, data []byte) {
 	case *pglogrepl.RelationMessage:
 		for index, column := range change.Columns {
 			r.columns[column.Name] = index
+		}
+	case *pglogrepl.BeginMessage:
+		if r.visible != nil {
+			r.visible.await(ctx, change.Xid)
 		}
 	case *pglogrepl.InsertMessage:
 		records := r.pending
