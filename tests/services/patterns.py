@@ -85,8 +85,24 @@ def consumer_of(page):
     return "".join(first.splitlines(keepends=True)[:-2]) + textwrap.indent(body, "    ")
 
 
+def example(folder, name):
+    """Return the text of a file in an example's folder."""
+    return (ROOT / folder / name).read_text("utf-8")
+
+
+def _programs(place, names):
+    if (ROOT / place).is_dir():
+        return [example(place, name) for name in names]
+    return [
+        consumer_of(place) if ".run(consumer" in block else block
+        for block in blocks(place, "python")
+    ]
+
+
 class Programs:
-    """A page's Python blocks, saved under ``names``, with one test's topics and groups.
+    """A pattern's programs, saved under ``names``, with one test's topics and groups.
+
+    They are the Python blocks of a page, or the files of a folder in ``examples/``.
 
     Attributes:
         environment: the variables that the programs read.
@@ -96,9 +112,8 @@ class Programs:
     def __init__(self, page, names, folder, relay):
         self._folder = folder
         self.environment = {"KAFKA": relay.servers, "DATABASE_URL": relay.source.dsn}
-        for name, block in zip(names, blocks(page, "python"), strict=True):
-            text = consumer_of(page) if ".run(consumer" in block else block
-            text = text.replace("outbox.event", relay.prefix)
+        for name, program in zip(names, _programs(page, names), strict=True):
+            text = program.replace("outbox.event", relay.prefix)
             text = text.replace('"group.id": ', '"group.id": os.environ["GROUP"] + ')
             subscribe = textwrap.indent(_SHARE.format(topics=r"\1"), "    ")
             text = re.sub(r"consumer\.subscribe\((.*)\)", subscribe, text)

@@ -1,7 +1,7 @@
 // Billing writes one invoice for each OrderPlaced event in Kafka.
 //
 // It exits at the first error, and a restart continues with that event.
-// See docs/other-languages.md.
+// See ../README.md.
 package main
 
 import (

@@ -1,17 +1,23 @@
-"""The example of docs/chaining.md emits one event for each that it consumes."""
+"""The invoicing example emits one event for each that it consumes."""
 
 import json
 from itertools import count, islice
 
 import pytest
 
-from tests.guides import blocks
-from tests.services.patterns import Programs, blocked, held, publish_backlog, returns
+from tests.services.patterns import (
+    Programs,
+    blocked,
+    example,
+    held,
+    publish_backlog,
+    returns,
+)
 from walferry import emit_many
 
 pytestmark = [pytest.mark.postgres, pytest.mark.kafka]
 
-PAGE = "docs/chaining.md"
+FOLDER = "examples/consumers/invoicing"
 INVOICES = "SELECT count(*) FROM issued_invoice"
 
 
@@ -28,20 +34,20 @@ async def test_crashes_and_redeliveries_repeat_nothing(
 ):
     shop, billing = await service("order"), await service("invoice")
     database = billing.source
-    await database.execute(*blocks(PAGE, "sql"))
-    programs = Programs(PAGE, ["billing.py"], tmp_path, billing)
+    await database.execute(example(FOLDER, "tables.sql"))
+    programs = Programs(FOLDER, ["consumer.py"], tmp_path, billing)
     rows = min(batch_size, 2)
     if batch_size > 1:
-        programs.edit("billing.py", "handlers)", f"handlers, batch_size={batch_size})")
+        programs.edit("consumer.py", "handlers)", f"handlers, batch_size={batch_size})")
 
     async with shop.process(), billing.process():
         await place(shop, [(f"o{number % 5}", number) for number in range(20)])
         await topics.read(f"{topic}.order", 20)
 
-        async with held(database, "outbox", rows=rows), programs.running("billing.py"):
+        async with held(database, "outbox", rows=rows), programs.running("consumer.py"):
             await blocked(database)  # killed after emit(), before the commit
         # Killed after its commits. The next one starts as if it had acknowledged none.
-        async with programs.running("billing.py"):
+        async with programs.running("consumer.py"):
             await returns(database, INVOICES, 20)
 
         # The second of these fails after the first has emitted. The last orders arrive
@@ -49,7 +55,7 @@ async def test_crashes_and_redeliveries_repeat_nothing(
         await place(shop, [("bad", 20), ("bad", None)])
         await place(shop, [(f"o{number % 5}", number) for number in range(25, 30)])
         await topics.read(f"{topic}.order", 27)
-        async with programs.running("billing.py"):
+        async with programs.running("consumer.py"):
             await returns(database, INVOICES, 26)
             await returns(database, "SELECT count(*) FROM walferry_inbox_failed", 1)
         records = await topics.read(f"{topic}.invoice", 26)
@@ -69,8 +75,8 @@ async def test_crashes_and_redeliveries_repeat_nothing(
 async def test_two_instances_bill_a_backlog_in_order(service, topics, topic, tmp_path):
     shop, billing = await service("order"), await service("invoice")
     database, totals = billing.source, count()
-    await database.execute(*blocks(PAGE, "sql"))
-    programs = Programs(PAGE, ["billing.py"], tmp_path, billing)
+    await database.execute(example(FOLDER, "tables.sql"))
+    programs = Programs(FOLDER, ["consumer.py"], tmp_path, billing)
 
     async def write():
         await place(shop, [(f"o{total % 12}", total) for total in islice(totals, 60)])
@@ -79,7 +85,7 @@ async def test_two_instances_bill_a_backlog_in_order(service, topics, topic, tmp
     async with (
         shop.process(),
         billing.process(),
-        programs.sharing("billing.py", database),
+        programs.sharing("consumer.py", database),
     ):
         await write()
         await returns(database, INVOICES, 180)

@@ -10,14 +10,22 @@ from aiohttp import web
 
 from tests.guides import blocks
 from tests.servers.receiver import Receiver
-from tests.services.patterns import Programs, blocked, held, publish_backlog, returns
+from tests.services.patterns import (
+    Programs,
+    blocked,
+    example,
+    held,
+    publish_backlog,
+    returns,
+)
 from tests.waiting import eventually
 from walferry import emit
 
 pytestmark = [pytest.mark.postgres, pytest.mark.kafka]
 
-PAGE = "docs/external-effects.md"
-TABLE, OVERDUE, AFTER_RESTORE = blocks(PAGE, "sql")
+FOLDER = "examples/consumers/payments"
+TABLE = example(FOLDER, "tables.sql")
+OVERDUE, AFTER_RESTORE = blocks("docs/external-effects.md", "sql")
 STATES = "SELECT jsonb_object_agg(order_id, state) FROM payment"
 
 
@@ -62,7 +70,7 @@ async def relay(service):
 @pytest.fixture
 def programs(relay, provider, tmp_path):
     names = ["consumer.py", "worker.py", "resolve.py"]
-    programs = Programs(PAGE, names, tmp_path, relay)
+    programs = Programs(FOLDER, names, tmp_path, relay)
     programs.environment |= {"PAYMENTS_URL": provider.url, "NO_PROXY": "127.0.0.1"}
     return programs
 

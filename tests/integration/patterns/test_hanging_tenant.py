@@ -1,20 +1,19 @@
-"""The consumer of docs/hanging-tenant.md serves other tenants while one hangs."""
+"""The webhooks example serves other tenants while one hangs."""
 
 import asyncio
 
 import pytest
 import redis
 
-from tests.guides import blocks
 from tests.servers.receiver import Receiver
 from tests.servers.redis import redis_server
-from tests.services.patterns import returns, running
+from tests.services.patterns import example, returns, running
 from tests.waiting import eventually
 from walferry import Inbox
 
 pytestmark = [pytest.mark.postgres, pytest.mark.redis]
 
-PAGE = "docs/hanging-tenant.md"
+FOLDER = "examples/consumers/webhooks"
 STREAM = "outbox.event.order"
 
 
@@ -27,8 +26,8 @@ def url():
 async def test_tenant_that_hangs_occupies_one_handler(source_of, url):
     database, receiver, is_back = await source_of(), Receiver(), asyncio.Event()
     await database.execute(Inbox.create_table())
-    await database.execute(*blocks(PAGE, "sql"))
-    (program,) = blocks(PAGE, "python")
+    await database.execute(example(FOLDER, "tables.sql"))
+    program = example(FOLDER, "consumer.py")
     hanging = [f"slow-{number}" for number in range(40)]
     with redis.Redis.from_url(url) as client:
         for name in [*hanging, "quick-1"]:

@@ -24,7 +24,7 @@ pytestmark = [
     pytest.mark.timeout(900),  # Go may have to compile its whole standard library
 ]
 
-PAGE = "docs/other-languages.md"
+PAGE = "examples/consumers/README.md"
 PATIENCE_S = 120
 
 

@@ -1,4 +1,4 @@
-"""The example of docs/reconciling.md corrects a projection under live traffic."""
+"""The reports example corrects a projection under live traffic."""
 
 import asyncio
 import json
@@ -7,11 +7,11 @@ from itertools import cycle
 import pytest
 from psycopg.conninfo import make_conninfo
 
-from tests.guides import blocks
 from tests.servers.postgres import connect
 from tests.services.patterns import (
     Programs,
     blocked,
+    example,
     held,
     publish_backlog,
     returns,
@@ -21,7 +21,7 @@ from walferry import Inbox, emit
 
 pytestmark = [pytest.mark.postgres, pytest.mark.kafka]
 
-PAGE = "docs/reconciling.md"
+FOLDER = "examples/consumers/reports"
 TOTALS = "SELECT jsonb_object_agg(id, total) FROM {}"
 
 
@@ -42,8 +42,8 @@ def install(service, source_of, tmp_path):
         shop = relay.source
         await shop.execute("CREATE TABLE orders (id text PRIMARY KEY, total int)")
         await reports.execute(Inbox.create_table())
-        await reports.execute(*blocks(PAGE, "sql"))
-        programs = Programs(PAGE, ["reports.py", "reconcile.py"], tmp_path, relay)
+        await reports.execute(example(FOLDER, "tables.sql"))
+        programs = Programs(FOLDER, ["consumer.py", "reconcile.py"], tmp_path, relay)
         programs.environment |= {"SHOP_URL": shop.dsn, "DATABASE_URL": reports.dsn}
         # The tests hold locks on purpose, and a busy machine is slow to release them.
         programs.edit("reconcile.py", "'2s'", "'60s'")
@@ -55,7 +55,7 @@ def install(service, source_of, tmp_path):
 @pytest.fixture
 async def running(install):
     relay, reports, programs = await install()
-    async with relay.process(), programs.running("reports.py"):
+    async with relay.process(), programs.running("consumer.py"):
         yield relay.source, reports, programs
 
 
@@ -190,7 +190,7 @@ async def test_two_instances_apply_snapshots_within_a_backlog(install, topics, k
                 await add_item(connection, key)
 
     await publish_backlog(relay, write, topics, "order")
-    async with relay.process(), programs.sharing("reports.py", reports):
+    async with relay.process(), programs.sharing("consumer.py", reports):
         await assert_equal(shop, reports)
         await write()
         await assert_equal(shop, reports)

@@ -6,13 +6,13 @@ from contextlib import AsyncExitStack
 import pytest
 
 from tests.guides import blocks, first_consumer
-from tests.services.patterns import consumer_of, returns, running
+from tests.services.patterns import consumer_of, example, returns, running
 from walferry import emit_many
 
-PAGES = [
-    f"docs/{name}.md"
-    for name in ("chaining", "external-effects", "reconciling", "whole-transactions")
+FOLDERS = [
+    f"examples/consumers/{name}" for name in ("invoicing", "payments", "reports")
 ]
+PAGE = "docs/whole-transactions.md"
 COUNTS = """
 SELECT ARRAY[(SELECT count(*) FROM invoice), (SELECT count(*) FROM issued_invoice),
     (SELECT count(*) FROM payment), (SELECT count(*) FROM order_total),
@@ -26,8 +26,10 @@ async def test_each_consumer_gets_every_event(service, topic):
     relay = await service("order", "invoice", "ledger")
     database = relay.source
     await database.execute("CREATE TABLE invoice (total int)")
-    for page in PAGES:
-        await database.execute(blocks(page, "sql")[0])
+    await database.execute(blocks(PAGE, "sql")[0])
+    for folder in FOLDERS:
+        await database.execute(example(folder, "tables.sql"))
+    examples = [example(folder, "consumer.py") for folder in FOLDERS]
     events = [
         event
         for key in range(30)
@@ -41,7 +43,7 @@ async def test_each_consumer_gets_every_event(service, topic):
     await emit_many(await database.open(), events, autocommit=True)
 
     async with relay.process(), AsyncExitStack() as stack:
-        for program in [first_consumer(), *map(consumer_of, PAGES)]:
+        for program in [first_consumer(), consumer_of(PAGE), *examples]:
             ours = re.sub(r'(?<="group\.id": ")|outbox\.event', topic, program)
             await stack.enter_async_context(
                 running(ours, database, KAFKA=relay.servers)

@@ -47,6 +47,7 @@ CHECKERS = [
             "-m",
             "mypy",
             "--config-file=",
+            "--explicit-package-bases",
             "--ignore-missing-imports",
             "--check-untyped-defs",
             "--follow-imports=silent",

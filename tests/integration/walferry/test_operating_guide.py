@@ -262,7 +262,9 @@ async def test_effect_is_not_undone_if_its_event_is_pruned(shop, wrongly_refunde
 
 
 async def test_discarded_event_is_applied_once_it_is_forgotten(shop, tmp_path):
-    (forget,) = re.findall(r"`(walferry inbox forget .*?)`", section(PAGE, "`forget`"))
+    (forget,) = re.findall(
+        r"`(walferry inbox forget .*?)`", section(PAGE, "Applying events again")
+    )
     shop.broken = {1}
     discarded, _ = shop.emit("OrderPlaced", 1, 2)
     (tmp_path / "ids.txt").write_text(f"{discarded}\n")

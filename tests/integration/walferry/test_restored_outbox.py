@@ -9,8 +9,7 @@ from datetime import UTC, datetime
 import pytest
 from redis import Redis
 
-from docs.lists import ROOT
-from tests.guides import blocks, first_consumer
+from tests.guides import blocks, first_consumer, section
 from tests.relays.harness import Relay
 from tests.servers.kafka import run_as_printed
 from tests.servers.postgres import Source
@@ -21,11 +20,10 @@ from walferry import Inbox
 
 pytestmark = [pytest.mark.postgres, pytest.mark.slow]
 
-PAGE = (ROOT / "docs/inbox-reference.md").read_text("utf-8")
-SECTION = PAGE.split("### If the outbox was restored too")[1].split("\n## ")[0]
+SECTION = section("docs/operating-a-consumer.md", "If the outbox was restored too")
 RECOVER, KAFKA_TO_END, REDIS_TO_END, REPLAY = (
     block.replace("\\\n", "").strip()
-    for block in re.findall(r"(?s)```\n(.*?)```", SECTION)
+    for block in re.findall(r"(?s)```sh\n(.*?)```", SECTION)
 )
 PLACE = """
 INSERT INTO outbox (aggregatetype, aggregateid, type, payload)

@@ -1,0 +1,1 @@
+CREATE TABLE order_total (id text PRIMARY KEY, total int NOT NULL);

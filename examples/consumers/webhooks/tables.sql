@@ -1,0 +1,1 @@
+CREATE TABLE webhook (tenant text PRIMARY KEY, url text NOT NULL);
