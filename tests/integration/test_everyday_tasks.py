@@ -8,7 +8,7 @@ import psycopg
 import pytest
 
 from docs.lists import ROOT
-from tests.guides import blocks, first_consumer
+from tests.guides import blocks, first_consumer, section
 from tests.integration.audit.stage import passed
 from tests.relays.to_file import FileRelay
 from tests.servers.postgres_copies import cold_copy, dump, restore
@@ -24,10 +24,14 @@ VALUES ('order', '1', 'OrderPlaced', '2020-01-31 12:00') RETURNING id::text
 """
 
 
+def block_with(page, language, part):
+    (block,) = (block for block in blocks(page, language) if part in block)
+    return block
+
+
 def defined_by(page, part, **names):
     """Run the Python block of a page that contains ``part``; return its names."""
-    (block,) = (block for block in blocks(page, "python") if part in block)
-    exec(block, names)  # noqa: S102 - our own manual
+    exec(block_with(page, "python", part), names)  # noqa: S102 - our own manual
     return names
 
 
@@ -60,7 +64,8 @@ async def test_handler_is_tested_without_a_broker(source_of):
 
 async def test_repeated_request_makes_one_order_and_one_event(source_of):
     database = await source_of()
-    await database.execute(f"{create_table()}; {blocks('docs/emitting.md', 'sql')[0]}")
+    orders = block_with("docs/emitting.md", "sql", "CREATE TABLE orders")
+    await database.execute(f"{create_table()}; {orders}")
     place_order = defined_by("docs/emitting.md", "def place_order")["place_order"]
 
     def request(key, customer="ada", total=12):
@@ -80,7 +85,7 @@ async def test_repeated_request_makes_one_order_and_one_event(source_of):
 
 async def test_plain_sql_gets_time_ordered_ids(source_of):
     database = await source_of("18")
-    page = (ROOT / "docs" / "outbox-table.md").read_text("utf-8")
+    page = (ROOT / "docs" / "emitting.md").read_text("utf-8")
     await database.execute(create_table())
 
     await database.execute(re.search(r"`(ALTER TABLE .*?)`", page)[1])
@@ -92,7 +97,7 @@ async def test_plain_sql_gets_time_ordered_ids(source_of):
 @pytest.mark.parametrize("kind", ["slot", "polling"])
 async def test_partitioned_outbox_is_published_and_pruned(source_of, tmp_path, kind):
     database = await source_of()
-    table = blocks("docs/outbox-table.md", "sql")[-1]
+    table = block_with("docs/emitting.md", "sql", "PARTITION BY")
     await database.execute(table.replace("2027", "2020"))
     relay = FileRelay(
         source=database, path=tmp_path / "events", overrides={"CDC_SOURCE": kind}
@@ -115,7 +120,8 @@ async def test_partitioned_outbox_is_published_and_pruned(source_of, tmp_path, k
 async def refresh(staging, productions_slot, *, is_first=True):
     """Follow the steps for a new copy of production's database."""
     copy = staging.source
-    (empty, drop), (move,) = (blocks("docs/testing.md", one) for one in ("sql", "sh"))
+    steps = section("docs/lifecycle.md", "Refreshing staging from production")
+    empty, drop, move = re.findall(r"(?s)```(?:sql|sh)\n(.*?)```", steps)
     for statement in empty.splitlines():
         table = re.findall(r"\w+", statement)[1]
         if await copy.value("SELECT to_regclass(%s)", table):

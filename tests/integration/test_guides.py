@@ -1,9 +1,12 @@
 """The examples of the README and the guides work, and print what is shown."""
 
 import asyncio
+import os
 import re
 import subprocess
 import sys
+from asyncio.subprocess import PIPE
+from pathlib import Path
 
 import psycopg
 import pytest
@@ -19,6 +22,8 @@ from walferry.outbox import create_table
 
 pytestmark = pytest.mark.postgres
 
+FIRST_EVENT = "docs/getting-started.md"
+EMITTING = "docs/emitting.md"
 TOPIC = "outbox.event.order"
 ORDERS = "CREATE TABLE orders (id int, status text)"
 DEFINITION = """
@@ -56,10 +61,10 @@ async def to_file(source_of, tmp_path):
 @pytest.mark.kafka
 async def test_first_event_is_published_traced_and_consumed(to_kafka, topics, topic):
     relay, source = to_kafka, to_kafka.source
-    init, check, run, trace = blocks("docs/getting-started.md", "console")
-    (first,) = blocks("docs/getting-started.md", "sql")
-    _, produce, *_ = blocks("docs/outbox-table.md", "sql")
-    (status,) = blocks("docs/operation.md", "console")
+    init, check, run, trace, _ = blocks(FIRST_EVENT, "console")
+    (first,) = blocks(FIRST_EVENT, "sql")
+    produce, *_ = blocks(EMITTING, "sql")
+    _, status, *_ = blocks("docs/production.md", "console")
     await source.execute(ORDERS)
 
     await assert_prints(relay, init)
@@ -80,13 +85,44 @@ async def test_first_event_is_published_traced_and_consumed(to_kafka, topics, to
     headers = [f"{name}: {value.decode()}\n" for name, value in record.headers]
     printed = f"topic    {TOPIC}\nkey      42\nvalue    {record.value.decode()}\n"
     printed += "headers  " + "         ".join(headers)
-    assert is_shown(printed, *blocks("docs/outbox-table.md", "text")), printed
+    assert is_shown(printed, *blocks(EMITTING, "text")), printed
+
+
+@pytest.mark.kafka
+async def test_first_event_becomes_one_invoice(to_kafka, topics, topic, tmp_path):
+    relay, source = to_kafka, to_kafka.source
+    *_, prepare, start = blocks(FIRST_EVENT, "sh")
+    (program,) = blocks(FIRST_EVENT, "python")
+    query, shown = blocks(FIRST_EVENT, "console")[-1].removeprefix("$ ").split("\n", 1)
+    ours = re.sub(r'(?<="group\.id": ")|outbox\.event', topic, program)
+    (tmp_path / "billing.py").write_text(ours, "utf-8")
+    folders = Path(sys.executable).parent, Path(source.server._path("psql")).parent
+    environment = relay.settings(PATH=os.pathsep.join(map(str, folders)))
+
+    async def has_invoice():
+        terminal.stdin.write(f"echo $({query})\n".encode())
+        return (await terminal.stdout.readline()).decode() == shown
+
+    await relay.succeeds("init", "--yes")
+    async with relay.process():
+        await source.execute(*blocks(FIRST_EVENT, "sql"))
+        await topics.read(f"{topic}.order", 1)
+        terminal = await asyncio.create_subprocess_exec(
+            "/bin/sh", "-e", stdin=PIPE, stdout=PIPE, cwd=tmp_path, env=environment
+        )
+        terminal.stdin.write(f"{{ {prepare}{start} }} >&2\n".encode())
+        try:
+            await eventually(has_invoice, 60)
+        finally:
+            await terminal.communicate(b"kill $!; wait $!\n")
+
+    assert terminal.returncode == 0
 
 
 async def test_documented_table_is_the_one_that_walferry_creates(source_of):
     documented, created = await source_of(), await source_of()
 
-    await documented.execute(blocks("docs/outbox-table.md", "sql")[0])
+    await documented.execute(blocks(EMITTING, "sql")[2])
     await created.execute(create_table())
 
     assert await documented.fetch(DEFINITION) == await created.fetch(DEFINITION)
@@ -94,8 +130,8 @@ async def test_documented_table_is_the_one_that_walferry_creates(source_of):
 
 async def test_producer_needs_only_insert_and_consumer_detects_a_duplicate(source_of):
     source = await source_of()
-    table, produce, _ = blocks("docs/outbox-table.md", "sql")
-    _, take = blocks("docs/other-languages.md", "sql")
+    produce, _, table, _ = blocks(EMITTING, "sql")
+    _, take = blocks("examples/consumers/README.md", "sql")
     await source.execute(f"{table} {ORDERS}")
     await source.execute(Inbox.create_table())
     await source.execute("GRANT ALL ON orders TO PUBLIC")
@@ -111,15 +147,15 @@ async def test_producer_needs_only_insert_and_consumer_detects_a_duplicate(sourc
         assert [cursor.execute(take, event).rowcount for _ in range(2)] == [1, 0]
 
 
-async def test_front_page_examples_are_recovered_after_a_lost_slot(to_file):
+async def test_readmes_example_is_recovered_after_a_lost_slot(to_file):
     relay, source = to_file, to_file.source
-    lost, recover = blocks("docs/how-it-works.md", "console")
+    _, lost, recover = blocks("docs/guarantees.md", "console")
     await relay.run_once(0)
     await source.slot_at_rest()
     await source.drop_slot()
 
-    for page in ("README.md", "docs/index.md"):
-        example = f"DSN = {source.dsn!r}\n{blocks(page, 'python')[0]}"
+    (example,) = blocks("README.md", "python")
+    for _ in range(2):
         await asyncio.to_thread(
             subprocess.run,
             [sys.executable, "-c", example],
@@ -145,9 +181,9 @@ async def test_audit_finds_a_lost_record_and_its_command_restores_it(to_file):
     await assert_prints(to_file, clean)
 
 
-async def test_readme_shows_what_slots_why_prints(private_postgres, source_of):
+async def test_manual_shows_what_slots_why_prints(private_postgres, source_of):
     source = await source_of("18", server=private_postgres("18"))
-    (why,) = blocks("README.md", "console")
+    why, *_ = blocks("docs/guarantees.md", "console")
     await source.execute(
         "SELECT pg_create_logical_replication_slot('debezium', 'pgoutput')"
     )

@@ -88,7 +88,7 @@ async def follow_the_steps(relay, on_call):
 @pytest.mark.timeout(300)
 async def test_checklist_and_drill_work_as_printed(relay, on_call, topics, topic):
     source = relay.source
-    _, recover, audit, status = blocks(PAGE, "console")
+    _check, _health, recover, audit, status = blocks(PAGE, "console")
     await follow_the_steps(relay, on_call)
 
     def heard(state):

@@ -103,7 +103,7 @@ class Shop(contextlib.AsyncExitStack):
         await self._is_calm()
 
     async def _create_role(self):
-        """Grant what docs/operation.md lists for the features in use, and no more."""
+        """Grant what docs/production.md lists for the features in use, and no more."""
         grants = ["SELECT, UPDATE, DELETE ON outbox"]
         if self.polls:
             grants += ["SELECT, INSERT, UPDATE, DELETE ON walferry_poll"]

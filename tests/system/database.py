@@ -108,7 +108,7 @@ class Database:
         return [row[0] for row in await cursor.fetchall()] if cursor.description else []
 
     async def create_relay_role(self):
-        """Let the relay have only the privileges that docs/operation.md lists."""
+        """Let the relay have only the privileges that docs/production.md lists."""
         self._role = RELAY_ROLE
         await self.sql(
             f"CREATE ROLE {RELAY_ROLE} LOGIN REPLICATION; ALTER DEFAULT PRIVILEGES"

@@ -1,4 +1,4 @@
-"""The backfill of docs/large-transactions.md commits in batches, and is resumable."""
+"""The backfill in examples/ commits in batches, and is resumable."""
 
 import asyncio
 import os
@@ -6,14 +6,14 @@ import sys
 
 import pytest
 
-from tests.guides import blocks
+from docs.lists import ROOT
 from tests.relays.to_file import FileRelay
 from tests.servers.postgres import connect
 from tests.services.patterns import blocked
 
 pytestmark = pytest.mark.postgres
 
-(PROGRAM,) = blocks("docs/large-transactions.md", "python")
+PROGRAM = ROOT / "examples" / "backfill.py"
 ORDERS = """
 CREATE TABLE orders (id int PRIMARY KEY, currency text);
 INSERT INTO orders SELECT generate_series(1, 5100)
@@ -22,7 +22,7 @@ INSERT INTO orders SELECT generate_series(1, 5100)
 
 async def start_job(database):
     return await asyncio.create_subprocess_exec(
-        *(sys.executable, "-Werror", "-c", PROGRAM),
+        *(sys.executable, "-Werror", PROGRAM),
         env=os.environ | {"DATABASE_URL": database.dsn},
     )
 

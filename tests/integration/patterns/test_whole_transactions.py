@@ -1,16 +1,16 @@
-"""The example of docs/whole-transactions.md applies transfers whole and in order."""
+"""The programs in examples/transfers apply transfers whole and in order."""
 
 import asyncio
 
 import psycopg
 import pytest
 
-from tests.guides import blocks
-from tests.services.patterns import Programs, publish_backlog, returns
+from examples.transfers.bank import transfer
+from tests.services.patterns import Programs, example, publish_backlog, returns
 
 pytestmark = [pytest.mark.postgres, pytest.mark.kafka]
 
-PAGE = "docs/whole-transactions.md"
+FOLDER = "examples/transfers"
 LEDGERS = [f"ledger{number}" for number in range(12)]
 # Money enters a ledger from its cash account, which alone may be negative.
 BANK = """
@@ -34,35 +34,24 @@ INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION note()
 BALANCES = "SELECT jsonb_object_agg(account, cents) FROM {}"
 
 
-def book(connection, account, cents):
-    connection.execute(
-        "INSERT INTO account VALUES (%s, 0) ON CONFLICT DO NOTHING", [account]
-    )
-    connection.execute(
-        "UPDATE account SET cents = cents + %s WHERE account = %s", [cents, account]
-    )
-
-
 def pass_money_on(dsn, ledgers):
     """In each ledger, let every account spend at once all that it has received."""
-    producer = {"book": book}
-    exec(blocks(PAGE, "python")[0], producer)  # noqa: S102 - our own manual
     with psycopg.connect(dsn, autocommit=True) as connection:
         for payer, payee in (("cash", "ada"), ("ada", "bob"), ("bob", "cy")):
             for ledger in ledgers:
                 accounts = f"{ledger} {payer}", f"{ledger} {payee}"
-                producer["transfer"](connection, ledger, *accounts, 3000)
+                transfer(connection, ledger, *accounts, 3000)
 
 
 @pytest.fixture
 def bank(service, tmp_path):
     async def make(**settings):
         relay = await service("ledger", **settings)
-        await relay.source.execute(BANK + "".join(blocks(PAGE, "sql")) + WITNESS)
+        await relay.source.execute(BANK + example(FOLDER, "tables.sql") + WITNESS)
         await relay.source.execute(
             "INSERT INTO ledger SELECT unnest(%s::text[])", LEDGERS
         )
-        return relay, Programs(PAGE, ["bank.py", "balances.py"], tmp_path, relay)
+        return relay, Programs(FOLDER, ["consumer.py"], tmp_path, relay)
 
     return make
 
@@ -82,7 +71,7 @@ async def test_payee_receives_money_before_spending_it(bank):
     relay, programs = await bank()
     await asyncio.to_thread(pass_money_on, relay.source.dsn, LEDGERS)
 
-    async with relay.process(), programs.running("balances.py"):
+    async with relay.process(), programs.running("consumer.py"):
         await assert_never_overdrawn(relay.source)
 
 
@@ -99,6 +88,6 @@ async def test_two_instances_overdraw_no_account_in_a_backlog(bank, topics, kind
         await asyncio.gather(*writers)
 
     await publish_backlog(relay, write, topics, "ledger")
-    async with relay.process(), programs.sharing("balances.py", database):
+    async with relay.process(), programs.sharing("consumer.py", database):
         await write()
         await assert_never_overdrawn(database)

@@ -112,7 +112,7 @@ async def test_only_the_leader_prunes(shop: FileRelay) -> None:
 async def test_dsn_sets_how_soon_a_frozen_leader_is_replaced(
     shop: FileRelay,
 ) -> None:
-    """As in docs/operation.md; by default the server would wait for a minute."""
+    """As in docs/production.md; by default the server would wait for a minute."""
     parts = conninfo_to_dict(shop.source.dsn)
     user, host = (quote(str(parts[name]), "") for name in ("user", "host"))
     address = f"postgresql://{user}@{host}:{parts['port']}/{shop.source.database}"

@@ -1,0 +1,1 @@
+CREATE TABLE balance (account text PRIMARY KEY, cents bigint NOT NULL);
