@@ -21,6 +21,7 @@ from cdc.testing.contract import Destination
 from tests.relays.contract import SinkContract
 from tests.relays.harness import Relay
 from tests.servers.receiver import Receiver
+from tests.services.broker_examples import broker_example
 from tests.unit.cdc.sinks.http.test_request import NEW
 from tests.waiting import eventually
 from walferry import Inbox
@@ -334,7 +335,7 @@ async def test_waiting_event_can_be_parked_as_the_log_says(shop, status):
 
 
 async def test_documented_cloudevents_settings_give_valid_cloudevents(shop, receiver):
-    page = GUIDE.with_name("formats.md").read_text().partition("## CloudEvents")[2]
+    page = GUIDE.with_name("kafka.md").read_text().partition("## CloudEvents")[2]
     record = tomllib.loads(re.findall(r"(?s)```toml\n(.*?)```", page)[0])["record"]
     async with shop.process(
         CDC_RECORD__TIME_FORMAT=record["time_format"],
@@ -422,7 +423,7 @@ async def test_documented_receiver_applies_each_event_once(shop, receiver, monke
     monkeypatch.setenv("DATABASE_URL", url.render_as_string(hide_password=False))
     monkeypatch.setenv("SIGNING_SECRETS", NEW)
     example = {}
-    exec(re.findall(r"(?s)```python\n(.*?)```", GUIDE.read_text())[0], example)  # noqa: S102
+    exec(broker_example("http_receiver"), example)  # noqa: S102
     transport = httpx.ASGITransport(example["api"])
     client = httpx.AsyncClient(transport=transport, base_url=receiver.url)
 
@@ -439,7 +440,7 @@ async def test_documented_receiver_applies_each_event_once(shop, receiver, monke
     try:
         async with client, shop.process(CDC_HTTP_SINK__SIGNING_SECRETS=NEW):
             await source.insert_event(type="OrderPlaced", payload={"total": 7})
-            await source.insert_event(type="OrderSnapshot", payload={"order": None})
+            await source.insert_event(type="OrderShipped", payload={"order": None})
             await shop.has(2)
             assert await post(receiver.requests[0]._replace(body=b"{}")) == 401
             assert len(receiver.requests) == 3

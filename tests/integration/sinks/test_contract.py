@@ -13,13 +13,13 @@ import pytest
 
 from cdc.testing.contract import Destination
 from tests.relays.contract import SinkContract
+from tests.services.broker_examples import broker_example
 
 pytestmark = pytest.mark.postgres
 
 GUIDE = Path(__file__).parents[3] / "docs" / "own-sink.md"
-EXAMPLE_SINK, EXAMPLE_TEST = re.findall(
-    r"```python\n(.*?)```", GUIDE.read_text(), re.DOTALL
-)
+(EXAMPLE_SINK,) = re.findall(r"```python\n(.*?)```", GUIDE.read_text(), re.DOTALL)
+EXAMPLE_TEST = broker_example("test_shop_sink")
 
 
 @pytest.fixture

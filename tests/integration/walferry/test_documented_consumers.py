@@ -22,9 +22,10 @@ from redis.asyncio import Redis
 from cdc.local import LocalSqs
 from cdc.local.aws import aws_environment
 from docs.lists import ROOT
-from tests.guides import concurrent_consumer
+from tests.guides import concurrent_consumer, first_consumer
 from tests.relays.harness import Relay
 from tests.servers.redis import redis_server
+from tests.services.broker_examples import broker_example
 from tests.services.example_consumers import EXAMPLES, place
 from tests.services.transactions import uri
 from tests.waiting import eventually
@@ -92,23 +93,16 @@ while True:
 """
 
 
-def block(page, part):
-    """Return the first Python block of a page that contains ``part``."""
-    text = (ROOT / "docs" / page).read_text("utf-8")
-    blocks = re.findall(r"(?ms)^```python\n(.*?)^```", text)
-    return next(one for one in blocks if part in one)
-
-
 PROGRAMS = {
-    "kafka": lambda: block("inbox.md", "from confluent_kafka import"),
+    "kafka": first_consumer,
     "threads": concurrent_consumer,
     "faststream_kafka": lambda: EXAMPLES["with_faststream_kafka"],
     "aio_pika": lambda: EXAMPLES["with_aio_pika"],
     "faststream_rabbitmq": lambda: EXAMPLES["with_faststream_rabbitmq"],
-    "rabbitmq": lambda: block("rabbitmq.md", "RabbitQueue("),
-    "redis": lambda: block("redis.md", "RedisStream("),
-    "sqs": lambda: block("sqs.md", "SqsQueue("),
-    "lambda": lambda: block("sqs.md", "def handler") + INVOKE_LAMBDA,
+    "rabbitmq": lambda: broker_example("from_rabbitmq"),
+    "redis": lambda: broker_example("from_redis"),
+    "sqs": lambda: broker_example("from_sqs"),
+    "lambda": lambda: broker_example("on_lambda") + INVOKE_LAMBDA,
 }
 
 

@@ -1,4 +1,4 @@
-"""The examples in docs/formats.md work as printed, with both sources."""
+"""The Avro and CloudEvents examples of docs/kafka.md work, with both sources."""
 
 import re
 from datetime import UTC
@@ -9,12 +9,13 @@ from fastavro.validation import ValidationError
 
 from docs.lists import ROOT
 from tests.relays.process import RelayProcess, cdc, environment
+from tests.services.broker_examples import broker_example
 from walferry import emit
 
 pytestmark = [pytest.mark.postgres, pytest.mark.kafka]
-PAGE = (ROOT / "docs" / "formats.md").read_text("utf-8")
-TO_BYTEA, PRODUCER, AVRO_CONSUMER, CLOUDEVENTS_SETTINGS, CLOUDEVENTS_CONSUMER = (
-    re.findall(r"(?ms)^```\w+\n(.*?)^```", PAGE)
+PAGE = (ROOT / "docs" / "kafka.md").read_text("utf-8")
+TO_BYTEA, CLOUDEVENTS_SETTINGS, CLOUDEVENTS_CONSUMER = re.findall(
+    r"(?ms)^```\w+\n(.*?)^```", PAGE.partition("## Avro")[2]
 )
 
 
@@ -42,24 +43,26 @@ async def settings(request, source, kafka, topics, topic):
     return settings
 
 
-async def test_relay_publishes_avro_unchanged(source, settings, topics, topic):
+async def test_relay_publishes_avro_unchanged(
+    source, settings, topics, topic, monkeypatch
+):
     await source.execute(TO_BYTEA)
-    producer = run(PRODUCER, REGISTRY_URL="mock://")
+    monkeypatch.setenv("REGISTRY_URL", "mock://")
+    example = run(broker_example("with_avro"))
     async with RelayProcess(settings) as relay:
         await relay.streaming()
         with psycopg.connect(source.dsn) as connection:
             for invalid in ({"total": 1.9}, {"total": 1, "totl": 2}):
                 with pytest.raises((ValidationError, ValueError)):
-                    producer["order_placed"](connection, 1, invalid)
-            producer["order_placed"](connection, 1, {"total": 300})
+                    example["order_placed"](connection, 1, invalid)
+            example["order_placed"](connection, 1, {"total": 300})
             emit(connection, "order", 1, "EveryByte", bytes(range(256)))
             emit(connection, "order", 1, "Empty", b"")
             emit(connection, "order", 1, "Json", {"a": "é"})
         avro, *others = await topics.read(topic, 4)
 
-    assert avro.value == b"\0" + producer["schema_id"].to_bytes(4, "big") + b"\xd8\x04"
-    consumer = run(AVRO_CONSUMER, registry=producer["registry"], record=avro)
-    assert consumer["event"] == {"total": 300}
+    assert avro.value == b"\0" + example["schema_id"].to_bytes(4, "big") + b"\xd8\x04"
+    assert example["deserialize"](avro.value) == {"total": 300}
     expected = [bytes(range(256)), b"", '{"a":"é"}'.encode()]
     assert [record.value for record in others] == expected
 

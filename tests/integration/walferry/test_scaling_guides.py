@@ -5,9 +5,10 @@ import re
 
 import pytest
 
-from tests.guides import blocks, first_consumer, section
+from tests.guides import first_consumer, section
 from tests.relays.harness import Relay
 from tests.servers.kafka import run_as_printed
+from tests.services.broker_examples import broker_example
 from tests.services.patterns import returns, running
 from tests.waiting import eventually
 
@@ -111,7 +112,7 @@ async def test_second_rabbitmq_service_gets_new_events_and_then_replayed_ones(
     steps = section("docs/rabbitmq.md", "A second service")
     steps = steps.replace("shipping", f"{topic}-shipping").replace("TIME", "1h")
     add_queue, replay = (one.split() for one in re.findall(r"`cdc (.*?)`", steps))
-    (program,) = blocks("docs/rabbitmq.md", "python")
+    program = broker_example("from_rabbitmq")
     billing = program.replace('"orders"', f'"{topic}"')
     shipping = program.replace('"orders"', f'"{topic}-shipping"')
     shipping = shipping.replace("billing", "shipping").replace("invoice", "parcel")

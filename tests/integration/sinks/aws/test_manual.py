@@ -12,13 +12,15 @@ from cdc.sinks.sns.settings import SnsSettings
 from cdc.sinks.sns.sink import SnsSink
 from tests.integration.sinks.aws.events import deliver, event
 from tests.relays.harness import Relay
+from tests.services.broker_examples import broker_example
 from tests.waiting import eventually
 from walferry import Inbox
 
 pytestmark = [pytest.mark.postgres, pytest.mark.aws]
 
 MANUAL = (Path(__file__).parents[4] / "docs" / "sqs.md").read_text()
-COMMANDS, CONSUMER, LAMBDA, _, POLICY = re.findall(r"(?s)```\w+\n(.*?)```", MANUAL)
+COMMANDS, _, _, POLICY = re.findall(r"(?s)```\w+\n(.*?)```", MANUAL)
+CONSUMER, LAMBDA = broker_example("from_sqs"), broker_example("on_lambda")
 EMIT = """INSERT INTO outbox (aggregatetype, aggregateid, type, payload)
           VALUES (%s, '1', 'OrderPlaced', '{"total": 7}')"""
 INVOICED = "SELECT sum(total) FROM invoice"
