@@ -43,7 +43,7 @@ async def move(config):
         await TableMover(*config.source.tables, config.source).move(connection)
 
 
-async def hold_task(source, broker, label, **options):
+async def delay_task(source, broker, label, **options):
     with make_app(broker, amqp=DELAYED) as app:
         async with opened("psycopg", source.dsn) as connection:
             app.send_task(
@@ -68,8 +68,8 @@ async def change_broker(source, folder, sink, url):
     shop = Relay(source=source, overrides=settings | {"CDC_OUTBOX__DELAYED": "true"})
     await shop.succeeds("init")
     await source.execute(DONE)
-    await hold_task(source, OLD_REDIS, "old")
-    await hold_task(source, url, "new")
+    await delay_task(source, OLD_REDIS, "old")
+    await delay_task(source, url, "new")
     environment = {"SHOP_BROKER": url, "SHOP_DATABASE": source.dsn}
     worker = CeleryWorker("tests.services.shop", folder / "log", environment)
 
@@ -85,7 +85,7 @@ async def change_broker(source, folder, sink, url):
 
 async def test_task_is_readdressed_to_sqs(shop):
     config = config_of(shop.source.dsn, "sqs")  # never connects
-    await hold_task(shop.source, OLD_REDIS, "old", queue="shop.mail.fifo")
+    await delay_task(shop.source, OLD_REDIS, "old", queue="shop.mail.fifo")
     await move(config)
 
     (result,) = await check_delayed(config)
@@ -99,7 +99,7 @@ async def test_task_is_readdressed_to_sqs(shop):
 
 async def test_task_waits_if_the_sink_delivers_none(shop):
     config = config_of(shop.source.dsn, "kafka")  # never connects
-    await hold_task(shop.source, OLD_REDIS, "old")
+    await delay_task(shop.source, OLD_REDIS, "old")
     await shop.schedule()
 
     await move(config)

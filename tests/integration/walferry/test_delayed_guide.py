@@ -44,7 +44,7 @@ async def test_event_waits_until_it_is_cancelled(relay, capsys):
         names["test_payment_cancels_the_reminder"](connection, Outbox(connection))
 
 
-async def test_task_is_held_until_it_is_cancelled(relay, monkeypatch, request):
+async def test_task_is_delayed_until_it_is_cancelled(relay, monkeypatch, request):
     monkeypatch.setenv("CELERY_BROKER_URL", "memory://")
     request.addfinalizer(current_app._get_current_object().set_current)
 

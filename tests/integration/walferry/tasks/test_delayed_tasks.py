@@ -53,7 +53,7 @@ def app():
 @pytest.mark.parametrize(
     "library", ["Django", "psycopg", "SQLAlchemy session", "SQLAlchemy async session"]
 )
-async def test_task_is_held_replaced_and_cancelled_by_id(shop, app, library):
+async def test_task_is_delayed_replaced_and_cancelled_by_id(shop, app, library):
     ship = app.tasks["shop.ship"]
     async with opened(library, shop.dsn) as connection:
         with tasks_in(connection):
@@ -110,7 +110,7 @@ async def test_eta_is_read_as_a_worker_reads_it(shop, app, protocol, eta):
     ],
     ids=["not opted in", "delayed by RabbitMQ"],
 )
-async def test_task_is_not_held(shop, amqp, route):
+async def test_task_is_not_delayed_in_postgres(shop, amqp, route):
     with make_app("memory://", amqp=amqp) as app:
         async with opened("Django", shop.dsn) as connection:
             with (
@@ -132,7 +132,7 @@ async def test_missing_table_is_an_error(database, app, library):
 
 
 @pytest.mark.usefixtures("app")
-async def test_djangos_run_after_is_held(shop):
+async def test_djangos_run_after_is_delayed(shop):
     backend = {"BACKEND": "walferry.django.tasks.CeleryBackend", "QUEUES": []}
     async with opened("Django", shop.dsn) as connection:
         with override_settings(TASKS={"default": backend}):
@@ -143,7 +143,7 @@ async def test_djangos_run_after_is_held(shop):
         assert cancel(connection, sent)
 
 
-async def test_dramatiq_message_is_held_for_its_ordinary_queue(shop):
+async def test_dramatiq_message_is_delayed_for_its_ordinary_queue(shop):
     broker = OutboxBroker(url="amqp://127.0.0.1:1", delayed=True)  # never connects
     ship = dramatiq.actor(broker=broker, actor_name="ship", queue_name="orders")(print)
     async with opened("Django", shop.dsn) as connection:
@@ -213,7 +213,7 @@ async def test_canvas_is_cancelled_by_its_result_or_id(shop, app, table):
     engine.dispose()
 
 
-async def test_result_cancels_a_canvas_that_an_earlier_release_has_held(shop, app):
+async def test_result_cancels_a_canvas_that_an_earlier_release_has_delayed(shop, app):
     async with opened("psycopg", shop.dsn) as connection:
         with tasks_in(connection):
             results = [canvas.delay() for canvas in canvases(app).values()]
@@ -281,7 +281,7 @@ async def test_task_without_a_delay_needs_no_table(database, app):
         assert len(emitted(connection)) == 1
 
 
-def test_task_that_cannot_be_held_says_so(app, monkeypatch):
+def test_task_that_cannot_be_delayed_says_so(app, monkeypatch):
     monkeypatch.delitem(sys.modules, "django.conf")  # a service without Django
     send = partial(app.tasks["shop.ship"].apply_async, ("a", 1), countdown=60)
 
@@ -380,14 +380,14 @@ async def test_worker_runs_what_was_not_cancelled_or_replaced(shop, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.redis
-async def test_held_tasks_run_once_on_redis(shop, tmp_path):
+async def test_delayed_tasks_run_once_on_redis(shop, tmp_path):
     with redis_server("debian") as server:
         await run_across_a_restart(shop, tmp_path, "redis", server.url)
 
 
 @pytest.mark.slow
 @pytest.mark.rabbitmq
-async def test_held_tasks_run_once_on_rabbitmq(shop, tmp_path, private_rabbitmq):
+async def test_delayed_tasks_run_once_on_rabbitmq(shop, tmp_path, private_rabbitmq):
     broker = private_rabbitmq({"consumer_timeout": "5000"})
     await run_across_a_restart(shop, tmp_path, "rabbitmq", broker.url)
 

@@ -15,11 +15,11 @@ from walferry.tasks.own_transaction import OwnTransaction, outbox_databases
 NAME_OPTION: Final = "outbox_name"
 
 
-def checked_name(task: str, name: object, *, may_hold: bool) -> str | None:
+def checked_name(task: str, name: object, *, may_delay: bool) -> str | None:
     """Validate a task's ``outbox_name`` option, and return it as text."""
     if name is None:
         return None
-    if not may_hold:
+    if not may_delay:
         raise UsageError(
             f"task {task} has an {NAME_OPTION}, but cannot be held in Postgres: use"
             " DelayedOutboxAMQP or OutboxBroker(delayed=True), and omit outbox=False"
@@ -27,7 +27,7 @@ def checked_name(task: str, name: object, *, may_hold: bool) -> str | None:
     return event_name(name)
 
 
-def holding_connection(
+def delaying_connection(
     found: Any, using: str | None, task: str, *, is_named: bool
 ) -> Any:
     """Return the connection for a task with a delay or a name, or None with a warning.
