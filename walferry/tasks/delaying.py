@@ -21,8 +21,9 @@ def checked_name(task: str, name: object, *, may_delay: bool) -> str | None:
         return None
     if not may_delay:
         raise UsageError(
-            f"task {task} has an {NAME_OPTION}, but cannot be held in Postgres: use"
-            " DelayedOutboxAMQP or OutboxBroker(delayed=True), and omit outbox=False"
+            f"task {task} has an {NAME_OPTION}, but cannot be delayed in Postgres:"
+            " use DelayedOutboxAMQP or OutboxBroker(delayed=True), and omit"
+            " outbox=False"
         )
     return event_name(name)
 
@@ -42,8 +43,8 @@ def delaying_connection(
     if len(aliases) == 1:
         return found or OwnTransaction(aliases[0])
     problem = (
-        f"task {task} was sent outside a transaction, so it cannot be held in Postgres,"
-        " cancelled or replaced: send it inside atomic() or tasks_in()"
+        f"task {task} was sent outside a transaction, so it cannot be delayed in"
+        " Postgres, cancelled or replaced: send it inside atomic() or tasks_in()"
     )
     if aliases:
         problem += f", or set `using` to {' or '.join(map(repr, aliases))}"

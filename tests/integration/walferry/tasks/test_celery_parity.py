@@ -1,6 +1,6 @@
 """A real worker sees the same tasks with and without walferry, on every broker.
 
-Each difference that this test allows is under "Limits" in docs/tasks.md.
+Each difference that this test allows is in the docstring of ``OutboxAMQP``.
 """
 
 import asyncio

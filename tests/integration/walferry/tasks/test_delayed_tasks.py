@@ -69,7 +69,7 @@ async def test_task_is_delayed_replaced_and_cancelled_by_id(shop, app, library):
         assert [task.key for task in emitted(connection)] == [at_once.id]
 
 
-async def test_async_session_holds_tasks_on_sqlite(app):
+async def test_async_session_delays_tasks_on_sqlite(app):
     engine = create_async_engine("sqlite+aiosqlite://")
     async with AsyncSession(engine) as session, session.begin():
         app.tasks["shop.ship"].apply_async(("a", 1), eta=NOON, outbox=session)
@@ -418,7 +418,7 @@ async def run_across_a_restart(shop, folder, sink, url):
         async with relay.process(), worker("stays"):
             async with worker("killed"):
                 async with opened("Django", shop.dsn):
-                    tasks = [send(("held", n), countdown=20) for n in range(20)]
+                    tasks = [send(("delayed", n), countdown=20) for n in range(20)]
                     send(("clock", 100), countdown=6)
                     send(("clock", 101), countdown=23)
                 async with opened("Django", shop.dsn) as connection:
@@ -427,5 +427,7 @@ async def run_across_a_restart(shop, folder, sink, url):
             async with worker("restarted"):
                 await has_run(101)
 
-    done = await shop.fetch("SELECT number FROM done WHERE sent_by = 'held' ORDER BY 1")
+    done = await shop.fetch(
+        "SELECT number FROM done WHERE sent_by = 'delayed' ORDER BY 1"
+    )
     assert [row["number"] for row in done] == list(range(10))
