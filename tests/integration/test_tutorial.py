@@ -17,8 +17,8 @@ from tests.servers.redis import redis_server
 from tests.waiting import eventually
 lazy from tests.servers.postgres import Source
 
-PAGE = (ROOT / "docs" / "tutorial.md").read_text("utf-8")
 SHOP = ROOT / "examples" / "shop"
+PAGE = (SHOP / "README.md").read_text("utf-8")
 
 
 def blocks(language: str) -> list[str]:
@@ -31,6 +31,11 @@ def test_tutorial_code_matches_sample_shop(code: str) -> None:
     files = [file.read_text("utf-8") for file in (SHOP / "shop").rglob("*.py")]
     depths = [indent(dedent(code), " " * width) for width in (0, 4, 8)]
     assert any(one in text for text in files for one in depths)
+
+
+@pytest.mark.parametrize("target", re.findall(r"\]\(([^)#]+)", PAGE))
+def test_tutorial_links_to_existing_pages(target: str) -> None:
+    assert (SHOP / target).exists()
 
 
 @pytest.mark.parametrize("orders", [1, 4, 402])

@@ -271,7 +271,8 @@ unittest.TestSuite([Ambiguous()]).debug()
 
 async def test_sql_in_the_manual_works(shop):
     page = (ROOT / "docs" / "delayed.md").read_text()
-    example, _grants, retry, move = re.findall(r"(?s)```sql\n(.*?)```", page)
+    example, retry = re.findall(r"(?s)```sql\n(.*?)```", page)
+    move = (ROOT / "examples" / "move_delayed.sql").read_text()
     schedule, delete = example.split("\n\n")
 
     await shop.execute(schedule + schedule + move + delete)
