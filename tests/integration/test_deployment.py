@@ -134,7 +134,8 @@ def test_installed_wheel_runs_the_demo(wheel: Path, tmp_path: Path) -> None:
     )
     assert "watch" in checked(programs / "slots", "--help", cwd=tmp_path)
     section = checked(programs / "cdc", "runbook", "WalferrySlotLost", cwd=tmp_path)
-    assert section.startswith("## WalferrySlotLost\n")
+    assert section.startswith("## The slot or the server has changed\n")
+    assert "`WalferrySlotLost`" in section
     closing = checked(programs / "cdc", "demo", "--sink", "jsonl", cwd=tmp_path)
     last = closing.splitlines()[-1]
     events = Workload().events

@@ -16,7 +16,7 @@ ALARMS = {
 
 
 class OnCall(WebhookReceiver):
-    """Has the times of docs/alerting.md, divided by ``speedup``."""
+    """Has the default delays of the alarms, divided by ``speedup``."""
 
     def __init__(self, speedup):
         super().__init__("on-call")

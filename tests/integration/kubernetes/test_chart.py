@@ -257,8 +257,9 @@ def test_addresses_commands_and_paths_without_credentials_are_accepted():
     assert any(settings.items() <= one["data"].items() for one in maps)
 
 
-def test_values_in_the_manual_render():
-    manual = (DEPLOY.parent / "docs" / "kubernetes.md").read_text("utf-8")
+@pytest.mark.parametrize("page", ["docs/deploy.md", "deploy/helm/walferry/README.md"])
+def test_values_in_the_manual_render(page):
+    manual = (DEPLOY.parent / page).read_text("utf-8")
     examples = re.findall(r"(?ms)^```yaml\n(.*?)^```", manual)
 
     assert examples

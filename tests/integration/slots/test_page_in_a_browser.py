@@ -65,7 +65,7 @@ async def test_advice_links_to_its_section_of_the_runbook(browser: Browser) -> N
         )
 
         heading = await eventually(lambda: browser.text("section:has(:target) h2"))
-        assert heading == "WalferrySlotLost"
+        assert heading == "The slot or the server has changed"
         assert browser.problems == []
 
 

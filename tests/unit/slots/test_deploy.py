@@ -13,6 +13,7 @@ from slots.metrics import SlotMetrics
 from slots.state import LIMIT_NAMES, History, Kind, Limits
 from slots.state.kinds import Scope
 from tests.unit.slots.readings import BEGIN, idle, reading
+from walferry_base.runbook import find
 
 ROOT = Path(__file__).parents[3]
 RULES = (ROOT / "deploy" / "prometheus-alerts.yml").read_text("utf-8")
@@ -48,7 +49,7 @@ def test_rules_name_only_alarms_that_exist() -> None:
 
 
 def test_the_manual_lists_every_rule_that_pages() -> None:
-    manual = (ROOT / "docs" / "metrics.md").read_text("utf-8")
+    manual = (ROOT / "docs" / "alerting.md").read_text("utf-8")
     for rule in RULES.split("- alert: ")[1:]:
         name = rule.split()[0].removeprefix("Walferry")
         assert "severity: warning" in rule or f"`{name}`" in manual
@@ -72,12 +73,16 @@ def test_every_threshold_has_a_setting_with_its_default() -> None:
 @pytest.mark.parametrize("alert", ALERTS)
 def test_every_alert_has_a_section_in_the_runbook(alert: str) -> None:
     assert f"docs/runbook.md#{alert.lower()}\n" in RULES
-    section = RUNBOOK.partition(f"\n## {alert}\n")[2].partition("\n## ")[0]
-    assert section.strip().startswith("**Means:**")
+    section = find(alert)
+    assert section is not None
+    assert f"`{alert}`" in section.markdown, "the section must say what it means"
 
 
-def test_the_runbook_has_no_section_without_an_alert() -> None:
-    assert re.findall(r"^## (\w+)$", RUNBOOK, re.MULTILINE) == ALERTS
+def test_the_runbook_has_only_alerts_that_exist() -> None:
+    anchors = re.findall(r'<a id="(walferry\w+)">', RUNBOOK)
+
+    assert sorted(anchors) == sorted(alert.lower() for alert in ALERTS)
+    assert set(re.findall(r"\bWalferry\w+", RUNBOOK)) == set(ALERTS)
 
 
 def test_rules_and_dashboard_use_metrics_that_exist() -> None:
@@ -107,5 +112,6 @@ def test_dashboard_panels_do_not_overlap() -> None:
 
 
 def test_thresholds_named_in_the_runbook_exist() -> None:
-    for name, value in re.findall(r"(?:SLOTS|CDC_ALARMS_)_([A-Z_]+)=(\w+)", RUNBOOK):
+    threshold = r"(?:SLOTS|CDC_ALARMS_)_(?!DSN=)([A-Z_]+)=(\w+)"
+    for name, value in re.findall(threshold, RUNBOOK):
         Limits.of({name.lower(): value})

@@ -12,6 +12,8 @@ from walferry_base.errors import runbook, runbook_command
 from walferry_base.runbook import as_html, find, sections
 
 ROOT = Path(__file__).parents[3]
+PUBLISHED = Path(__file__).with_name("runbook_anchors.txt").read_text("utf-8").split()
+"""Deployed alert rules and stored alarms link to these, so never remove one."""
 
 
 def run(command: str) -> str:
@@ -26,8 +28,25 @@ def test_every_alert_has_a_section() -> None:
 
     assert alerts
     for name in alerts:
-        assert run(runbook_command(runbook(name))).startswith("#"), name
-        assert f'id="{name.lower()}"' in html
+        printed = run(runbook_command(runbook(name)))
+        (served,) = (
+            part for part in html.split("<section>") if f'id="{name.lower()}"' in part
+        )
+        assert printed.startswith("#"), name
+        assert f"`{name}`" in printed
+        assert f"<code>{name}</code>" in served
+
+
+@pytest.mark.parametrize("name", PUBLISHED)
+def test_a_published_anchor_leads_to_one_section(name: str) -> None:
+    printed = run(runbook_command(runbook(name)))
+
+    assert len(re.findall(r"(?m)^## ", printed)) == 1
+    assert as_html().count(f'<a id="{name}">') == 1
+
+
+def test_anchors_are_not_shown_as_text() -> None:
+    assert [one.name for one in sections() if "<a " in one.markdown] == []
 
 
 @pytest.mark.parametrize(
