@@ -45,7 +45,7 @@ async def test_rows_of_parked_or_skipped_events_are_not_pruned(source_of, layout
 
     for dry_run in (True, False):
         done = await pruned(source, await certain(source), held=held, dry_run=dry_run)
-        assert (done.deleted, done.held, done.unacknowledged) == (1, 3, 0)
+        assert (done.deleted, done.parked, done.unacknowledged) == (1, 3, 0)
     assert await count(source) == 3
 
 

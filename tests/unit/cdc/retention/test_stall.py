@@ -28,7 +28,7 @@ def test_relay_that_is_behind_stalls_pruning_only_if_nothing_is_deleted():
     assert after(waiting | {"deleted": 1}).since_s is None
 
 
-@pytest.mark.parametrize("why", ["unproven", "held", "ageless"])
+@pytest.mark.parametrize("why", ["unproven", "parked", "ageless"])
 def test_kept_rows_are_a_stall_only_while_they_pile_up(why):
     growing = [{why: rows} for rows in (1, 2, 2, 3, 4, 4)]
 
