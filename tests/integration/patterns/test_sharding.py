@@ -1,4 +1,4 @@
-"""The steps of docs/sharding.md neither lose, repeat nor reorder events."""
+"""The steps of examples/sharding neither lose, repeat nor reorder events."""
 
 import asyncio
 import json
@@ -22,7 +22,7 @@ from walferry import emit
 
 pytestmark = pytest.mark.postgres
 
-PAGE = "docs/sharding.md"
+PAGE = "examples/sharding/README.md"
 LIMIT, PUBLICATIONS, SWITCH, HAS_FINISHED, DELETE = blocks(PAGE, "sql")
 (INIT,) = blocks(PAGE, "sh")
 KEYS = [f"order-{number}" for number in range(12)]

@@ -1,4 +1,4 @@
-"""The steps of docs/shrinking.md shrink an outbox beside a running relay."""
+"""The steps of docs/retention.md shrink an outbox beside a running relay."""
 
 import shlex
 
@@ -11,9 +11,9 @@ from walferry.outbox import create_table
 
 pytestmark = pytest.mark.postgres
 
-PAGE = "docs/shrinking.md"
-PRUNE, PUBLISH = blocks(PAGE, "sh")
-DELETE, REWRITE = blocks(PAGE, "sql")
+PAGE = "docs/retention.md"
+PUBLISH, PRUNE = blocks(PAGE, "sh")
+DELETE, REWRITE, _ = blocks(PAGE, "sql")
 INSERT = """
 INSERT INTO outbox (aggregatetype, aggregateid, type, payload, created_at)
 SELECT 'order', number, 'OrderPlaced', '{}', %s FROM generate_series(1, %s) number

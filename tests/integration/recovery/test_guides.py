@@ -5,8 +5,7 @@ import shlex
 
 import pytest
 
-from docs.lists import ROOT
-from tests.guides import blocks, is_shown
+from tests.guides import blocks, is_shown, section
 from tests.relays.process import program
 from tests.relays.to_file import FileRelay
 
@@ -57,7 +56,7 @@ async def test_slot_that_fills_the_disk(source_of, private_postgres):
     )
 
     # The table's layout and the units depend on the machine, so compare only the words.
-    for arguments, shown in examples("docs/slots.md"):
+    for arguments, shown in examples("docs/runbook.md"):
         code, out, err = await program(
             "slots.cli", arguments, {"SLOTS_DSN": source.dsn}
         )
@@ -70,8 +69,7 @@ async def test_slot_that_fills_the_disk(source_of, private_postgres):
 
 def rebuild():
     """Return the guide's SQL for a rebuild, and the commands that follow it."""
-    page = (ROOT / "docs/lifecycle.md").read_text("utf-8")
-    steps = page.partition("## Rebuilding the table")[2].partition("> [!WARNING]")[0]
+    steps = section("docs/lifecycle.md", "Rebuilding the table")
     (swap,) = (sql for sql in blocks("docs/lifecycle.md", "sql") if sql in steps)
     return swap, [one.split() for one in re.findall(r"Run `cdc (.*?)`", steps)]
 
