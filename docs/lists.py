@@ -4,11 +4,11 @@
 ``<!-- end -->``. ``tests/unit/test_documentation.py`` fails while a page has another.
 """
 
+import argparse
 import inspect
 import re
-from collections import Counter
 from pathlib import Path
-from typing import Any, Literal, get_args, get_origin
+from typing import Any, Literal, NamedTuple, get_args, get_origin
 lazy from collections.abc import Callable, Iterable, Iterator
 
 import typer.main
@@ -28,14 +28,44 @@ from slots.metrics import SlotMetrics
 from slots.state import History, Limits
 from tests.unit.slots.readings import idle, reading
 from walferry import Inbox
+from walferry.__main__ import _parser
 from walferry.prometheus import register
 
 ROOT = Path(__file__).parents[1]
 PAGES = sorted((ROOT / "docs").glob("*.md"))
 MARKED = re.compile(r"(?s)(<!-- (\w+): [^\n]* -->\n).*?(<!-- end -->)")
 _PYTHON_TYPE = re.compile(r" <(str|list\[str\])>")
-_SHARED_BY = 4
+_COMMON_SETTINGS = (
+    "CDC_POSTGRES__DSN",
+    "CDC_POSTGRES__PASSWORD_FILE",
+    "CDC_NAME",
+    "CDC_SOURCE",
+    "CDC_OUTBOX__TABLES",
+    "CDC_OUTBOX__TOPIC",
+    "CDC_SNAPSHOT",
+    "CDC_SINK",
+    "CDC_KAFKA__BOOTSTRAP_SERVERS",
+    "CDC_KAFKA__CREATE_TOPICS",
+    "CDC_RABBITMQ__URL",
+    "CDC_REDIS__URL",
+    "CDC_SQS__QUEUE",
+    "CDC_HTTP_SINK__URL",
+    "CDC_ON_REFUSED",
+    "CDC_ON_SLOT_LOSS",
+    "CDC_RETENTION__KEEP_S",
+    "CDC_HTTP__LISTEN",
+    "CDC_ALARMS__NOTIFY",
+    "CDC_ALARMS__HEARTBEAT",
+)
+_SHARED_BY = 2
+_RANGE = re.compile(r"; [\d<=]*x[<>]=\d+")
+_REPEATS = " Can be repeated."
+# Of an option's help, the page has the first sentence and those that begin like this.
+_ESSENTIAL = ("[", "Also:", "Default", "Never", "SQS:", "With discard:")
+_SELF_EVIDENT = re.compile(r"(Names? of .*|The \S+ (id|names?|source)(, .*| \(.*)?)\.")
 _SLOT_LABELS = {"slot_name", "slot_type", "database"}
+
+type _Option = tuple[str, str]
 
 
 def with_lists(page: str) -> str:
@@ -45,33 +75,71 @@ def with_lists(page: str) -> str:
     )
 
 
+class _Group(NamedTuple):
+    """A settings model's docstring, and its fields by their variables' names."""
+
+    doc: str
+    fields: dict[str, FieldInfo]
+
+
+def common_settings() -> str:
+    """List the settings that most deployments need."""
+    fields = {name: one for group in _groups() for name, one in group.fields.items()}
+    return _bullets(_setting([name], fields[name]) for name in _COMMON_SETTINGS)
+
+
 def settings() -> str:
-    """List every setting, a table for each group."""
-    return "\n\n".join(_groups(Settings, ()))
+    """List all other settings, by group."""
+    groups = list(_groups())
+    remaining = {name for group in groups for name in group.fields}
+    remaining -= set(_COMMON_SETTINGS)
+    parts = []
+    for group in groups:
+        rows = []
+        for name, field in group.fields.items():
+            if name in remaining:
+                names = _with_sns_twin(name, groups)
+                remaining -= set(names)
+                rows.append(_setting(names, field))
+        if rows:
+            title, _, text = group.doc.partition("\n\n")
+            parts += [f"### {title.rstrip('.')}", text, _bullets(rows)]
+    return "\n\n".join(filter(None, parts))
 
 
-def _groups(model: type[BaseModel], path: tuple[str, ...]) -> Iterator[str]:
-    title, _, text = (inspect.getdoc(model) or "").partition("\n\n")
-    own, inner = [], []
+def _groups(
+    model: type[BaseModel] = Settings, path: tuple[str, ...] = ()
+) -> Iterator[_Group]:
+    own, inner = {}, []
     for name, field in model.model_fields.items():
         kind = field.annotation
         if isinstance(kind, type) and issubclass(kind, BaseModel):
             inner.append((kind, (*path, name)))
         else:
-            own.append(
-                (f"`{setting_name((*path, name))}`", _default(field), _text(field))
-            )
-    if own:
-        parts = [
-            f"### {title.rstrip('.')}",
-            text,
-            _table("setting|default|meaning", own),
-        ]
-        yield "\n\n".join(part for part in parts if part)
+            own[setting_name((*path, name))] = field
+    yield _Group(inspect.getdoc(model) or "", own)
     # Pydantic lists inherited fields first, and the sinks' groups are inherited.
     sinks = {one.settings for one in sink_kinds().values()}
     for kind, place in sorted(inner, key=lambda group: group[0] in sinks):
         yield from _groups(kind, place)
+
+
+def _with_sns_twin(name: str, groups: list[_Group]) -> list[str]:
+    """Return a setting's name, and that of SNS's setting if the two are the same."""
+    names = {name, name.replace("CDC_SQS__", "CDC_SNS__")}
+    found = {
+        one: (_default(field), _text(field))
+        for group in groups
+        for one, field in group.fields.items()
+        if one in names
+    }
+    return [one for one, entry in found.items() if entry == found[name]]
+
+
+def _setting(names: list[str], field: FieldInfo) -> tuple[str, str]:
+    head = ", ".join(f"`{name}`" for name in names)
+    default = _default(field)
+    return f"{head} (default {default})" if default else head, f"{_text(field)}."
 
 
 def _default(field: FieldInfo) -> str:
@@ -107,45 +175,110 @@ def slots_commands() -> str:
     return _commands("slots", slots.cli.command.app)
 
 
+def inbox_commands() -> str:
+    """List the commands of ``walferry inbox`` with their options."""
+    inbox = _subcommands(_parser()).choices["inbox"]
+    commands = _subcommands(inbox)
+    about = {one.dest: _sentence(one.help) for one in commands._choices_actions}
+    options = {name: _arguments(one) for name, one in commands.choices.items()}
+    return _reference("walferry inbox", about, options)
+
+
+def _subcommands(parser: argparse.ArgumentParser) -> Any:
+    return next(
+        one for one in parser._actions if isinstance(one, argparse._SubParsersAction)
+    )
+
+
+def _arguments(parser: argparse.ArgumentParser) -> list[_Option]:
+    rows = []
+    for one in parser._actions:
+        value = str(one.metavar or one.dest.upper())
+        text = _sentence(str(one.help) % {"default": one.default})
+        if not one.option_strings:
+            rows.append((value if one.required else f"[{value}]", text))
+        elif one.dest != "help":
+            name = ", ".join(one.option_strings) + f" {value}" * (one.nargs != 0)
+            rows.append((name, text + " Required." * one.required))
+    return rows
+
+
+def _sentence(text: str) -> str:
+    return f"{text[0].upper()}{text[1:]}."
+
+
 def _commands(program: str, app: typer.Typer) -> str:
+    """Leave the examples and the longer explanations to ``--help``."""
     group: Any = typer.main.get_command(app)
+    about = {
+        name: " ".join(one.help.partition("\n\n")[0].split())
+        for name, one in group.commands.items()
+    }
     options = {name: _options(name, one) for name, one in group.commands.items()}
-    # An option that many commands share is described once.
-    counts = Counter(row for rows in options.values() for row in rows)
-    common = [row for row, count in counts.items() if count >= _SHARED_BY]
-    shared = [(f"{row[0]} ({_accepted_by(row, options)})", row[1]) for row in common]
-    parts = ["Options before the command:", _bullets(_options(program, group))]
-    parts += ["Shared options, and the commands that accept them:", _bullets(shared)]
-    for name, command in group.commands.items():
-        rows = [row for row in options[name] if row not in common]
-        parts += [f"### `{program} {name}`", inspect.cleandoc(command.help)]
-        parts += [_bullets(rows)] if rows else []
-        example, _, more = command.epilog.partition("\n\n")
-        parts.append(re.sub(r"^Example: (.*)", r"Example: `\1`", example))
-        # Behind the marker for preformatted text are the exit codes: see above.
-        parts += [more] if more and not more.startswith("\b") else []
-    return "\n\n".join(parts)
+    return _reference(program, about, options)
 
 
-def _bullets(options: Iterable[tuple[str, ...]]) -> str:
-    return "\n".join(f"- {option}: {text}" for option, text in options)
-
-
-def _accepted_by(
-    row: tuple[str, ...], options: dict[str, list[tuple[str, ...]]]
+def _reference(
+    program: str, about: dict[str, str], options: dict[str, list[_Option]]
 ) -> str:
-    names = [name for name, rows in options.items() if row in rows]
-    return "all" if len(names) == len(options) else ", ".join(names)
-
-
-def _options(name: str, command: Any) -> list[tuple[str, ...]]:
-    context = typer.Context(command, info_name=name)
-    records = [one.get_help_record(context) for one in command.get_params(context)]
-    return [
-        (f"`{_PYTHON_TYPE.sub('', option)}`", text)
-        for option, text in records
-        if option != "--help"
+    """Describe each command, and state an option that several share only once."""
+    users: dict[_Option, list[str]] = {}
+    for name, rows in options.items():
+        for row in rows:
+            if row[0].startswith("-"):
+                users.setdefault(row, []).append(name)
+    common = {row: names for row, names in users.items() if len(names) >= _SHARED_BY}
+    shared = [
+        (f"`{option}` ({_some_of(names, list(options))})", text)
+        for (option, text), names in common.items()
     ]
+    parts = ["Shared options:", _bullets(shared)]
+    for name, rows in options.items():
+        arguments = [one for one, _ in rows if not one.startswith("-")]
+        own = _bullets(
+            (f"`{option.strip('[]') if option in arguments else option}`", text)
+            for option, text in rows
+            if (option, text) not in common
+            and not (option in arguments and _SELF_EVIDENT.fullmatch(text))
+        )
+        parts += [f"### `{' '.join([program, name, *arguments])}`", about[name], own]
+    return "\n\n".join(filter(None, parts))
+
+
+def _bullets(entries: Iterable[tuple[str, str]]) -> str:
+    return "\n".join(f"- {name}: {text}" for name, text in entries)
+
+
+def _some_of(names: list[str], every: list[str]) -> str:
+    match [name for name in every if name not in names]:
+        case []:
+            return "all"
+        case [other]:
+            return f"all but {other}"
+    return ", ".join(names)
+
+
+def _options(name: str, command: Any) -> list[_Option]:
+    context = typer.Context(command, info_name=name)
+    rows = []
+    for one in command.get_params(context):
+        option, text = one.get_help_record(context)
+        option = _PYTHON_TYPE.sub("", option) + "..." * (_REPEATS in text)
+        if not option.startswith("-"):
+            choices = re.fullmatch(r"\w+ <(.*)>", option)
+            option = (
+                choices[1] if choices and one.required else option.split()[0].upper()
+            )
+            option = option if one.required else f"[{option}]"
+        if option != "--help":
+            rows.append((option, _abridged(text)))
+    return rows
+
+
+def _abridged(text: str) -> str:
+    first, *rest = re.split(r"(?<=\.) +(?=[A-Z[-])", _RANGE.sub("", text))
+    kept = [one for one in rest if one.startswith(_ESSENTIAL) and one != "[required]"]
+    return " ".join([first, *kept])
 
 
 def exit_codes() -> str:
@@ -200,9 +333,11 @@ def _table(head: str, rows: Iterable[Iterable[str]]) -> str:
 LISTS: dict[str, Callable[[], str]] = {
     one.__name__: one
     for one in (
+        common_settings,
         settings,
         cdc_commands,
         slots_commands,
+        inbox_commands,
         exit_codes,
         relay_metrics,
         slot_metrics,

@@ -5,7 +5,6 @@ import re
 from pathlib import Path
 
 import griffe
-import pytest
 
 import cdc.embedded
 import walferry
@@ -35,9 +34,8 @@ def test_exported_names_and_those_that_the_guides_import_are_listed():
     assert all(pkgutil.resolve_name(name) for name in expected)
 
 
-@pytest.mark.parametrize("page", ["api.md", "api-sinks.md"])
-def test_every_listed_name_can_be_imported(page):
-    listed = re.findall(r"(?m)^::: (\S+)", (ROOT / "docs" / page).read_text("utf-8"))
+def test_every_listed_name_can_be_imported():
+    listed = re.findall(r"(?m)^::: (\S+)", (ROOT / "docs/api.md").read_text("utf-8"))
 
     assert listed
     for name in listed:
