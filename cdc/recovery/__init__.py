@@ -10,4 +10,7 @@ knows which the sink already holds, and ``compaction`` finds those that are outd
 
 A row is *withheld* if it is deliberately not sent, usually because its event is parked
 or skipped. :mod:`cdc.position` defines horizon, gap and epoch.
+
+A cursor cannot rewind as a slot can, so ``delivery`` keeps unacknowledged rows in
+memory, and after a failure replaces only the sink's session.
 """
