@@ -240,12 +240,13 @@ def test_event_lost_in_a_failover_still_explains_compaction_of_earlier_events():
 
 def test_every_exemption_of_the_oracle_is_documented():
     """An exemption is a case in which the oracle tolerates a broken guarantee."""
-    pages = "guarantees", "kafka", "rabbitmq", "redis", "polling", "rare-cases"
+    pages = "guarantees", "kafka", "rabbitmq", "redis", "polling", "limits"
     text = "".join((ROOT / f"docs/{page}.md").read_text("utf-8") for page in pages)
 
-    assert set(Exemption) <= set(
-        re.findall(r"^\| \*\*(.+?)\*\* \|", text, re.MULTILINE)
-    )
+    rows = re.findall(r"^\| \*\*(.+?)\*\* \|", text, re.MULTILINE)
+    items = re.findall(r"^- \*\*(.+?):\*\* ", text, re.MULTILINE)
+
+    assert set(Exemption) <= {*rows, *items}
 
 
 def test_printed_scenario_can_be_replayed():
