@@ -10,7 +10,6 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 
 from docs.lists import ROOT
-from tests.guides import blocks, first_consumer
 from tests.relays.harness import Relay
 from tests.servers.postgres import connect
 from tests.waiting import eventually
@@ -31,9 +30,6 @@ SELECT count(*) FROM pg_stat_activity
 WHERE datname = current_database() AND wait_event_type = 'Lock'
 """
 
-_START_FROM = re.compile(
-    r'Set `("group\.id": "\w+")`, and replace the two lines in its `with` block'
-)
 # Keeps the first instance from consuming the whole backlog before the second joins.
 _SHARE = """
 def pause(consumer, partitions):
@@ -77,43 +73,24 @@ class KafkaRelay(Relay):
         }
 
 
-def consumer_of(page):
-    """Return a pattern's consumer, built from the first one as its page instructs."""
-    (group,) = _START_FROM.findall((ROOT / page).read_text("utf-8"))
-    (body,) = (block for block in blocks(page, "python") if ".run(consumer" in block)
-    first = re.sub(r'"group\.id": "\w+"', group, first_consumer())
-    return "".join(first.splitlines(keepends=True)[:-2]) + textwrap.indent(body, "    ")
-
-
 def example(folder, name):
     """Return the text of a file in an example's folder."""
     return (ROOT / folder / name).read_text("utf-8")
 
 
-def _programs(place, names):
-    if (ROOT / place).is_dir():
-        return [example(place, name) for name in names]
-    return [
-        consumer_of(place) if ".run(consumer" in block else block
-        for block in blocks(place, "python")
-    ]
-
-
 class Programs:
-    """A pattern's programs, saved under ``names``, with one test's topics and groups.
-
-    They are the Python blocks of a page, or the files of a folder in ``examples/``.
+    """Copies of an example's programs, with one test's topics and groups.
 
     Attributes:
         environment: the variables that the programs read.
 
     """
 
-    def __init__(self, page, names, folder, relay):
+    def __init__(self, place, names, folder, relay):
         self._folder = folder
         self.environment = {"KAFKA": relay.servers, "DATABASE_URL": relay.source.dsn}
-        for name, program in zip(names, _programs(page, names), strict=True):
-            text = program.replace("outbox.event", relay.prefix)
+        for name in names:
+            text = example(place, name).replace("outbox.event", relay.prefix)
             text = text.replace('"group.id": ', '"group.id": os.environ["GROUP"] + ')
             subscribe = textwrap.indent(_SHARE.format(topics=r"\1"), "    ")
             text = re.sub(r"consumer\.subscribe\((.*)\)", subscribe, text)

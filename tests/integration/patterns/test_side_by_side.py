@@ -5,14 +5,16 @@ from contextlib import AsyncExitStack
 
 import pytest
 
-from tests.guides import blocks, first_consumer
-from tests.services.patterns import consumer_of, example, returns, running
+from tests.guides import first_consumer
+from tests.services.patterns import example, returns, running
 from walferry import emit_many
 
 FOLDERS = [
-    f"examples/consumers/{name}" for name in ("invoicing", "payments", "reports")
+    "examples/consumers/invoicing",
+    "examples/consumers/payments",
+    "examples/consumers/reports",
+    "examples/transfers",
 ]
-PAGE = "docs/whole-transactions.md"
 COUNTS = """
 SELECT ARRAY[(SELECT count(*) FROM invoice), (SELECT count(*) FROM issued_invoice),
     (SELECT count(*) FROM payment), (SELECT count(*) FROM order_total),
@@ -26,7 +28,6 @@ async def test_each_consumer_gets_every_event(service, topic):
     relay = await service("order", "invoice", "ledger")
     database = relay.source
     await database.execute("CREATE TABLE invoice (total int)")
-    await database.execute(blocks(PAGE, "sql")[0])
     for folder in FOLDERS:
         await database.execute(example(folder, "tables.sql"))
     examples = [example(folder, "consumer.py") for folder in FOLDERS]
@@ -43,7 +44,7 @@ async def test_each_consumer_gets_every_event(service, topic):
     await emit_many(await database.open(), events, autocommit=True)
 
     async with relay.process(), AsyncExitStack() as stack:
-        for program in [first_consumer(), consumer_of(PAGE), *examples]:
+        for program in [first_consumer(), *examples]:
             ours = re.sub(r'(?<="group\.id": ")|outbox\.event', topic, program)
             await stack.enter_async_context(
                 running(ours, database, KAFKA=relay.servers)

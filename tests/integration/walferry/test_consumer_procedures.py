@@ -9,9 +9,10 @@ import pytest
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer, TopicPartition
 from redis import Redis
 
-from tests.guides import blocks, first_consumer, section
+from tests.guides import first_consumer, section
 from tests.servers.kafka import run_as_printed
 from tests.servers.redis import redis_server
+from tests.services.broker_examples import broker_example
 from tests.services.patterns import returns, running
 
 pytestmark = pytest.mark.postgres
@@ -100,7 +101,7 @@ async def test_replaced_consumer_bills_no_order_again(
 @pytest.mark.redis
 async def test_replaced_redis_consumer_hands_over_its_pending_entries(database):
     await database.execute(INVOICE)
-    (program,) = blocks("docs/redis.md", "python")
+    program = broker_example("from_redis")
     steps = section("docs/inbox.md", "Replacing your own consumer")
     (pending,) = re.findall(r"`(XPENDING .*?)`", steps)
     orders = list(range(150))  # XAUTOCLAIM takes 100 by default
@@ -150,7 +151,7 @@ async def test_rewound_kafka_consumer_applies_lost_events_first(
 
 async def test_rewound_redis_consumer_applies_lost_events_first(database):
     await database.execute(INVOICE)
-    (program,) = blocks("docs/redis.md", "python")
+    program = broker_example("from_redis")
 
     def place(*orders):
         for order in orders:

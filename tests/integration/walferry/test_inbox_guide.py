@@ -66,7 +66,7 @@ async def test_documented_consumer_commits_before_it_acknowledges(database, sess
 
 @pytest.mark.postgres
 @pytest.mark.kafka
-@pytest.mark.parametrize("page", ["README.md", "docs/inbox.md"])
+@pytest.mark.parametrize("page", ["docs/getting-started.md", "docs/inbox.md"])
 async def test_documented_kafka_consumer_bills_and_a_new_name_rebuilds(
     database, kafka, topics, topic, page
 ):

@@ -9,12 +9,13 @@ from datetime import UTC, datetime
 import pytest
 from redis import Redis
 
-from tests.guides import blocks, first_consumer, section
+from tests.guides import first_consumer, section
 from tests.relays.harness import Relay
 from tests.servers.kafka import run_as_printed
 from tests.servers.postgres import Source
 from tests.servers.postgres_copies import base_backup
 from tests.servers.redis import redis_server
+from tests.services.broker_examples import broker_example
 from tests.services.patterns import KafkaRelay, returns, running
 from walferry import Inbox
 
@@ -93,7 +94,7 @@ async def test_on_kafka(database, local_kafka, topics, topic):
 
 @pytest.mark.redis
 async def test_on_redis(database):
-    program = blocks("docs/redis.md", "python")[0]
+    program = broker_example("from_redis")
 
     def move_to_end():
         # The consumer received the undone orders again while its database was down.
