@@ -17,6 +17,7 @@ class RecoverRequest:
             than the relay last read from.
         slot_timeout_s: how long the recovery may wait for open transactions, and
             how long the trial of an existing slot may take.
+        dry_run: whether the plan is only shown.
 
     """
 
@@ -25,3 +26,12 @@ class RecoverRequest:
     accepts_losses: bool = False
     accepts_older_timeline: bool = False
     slot_timeout_s: float = 60.0
+    dry_run: bool = False
+
+    @property
+    def counts_present(self) -> bool:
+        """Whether the plan reads the sink, to count the events that it already has.
+
+        It does not if the recovery itself will, because delivery waits for both.
+        """
+        return self.dry_run or self.skips

@@ -29,7 +29,8 @@ async def test_older_rows_are_counted_in_the_table(source_of, tmp_path, incident
     elif incident == "kept_slot":
         await omitted_event(source)
     await source.execute("DELETE FROM outbox WHERE id <> %s", old)
-    settings, request = validated(relay.settings()), RecoverRequest(bounds={})
+    settings = validated(relay.settings())
+    request = RecoverRequest(bounds={}, dry_run=True)
     found = (await Recover(settings, request).plan()).assessment
     sink = sink_of(settings)
     sink.record_reader = JsonlReadBack(str(tmp_path))  # reading a directory fails

@@ -45,6 +45,18 @@ def test_the_count_is_open_ended_until_there_is_a_new_slot() -> None:
     assert not is_open_ended(plan(None, Step.REPLAY))
 
 
+def test_a_plan_that_has_not_read_the_sink_says_how_to_get_the_exact_count() -> None:
+    exact = replace(
+        plan(MismatchCause.DROPPED, Step.RESNAPSHOT), missing=Progress(published=3)
+    )
+    bound = replace(exact, counts_present=False)
+
+    (line,) = (line for line in plan_lines(bound) if "--dry-run" in line)
+    assert line.startswith("Up to 3 events")
+    assert "--dry-run" not in str(plan_lines(exact))
+    assert "--dry-run" not in str(plan_lines(replace(bound, reads_back=False)))
+
+
 def test_plan_without_steps_mentions_parked_events() -> None:
     idle = replace(plan(None, Step.REPLAY), steps=())
 
