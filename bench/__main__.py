@@ -24,6 +24,7 @@ from bench.concurrency import concurrency
 from bench.consumer import consumer, paused
 from bench.consumer_calls import consumer_calls
 from bench.cost import cost
+from bench.cutover import cutover
 from bench.delayed import delayed
 from bench.distant import distant
 from bench.everyday import everyday, everyday_debezium
@@ -46,6 +47,7 @@ from bench.session import Options, Session
 from bench.sizes import sizes
 from bench.slot_monitor import slot_monitor
 from bench.source import SETTINGS
+from bench.stored import stored
 from bench.tables import tables
 from bench.to_http import http
 from bench.to_redis import redis
@@ -62,6 +64,7 @@ SCENARIOS: Final[Mapping[str, Callable[[Session], Awaitable[None]]]] = {
     "recovery": recovery,
     "commands": commands,
     "groups": groups,
+    "cutover": cutover,
     "polling": polling,
     "delayed": delayed,
     "library": library,
@@ -69,6 +72,7 @@ SCENARIOS: Final[Mapping[str, Callable[[Session], Awaitable[None]]]] = {
     "consumer-calls": consumer_calls,
     "paused-consumer": paused,
     "concurrency": concurrency,
+    "stored": stored,
     "catch-up": catch_up,
     "latency": latency,
     **BATCH_JOBS,

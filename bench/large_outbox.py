@@ -11,6 +11,7 @@ from collections import defaultdict
 from dataclasses import dataclass
 from statistics import median
 from typing import Final
+lazy from collections.abc import Mapping
 
 from bench.events import Events
 from bench.figures import paired_ratio, spread
@@ -156,7 +157,13 @@ class Relay:
     """Runs and measures the commands of one relay."""
 
     def __init__(
-        self, kind: str, source: Source, broker: str, topics: Ends, name: str = ""
+        self,
+        kind: str,
+        source: Source,
+        broker: str,
+        topics: Ends,
+        name: str = "",
+        settings: Mapping[str, str] = frozendict(),
     ) -> None:
         self.kind = kind
         self.name = name or f"large_{kind}"
@@ -172,11 +179,15 @@ class Relay:
             "CDC_OUTBOX__TOPIC": f"{self.name}.{{aggregatetype}}",
             "CDC_RETENTION__KEEP_S": "7d",
             "CDC_STATUS_INTERVAL_S": "1",
+            **settings,
         }
 
-    async def publish(self, rows: int) -> None:
-        """Run the relay until it has published so many rows, and stored that fact."""
-        expected = await self._topics.total() + rows
+    async def publish(self, rows: int) -> float:
+        """Run the relay until it has published so many rows, and stored that fact.
+
+        Returns the seconds until the rows had arrived.
+        """
+        expected, began = await self._topics.total() + rows, time.perf_counter()
         with fresh_folder() as folder:
             child = Child(cdc(["run"], self._settings), folder)
             try:
@@ -184,9 +195,11 @@ class Relay:
                     if not child.is_running:
                         raise RuntimeError(f"the relay ended: {child.last_words()}")
                     await asyncio.sleep(10 * _POLL_S)
+                seconds = time.perf_counter() - began
                 await asyncio.sleep(_SETTLE_S)
             finally:
                 await asyncio.to_thread(child.stop)
+        return seconds
 
     async def routine_jobs(self, since: str, runs: int) -> dict[str, Cost]:
         """Return the median cost of each job."""

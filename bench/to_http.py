@@ -33,7 +33,7 @@ async def http(session: Session) -> None:
             },
             bare_name="a bare aiohttp loop",
             bare_module="bench.bare_aiohttp",
-            least_ratio=0.4,  # the sink also orders, retries and stores its position
+            least_ratio=0.75,  # the sink also signs, orders and stores its position
         )
         await compare(session, comparison)
 
