@@ -10,10 +10,11 @@ from dataclasses import replace
 import pytest
 
 from bench.events import Events
-from bench.go_baseline import GoBaseline
+from bench.go_baseline import CheckingGoBaseline, GoBaseline
 from bench.laps import fresh_lane
 from bench.process import Child
 from bench.source import Source
+from tests.servers.postgres import connect
 from tests.waiting import eventually
 
 pytestmark = [
@@ -34,9 +35,9 @@ SELECT confirmed_flush_lsn > %s::pg_lsn FROM pg_replication_slots WHERE slot_nam
 """
 
 
-@pytest.fixture(scope="module")
-def baseline():
-    return GoBaseline()
+@pytest.fixture(scope="module", params=[GoBaseline, CheckingGoBaseline])
+def baseline(request):
+    return request.param()
 
 
 @pytest.fixture
@@ -132,3 +133,32 @@ async def test_event_that_kafka_refuses_is_delivered_after_a_restart(
         found = await topics.read(name, 1)
 
     assert list(map(as_row, found)) == await postgres.execute(ROWS, lane.prefix)
+
+
+async def test_check_holds_a_commit_that_waits_for_a_standby(postgres, lane, topics):
+    name = await topics.create(f"{lane.prefix}.order0")
+    has_sent = "SELECT sent_lsn > %s::pg_lsn FROM pg_stat_replication"
+    waits = "SELECT true FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
+
+    async def await_standby(names):
+        await postgres.execute(
+            f"ALTER SYSTEM SET synchronous_standby_names = '{names}'"
+        )
+        await postgres.execute("SELECT pg_reload_conf()")
+
+    await await_standby("absent")
+    await eventually(lambda: postgres.execute("SHOW synchronous_standby_names"))
+    async with await connect(postgres.dsn) as writer:
+        await writer.execute("SET synchronous_commit = on")
+        await writer.execute("BEGIN")
+        await writer.execute(Events(count=1).insert("1", "1"))
+        before_commit = await postgres.execute("SELECT pg_current_wal_insert_lsn()")
+        committing = asyncio.create_task(writer.execute("COMMIT"))
+        await eventually(lambda: postgres.execute(waits))
+        with running(CheckingGoBaseline(), lane):
+            await eventually(lambda: postgres.execute(has_sent, before_commit))
+            assert await topics.read_to_end(name) == []
+
+            await await_standby("")
+            await committing
+            await topics.read(name, 1)
