@@ -21,13 +21,34 @@ from cdc.cli import main
 atexit.register(lambda: print(*sys.modules, file=sys.stderr))
 main()
 """
+LASTING = """
+import contextlib, sys
+from cdc.cli import main
+with contextlib.suppress(SystemExit):
+    main()
+lazy import not_installed
+import walferry.alembic
+assert "walferry.sqlalchemy.autogenerate" in sys.modules
+"""
+OWN_CODE = """
+from cdc import sinks
+lazy import not_installed
+
+class Sink(sinks.Sink):
+    async def publish(self, batch):
+        return not_installed.send(batch)
+
+def token():
+    return not_installed.token()
+"""
 
 
-async def cold_status(relay, *options):
+async def cold_status(relay, *options, program=PROGRAM, cwd=None):
     """Return the exit code, the output and the loaded modules."""
     done = await asyncio.to_thread(
         subprocess.run,
-        [sys.executable, "-c", PROGRAM, "status", *options],
+        [sys.executable, "-c", program, "status", *options],
+        cwd=cwd,
         env=relay.settings(),
         capture_output=True,
         text=True,
@@ -77,3 +98,30 @@ async def test_problems_are_those_that_eager_imports_find(source_of, sink):
 
     assert code == ExitCode.UNHEALTHY
     assert json.loads(printed)["problems"] == json.loads(expected)["problems"]
+
+
+async def test_process_that_lives_on_imports_as_before(source_of):
+    relay = Relay(source=await source_of(), overrides={"CDC_SINK": "jsonl"})
+
+    code, *_ = await cold_status(relay, program=LASTING)
+
+    assert code == 0
+
+
+@pytest.mark.parametrize("sink", ["own:Sink", "kafka"])
+async def test_lazy_imports_of_the_users_code_stay_lazy(source_of, tmp_path, sink):
+    (tmp_path / "own.py").write_text(OWN_CODE, "utf-8")
+    with PortLease() as unused:
+        kafka = {
+            "CDC_KAFKA__BOOTSTRAP_SERVERS": f"127.0.0.1:{unused.port}",
+            "CDC_KAFKA__SECURITY_PROTOCOL": "SASL_PLAINTEXT",
+            "CDC_KAFKA__SASL__MECHANISM": "OAUTHBEARER",
+            "CDC_KAFKA__SASL__TOKEN_PROVIDER": "own:token",
+        }
+        settings = {"CDC_SINK": sink} | (kafka if sink == "kafka" else {})
+        relay = Relay(source=await source_of(), overrides=settings)
+
+        code, printed, _ = await cold_status(relay, cwd=tmp_path)
+
+    assert code == ExitCode.UNHEALTHY
+    assert "not_installed" not in printed
