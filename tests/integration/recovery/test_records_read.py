@@ -6,18 +6,21 @@ from collections import Counter
 
 import pytest
 from aiokafka import AIOKafkaProducer
+from redis import Redis
 
+from cdc.local import LocalRedis
 from tests.integration.recovery.test_changed_publication import RETENTION
 from tests.integration.recovery.test_recover import POLLING, recover
 from tests.relays.harness import Relay
 from tests.relays.to_file import FileRelay
 from tests.servers.kafka_gateway import FETCH, Gateway
+from tests.waiting import eventually
 
 pytestmark = [pytest.mark.postgres, pytest.mark.kafka]
 
 OLD, RECENT = b"from-yesterday", b"since-the-gap"
 RECORDS = 50
-REJECTED = 5
+DENIED, REJECTED = 3, 5
 DAY_S = 86_400
 PUBLISH = "ALTER PUBLICATION walferry SET (publish = '{}')"
 
@@ -113,3 +116,26 @@ async def test_invalid_row_still_stops_it_before_any_change(source_of, tmp_path)
     await relay.output("recover", "--yes", code=REJECTED)
 
     assert (relay.position(), await relay.source.slot_row()) == (before, None)
+
+
+async def test_unreadable_sink_stops_it_before_the_slot_is_replaced(source_of):
+    source = await source_of("18")
+    with LocalRedis() as broker, Redis.from_url(broker.url) as client:
+        settings = {"CDC_SINK": "redis", "CDC_REDIS__URL": broker.url}
+        relay = Relay(source=source, overrides=settings)
+        await relay.succeeds("init", "--yes")
+        async with relay.process() as process:
+            await process.streaming()
+            await source.insert_event("order")
+            await eventually(lambda: client.exists("outbox.event.order"))
+            assert await process.stop() == 0
+        await source.execute(PUBLISH.format(""))
+        await source.insert_event("order")
+        await source.execute(PUBLISH.format("insert"))
+        client.execute_command("ACL SETUSER default -xrange")
+        before = await relay.slot_at()
+
+        said = await relay.output("recover", "--yes", code=DENIED)
+
+    assert "xrange" in said
+    assert await relay.slot_at() == before
