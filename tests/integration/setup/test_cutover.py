@@ -196,6 +196,23 @@ async def test_killed_first_start_repeats_nothing(relay, source, condition):
     assert relay.ids() == wanted
 
 
+@pytest.mark.parametrize("kind", ["polling"])
+async def test_new_relay_sends_new_rows_that_equal_an_earlier_ones(relay, source):
+    wanted = await prepare(relay)
+    async with running(relay):
+        await relay.has(*wanted)
+    await relay.succeeds("destroy", "--force", "--yes")
+    await source.execute("TRUNCATE events RESTART IDENTITY")
+    await source.execute(HISTORY.format(50))
+    await relay.succeeds("init", "--yes")
+
+    async with running(relay):
+        later = await source.value(INSERT)
+        await relay.has(later)
+
+    assert relay.ids() == [*wanted, *wanted, later]
+
+
 @pytest.mark.parametrize("kind", ["slot"])
 async def test_bad_condition_changes_nothing(relay, source):
     await source.execute(PLAIN)
