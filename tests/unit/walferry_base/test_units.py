@@ -86,14 +86,5 @@ def test_values_are_formatted(shown: str, text: str) -> None:
     assert shown == text
 
 
-@pytest.mark.parametrize(
-    ("text", "levels"), [(" 5m:30m ", (300, 1800)), ("off", (None, None))]
-)
-def test_age_threshold_has_a_warning_and_a_critical_level(text, levels):
-    threshold = units.parse_age_threshold(text)
-
-    assert (threshold.warning, threshold.critical) == levels
-
-
 def test_unix_time_is_shown_in_utc():
     assert units.iso_time(86_400_500) == "1970-01-02T00:00:00Z"

@@ -3,6 +3,7 @@
 import pytest
 
 from slots.state import Level, Limits, Threshold
+from slots.state.limits import parse_age_threshold
 from walferry_base.units import GB
 
 RISING = Threshold(100, 200)
@@ -114,3 +115,12 @@ def test_invalid_threshold_is_rejected_in_one_line(
 
 def test_levels_have_lower_case_names() -> None:
     assert [level.word for level in Level] == ["ok", "warning", "critical"]
+
+
+@pytest.mark.parametrize(
+    ("text", "levels"), [(" 5m:30m ", (300, 1800)), ("off", (None, None))]
+)
+def test_age_threshold_has_a_warning_and_a_critical_level(text, levels):
+    threshold = parse_age_threshold(text)
+
+    assert (threshold.warning, threshold.critical) == levels
