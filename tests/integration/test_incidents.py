@@ -7,6 +7,7 @@ import asyncio
 import json
 import re
 import shlex
+from contextlib import AsyncExitStack
 from dataclasses import replace
 from typing import Any
 lazy from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
@@ -250,9 +251,10 @@ async def test_remedy_ends_wal_retaining_transaction_in_other_database(
         assert await slots(None, "why", source.slot, "--sample", "0") == 0
         return slots.out
 
-    async with shop.process() as relay:
+    async with shop.process() as relay, AsyncExitStack() as cleanup:
         await relay.streaming()
         forgotten = await connect(source.server.dsn("postgres"))
+        cleanup.push_async_callback(forgotten.close)
         await forgotten.execute("BEGIN")
         await forgotten.execute("SELECT pg_current_xact_id()")
         await source.execute("CHECKPOINT")  # shows that the transaction came first
@@ -278,7 +280,6 @@ async def test_remedy_ends_wal_retaining_transaction_in_other_database(
         await eventually(is_let_go, what="the WAL is not kept any more")
         await shop.has(await source.insert_event())
         assert await relay.stop() == 0
-    await forgotten.close()
 
 
 async def test_slot_dropped_during_downtime_is_not_recreated_over_gap(
