@@ -1,7 +1,8 @@
 """Replays the commands of the Dockerfile and of the manual's derived image.
 
 No container engine is used: a temporary folder stands in for /opt, and this Python for
-the base image's.
+the base image's. That image has a newer glibc than this machine may have, so one test
+checks that every dependency has a wheel for it, and the other builds orjson's wheel.
 """
 
 import os
@@ -16,6 +17,16 @@ import pytest
 pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[2]
+GLIBC_OF_TRIXIE = 41
+
+
+def pip(*arguments):
+    """Run pip with the project's pins."""
+    command = [sys.executable, "-m", "pip", *arguments, "-c", "constraints.txt"]
+    done = subprocess.run(
+        command, cwd=ROOT, capture_output=True, text=True, timeout=600, check=False
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
 
 
 def example(page, language, containing):
@@ -31,11 +42,15 @@ class Image:
         self._work.mkdir()
         # Like the base image, this has a pip that is not the relay's.
         subprocess.run([sys.executable, "-m", "venv", folder / "base"], check=True)
+        pip("wheel", "--no-deps", "-w", folder / "wheels", "orjson")
         self._variables = {
             name: value
             for name, value in os.environ.items()
             if not name.startswith(("CDC_", "PYTHON", "VIRTUAL_ENV"))
-        } | {"PATH": f"{folder}/base/bin:{os.defpath}"}
+        } | {
+            "PATH": f"{folder}/base/bin:{os.defpath}",
+            "PIP_FIND_LINKS": f"{folder}/wheels",
+        }
 
     def build(self, dockerfile, context):
         text = dockerfile.replace("\\\n", "").replace("/opt/", f"{self._opt}/")
@@ -72,6 +87,21 @@ class Image:
         )
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout
+
+
+@pytest.mark.parametrize("machine", ["x86_64", "aarch64"])
+def test_base_image_has_a_wheel_of_every_dependency(machine, tmp_path):
+    dockerfile = (ROOT / "Dockerfile").read_text("utf-8")
+    assert set(re.findall(r"(?m)^FROM \S+-(\w+)", dockerfile)) == {"trixie"}
+    (project,) = re.findall(r'"(\.\[[\w,]+\])"', dockerfile)
+    platforms = [
+        f"--platform=manylinux_2_{minor}_{machine}"
+        for minor in range(17, GLIBC_OF_TRIXIE + 1)
+    ]
+
+    pip("download", "--only-binary=:all:", *platforms, "-d", tmp_path, project)
+
+    assert list(tmp_path.glob(f"orjson-*{machine}*.whl"))
 
 
 @pytest.mark.timeout(900)
