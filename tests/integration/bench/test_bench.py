@@ -100,7 +100,9 @@ async def test_small_run_compares_every_target_and_draws_the_chart(tmp_path):
     assert chart.count(f">{GoBaseline.name}<") == 5
     assert GoBaseline.note in chart
     assert GoBaseline.note in (tmp_path / "report.md").read_text()
-    assert sum(GoBaseline.name in row[0] for row in targets["rows"]) == 2
+    against_go = [row[0] for row in targets["rows"] if GoBaseline.name in row[0]]
+    assert sum("p50" in what for what in against_go) == 2
+    assert sum("rate" in what for what in against_go) == 2
 
 
 async def test_small_run_compares_cpu_time_with_a_minimal_relay(tmp_path):

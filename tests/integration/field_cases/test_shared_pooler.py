@@ -31,7 +31,13 @@ from walferry_base.postgres.connecting import connect_pooled
 pytestmark = pytest.mark.postgres
 
 POOL_SIZE = 6
-WITHOUT_DSN = {"cdc demo", "cdc runbook", "cdc test-alarm", "slots test-alarm"}
+WITHOUT_DSN = {
+    "cdc consumers",
+    "cdc demo",
+    "cdc runbook",
+    "cdc test-alarm",
+    "slots test-alarm",
+}
 
 # The source also reveals a setting that was restored, but would not be after a kill.
 # PgBouncer itself sets the ones that it tracks for each client.
