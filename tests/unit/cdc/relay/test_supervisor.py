@@ -1,6 +1,7 @@
 """What happens when a session ends."""
 
 import asyncio
+from contextlib import suppress
 from dataclasses import replace
 lazy from collections.abc import Callable
 
@@ -348,6 +349,32 @@ async def test_stop_before_streaming_is_clean_and_quick() -> None:
     subject = supervised(Script((False, None)))
     run = asyncio.create_task(subject.run())
     await eventually(lambda: subject._task is not None)
+
+    subject.stop()
+
+    async with asyncio.timeout(1):
+        assert await run is ExitCode.CLEAN
+
+
+@pytest.mark.parametrize("then", [State.STANDBY, State.RESNAPSHOT, State.STREAMING])
+async def test_stop_holds_if_a_library_swallows_the_cancellation(then) -> None:
+    is_closing = asyncio.Event()
+
+    class Swallowing(Attempt):
+        async def run(self) -> None:
+            with suppress(asyncio.CancelledError):
+                is_closing.set()
+                await asyncio.Future()
+            self._on_state(then, "")
+            await asyncio.Future()
+
+    subject = Supervisor(
+        lambda started: Swallowing(False, None, started),  # noqa: FBT003 - streams
+        QUICK,
+        RuntimeState(),
+    )
+    run = asyncio.create_task(subject.run())
+    await is_closing.wait()
 
     subject.stop()
 
