@@ -2,5 +2,5 @@
 
 Start at ``service``, which implements ``cdc run``; ``reports`` has what it says about
 itself. ``status``, ``audit``, ``trace``, ``prune`` and ``parked`` run the commands of
-those names.
+those names, and ``erasure`` runs ``cdc erase``.
 """

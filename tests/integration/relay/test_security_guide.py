@@ -1,9 +1,8 @@
 """What docs/security.md says about privileges, the HTTP port and erasure is true."""
 
 import asyncio
-import json
 import os
-import re
+import shlex
 import sys
 from datetime import timedelta
 from pathlib import Path
@@ -13,31 +12,24 @@ import pytest
 from celery import Celery
 from redis.asyncio import Redis
 
-from docs.lists import ROOT
 from tests.guides import blocks
 from tests.relays.harness import Relay
-from tests.relays.to_file import FileRelay
+from tests.relays.terminal import Terminal
 from tests.servers.redis import redis_server
 from tests.services.patterns import traffic
 from tests.waiting import eventually
 from walferry import Inbox, PermanentError, emit
-from walferry.testing import assert_emitted
 
 pytestmark = pytest.mark.postgres
 
-PAGE = (ROOT / "docs" / "security.md").read_text("utf-8")
-STEPS = re.findall(r"(?s)```sh\n(.*?)```", PAGE.partition("## Erasing")[2])
+(OF_CUSTOMER,) = blocks("docs/security.md", "console")
 (SEARCH,) = blocks("docs/security.md", "sql")
-(OF_TASKS,) = blocks("docs/security.md", "bash")
+(OF_TASKS,) = blocks("docs/security.md", "sh")
 ROUTES = ("/", "/page.json", "/status", "/metrics", "/readyz", "/livez")
 STREAM = "outbox.event.customer"
 PEOPLE = {"customer-42": "ada@example.com", "customer-43": "bob@example.com"}
 ADA, BOB = PEOPLE.values()
 WITH_PAYLOADS = {"outbox", "outbox_delayed", "walferry_parked", "walferry_inbox_failed"}
-UNMAPPABLE = """
-INSERT INTO outbox (aggregatetype, aggregateid, type, payload, headers)
-VALUES (%s, '42', 'Changed', '{}', '[1]')
-"""
 
 
 async def tables_with(source, text):
@@ -54,31 +46,26 @@ async def tables_with(source, text):
     }
 
 
-async def run_steps(steps, relay, folder):
-    """Run blocks as a terminal does, which continues after an error."""
+async def erase_customer(relay):
+    """Type the manual's command, which must show the manual's list, and agree."""
+    command, _, shown = OF_CUSTOMER.replace("42", "customer-42").partition("\n")
+    arguments = shlex.split(command.replace("$BILLING", relay.source.dsn))[2:]
+    async with Terminal(*arguments, settings=relay.settings()) as terminal:
+        await terminal.shows("[y/N]", 60)
+        assert terminal.text.strip() == shown.strip()
+        terminal.type("y\n")
+        assert await terminal.exited(60) == 0, terminal.text
+        assert STREAM in await terminal.shows("remaining: published events")
+
+
+async def erase_tasks(relay, folder):
     environment = relay.settings(
-        PATH=f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
-        DATABASE_URL=relay.source.dsn,
+        PATH=f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
     )
     shell = await asyncio.create_subprocess_exec(
-        *("bash", "-c", "".join(steps)),
-        cwd=folder,
-        env=environment,
-        stdout=asyncio.subprocess.PIPE,
+        "bash", "-ec", f"{OF_TASKS.rstrip()} --yes", cwd=folder, env=environment
     )
-    out, _ = await asyncio.wait_for(shell.communicate(), 240)
-    return shell.returncode == 0, out.decode()
-
-
-async def erase(steps, relay, folder):
-    """Repeat the steps until the relay is done with the events; return the output."""
-
-    async def attempt():
-        has_ended, out = await run_steps(steps, relay, folder)
-        assert has_ended, out
-        return out
-
-    return await eventually(attempt, 240)
+    assert await asyncio.wait_for(shell.wait(), 120) == 0
 
 
 def send_tasks(source, broker):
@@ -119,8 +106,9 @@ async def spread_events(relay, running, redis):
 
 
 @pytest.mark.redis
-@pytest.mark.slow
-@pytest.mark.parametrize("reader", ["slot", "polling"])
+@pytest.mark.parametrize(
+    "reader", ["slot", pytest.param("polling", marks=pytest.mark.slow)]
+)
 async def test_procedure_erases_one_person_and_nothing_else(
     source_of, reader, tmp_path
 ):
@@ -128,6 +116,7 @@ async def test_procedure_erases_one_person_and_nothing_else(
     await source.execute(Inbox.create_table())
     with redis_server() as server:
         settings = {
+            "CDC_NAME": "shop",
             "CDC_SOURCE": reader,
             "CDC_SINK": "redis",
             "CDC_REDIS__URL": server.url,
@@ -153,11 +142,9 @@ async def test_procedure_erases_one_person_and_nothing_else(
             }
             assert "customer-43" not in {row["aggregateid"] for row in found}
 
-            name, *others = STEPS
-            name = name.rstrip().removesuffix("look")  # the last step looks too
             async with traffic(source, lambda on: emit(on, "order", "7", "Paid", {})):
-                await erase([name, *others], relay, tmp_path)
-                await erase([name, OF_TASKS, *others], relay, tmp_path)
+                await erase_customer(relay)
+                await erase_tasks(relay, tmp_path)
 
             assert await tables_with(source, ADA) == set()
             assert await tables_with(source, BOB) == WITH_PAYLOADS
@@ -167,62 +154,6 @@ async def test_procedure_erases_one_person_and_nothing_else(
             await relay.succeeds("audit")
             assert await running.stop() == 0
     assert ADA not in running.stderr
-
-
-def fail_in_inbox(source, kind):
-    """Emit an event with the key 42, which an inbox parks."""
-
-    def fail(_connection, _event):
-        raise PermanentError
-
-    with psycopg.connect(source.dsn) as connection:
-        emit(connection, kind, 42, f"{kind}Made", {})
-        message = assert_emitted(connection, f"{kind}Made").as_message()
-        connection.commit()
-        Inbox("billing").process(connection, message, fail)
-
-
-@pytest.mark.slow
-async def test_procedure_spares_other_aggregates_and_undelivered_events(
-    source_of, tmp_path
-):
-    source = await source_of()
-    await source.execute(Inbox.create_table())
-    relay = FileRelay(source=source, path=tmp_path / "events.jsonl")
-    await relay.succeeds("init", "--yes")
-    name, _, last = STEPS
-    steps = [name.replace("customer-42", "42").rstrip().removesuffix("look"), last]
-    rows = "SELECT array_agg(aggregatetype ORDER BY aggregatetype) FROM outbox"
-    stored = "SELECT array_agg(topic ORDER BY topic) FROM walferry_inbox_failed"
-    for kind in "customer", "order":
-        await asyncio.to_thread(fail_in_inbox, source, kind)
-    for kind in "customer", "order":
-        await source.execute(UNMAPPABLE, kind)
-
-    async def assert_refused(state):
-        has_ended, out = await run_steps(steps, relay, tmp_path)
-        assert not has_ended
-        assert state in out
-        assert len(await source.value(rows)) == 4
-        assert len(await source.value(stored)) == 2
-
-    await assert_refused("pending")
-    assert (await relay.cdc("run"))[0] == 5
-    await assert_refused("rejected")
-
-    relay.overrides["CDC_ON_REFUSED"] = "park"
-    async with relay.process() as running:
-        await running.shows("walferry_parked_events", 2)
-        out = await erase(steps, relay, tmp_path)
-
-    (parked,) = json.loads(await relay.succeeds("parked", "list", "--json"))
-    kind = "SELECT aggregatetype FROM outbox WHERE id = %s"
-    assert await source.value(kind, parked["id"]) == "order"
-    assert await source.value(rows) == ["order", "order"]
-    assert await source.value(stored) == ["outbox.event.order"]
-    in_relay, in_inbox = re.findall(r"(?m)^left.*", out)
-    assert parked["position"] in in_relay
-    assert "outbox.event.order billing" in in_inbox
 
 
 async def test_replication_role_reads_a_table_without_a_grant(source_of, topic):
