@@ -105,7 +105,7 @@ class Found:
 
 
 def event_lines(found: Found, heading: str) -> Iterator[str]:
-    """List the events by place and type, and the keys that have none."""
+    """List the events by place and type, and then what the search may have missed."""
     counts = found.counts
     if counts:
         yield f"{heading} the events of {found.subject}:"
@@ -120,11 +120,11 @@ def event_lines(found: Found, heading: str) -> Iterator[str]:
         keys = _some([f"{key!r:.80}" for key in missing])
         aggregate_type = redacted(found.outboxes.aggregate_type)
         yield f"no events of the type {aggregate_type!r} have the key {keys}"
+    yield from (f"not searched: {place}" for place in found.not_searched)
 
 
 def remainder_lines(found: Found, sink: str) -> Iterator[str]:
     """Say what the erasure leaves."""
-    yield from (f"not searched: {place}" for place in found.not_searched)
     yield from (f"remaining: {what}" for what in _remaining(found, sink))
     if found.unknown:
         yield (

@@ -87,10 +87,11 @@ async def spread_events(relay, running, redis):
     connection = await relay.source.open()
     async with connection.transaction():
         for key, email in PEOPLE.items():
-            event = connection, "customer", key, "Changed"
-            await emit(*event, {"email": email}, delay=timedelta(days=1))
+            event = connection, "customer", key
+            await emit(*event, "Reminder", {"email": email}, delay=timedelta(days=1))
             for padding in (0, 0, 5000, 0):  # the third is too large
-                await emit(*event, {"email": email, "padding": " " * padding})
+                payload = {"email": email, "padding": " " * padding}
+                await emit(*event, "Changed", payload)
     await running.shows("walferry_parked_events", 6)
 
     async def are_published():

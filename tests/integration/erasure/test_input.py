@@ -1,0 +1,48 @@
+"""The keys and DSNs that people give to `cdc erase`."""
+
+import uuid
+
+import pytest
+
+pytestmark = pytest.mark.postgres
+
+CUSTOMERS = "outbox.event.customer"
+USAGE = 2
+
+
+async def test_keys_from_a_file_as_a_spreadsheet_or_psql_saves_it(shop_of, tmp_path):
+    shop, file = await shop_of(), tmp_path / "keys.csv"
+    for key in "41", "42", 'a "b"', "O'Neil 100%s", "zoë", "4":
+        await shop.store(CUSTOMERS, key, kept := str(uuid.uuid4()))
+    text = '42\r\n\r\n"a ""b"""\r\n  O\'Neil 100%s \r\n42\r\n4,x\r\nzoë'
+    command = "customer", "41", "--keys-from", str(file), "--yes"
+
+    for unreadable in text.encode("utf-16"), text.encode("cp1252"), b"\r\n":
+        file.write_bytes(unreadable)
+        assert str(file) in await shop.output("erase", *command, code=USAGE)
+    file.write_bytes(text.encode("utf-8-sig"))
+    erased = await shop.erase(*command)
+
+    assert erased["keys_not_found"] == ["4,x"]
+    assert await shop.stored() == {kept}
+
+
+async def test_mistakes_erase_nothing_and_show_no_password(shop_of, tmp_path):
+    shop, file = await shop_of(), tmp_path / "wrong"
+    await shop.store(CUSTOMERS, "42", str(uuid.uuid4()))
+    dsn = f"{shop.source.dsn} password='my s3cret'"
+    file.write_text(dsn)
+
+    for code, *arguments in (
+        (USAGE, "42", "--inbox", dsn),  # not confirmed
+        (USAGE, "42", "--yes", "--inbox", dsn, dsn),
+        (USAGE, "42", "--yes", "--inbox", dsn, "--inbox", ""),
+        (USAGE, "42", "", "--yes", "--inbox", dsn),
+        (USAGE, "--yes", "--inbox", dsn),
+        (3, "42", "--yes", "--inbox", dsn, "--inbox", f"{dsn} dbname=postgres"),
+        (9, "--yes", "--keys-from", str(file)),
+        (0, "42", "--dry-run", "--json", "--inbox", dsn),
+    ):
+        printed = await shop.output("erase", "customer", *arguments, code=code)
+        assert "s3cret" not in printed
+    assert await shop.stored()
