@@ -1,6 +1,5 @@
 """`cdc erase` deletes all of some aggregates' events, and nothing else."""
 
-import asyncio
 import shlex
 import uuid
 
@@ -214,14 +213,18 @@ async def test_erased_event_is_not_applied_when_the_broker_delivers_it_again(sho
         with psycopg.connect(shop.source.dsn, autocommit=True) as connection:
             Inbox("billing").process(connection, message, handler)
 
-    with pytest.raises(ZeroDivisionError):
-        await asyncio.to_thread(process, lambda *_: 1 / 0)
+    def fail_and_then_die(*_):
+        raise next(errors)
+
+    errors = iter([ValueError, GeneratorExit])
+    with pytest.raises(GeneratorExit):
+        process(fail_and_then_die)
     assert await shop.stored()
 
     async with pgbouncer(shop.source.dsn) as pooled:
         await shop.erase("customer", "42", "--yes", inbox=pooled)
 
-    await asyncio.to_thread(process, lambda _, event: applied.append(event))
+    process(lambda _, event: applied.append(event))
     assert (applied, await shop.stored()) == ([], set())
 
 

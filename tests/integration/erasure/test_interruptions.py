@@ -71,7 +71,7 @@ async def test_it_can_be_repeated_after_a_kill_at_each_step(shop_of, reader):
         await relay.kill()
     async with shop.process() as relay:
         await relay.streaming()
-        await kill_at("SELECT FROM walferry_inbox_failed FOR UPDATE", "FOR UPDATE")
+        await kill_at("SELECT FROM walferry_inbox_failed FOR UPDATE", "_failed")
         await kill_at("SELECT FROM outbox FOR KEY SHARE", "DELETE")
 
         await shop.erase("customer", "42", "--yes")
