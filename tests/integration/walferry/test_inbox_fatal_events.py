@@ -24,6 +24,7 @@ from tests.services.transactions import uri
 from tests.waiting import eventually
 from walferry import Inbox, TransientError, hold
 from walferry.__main__ import main
+from walferry.inbox import states
 
 # ruff: noqa: F811 - fixtures
 pytestmark = pytest.mark.postgres
@@ -88,6 +89,26 @@ def test_transient_errors_are_no_deaths(db):
         Inbox("billing").retry_due(db, raising(TransientError))
 
     assert db.execute(ROWS).fetchall() == [("a1", False, None), ("a2", False, None)]
+
+
+def test_try_that_must_wait_for_an_earlier_event_is_no_death(db):
+    inbox = Inbox("billing", attempts=1)
+    inbox.process_many(db, [event("b1"), event("a0"), event("a1")], raising(KeyError))
+    db.execute(
+        "CREATE TABLE away AS TABLE walferry_inbox_failed;"
+        " DELETE FROM walferry_inbox_failed WHERE event_id = 'a0'"
+    )
+    failed_ago(db, 3600)
+
+    def store_a0(connection, _event):  # as another instance would, after the scan
+        connection.execute(
+            "INSERT INTO walferry_inbox_failed OVERRIDING SYSTEM VALUE"
+            " SELECT * FROM away WHERE event_id = 'a0'"
+        )
+
+    assert inbox.retry_due(db, store_a0) == 1
+
+    assert db.execute(ROWS).fetchall()[-1] == ("a1", True, None)
 
 
 async def test_cancellations_are_no_deaths(db, database):
@@ -164,6 +185,36 @@ async def test_event_that_runs_beside_a_fatal_one_is_not_parked(shop, redis_url,
         assert await shop.effects(1) == ["b1"]
     assert await shop.database.value(PARKED) == ["a1"]
     assert await shop.database.value(STORED) == 1
+
+
+@pytest.mark.redis
+@pytest.mark.parametrize("is_async", [True])
+async def test_suspect_is_tried_alone(shop, redis_url, topic):
+    """Otherwise a new event that kills the process would get it parked."""
+    queue = Redis(redis_url, topic)
+    queue.send("a1")
+    await store(shop, queue, 1)
+    await shop.database.execute(
+        "UPDATE walferry_inbox_failed"
+        " SET error = %s, failed_at = now() - interval '1 h'",
+        states.unfinished_error(2),
+    )
+    queue.send(*(f"{key}{number}" for number in range(10) for key in "bcd"))
+    running, companies = set(), []
+
+    async def handler(connection, event):
+        running.add(event.id)
+        for _ in range(30 if event.id == "a1" else 3):
+            companies.append(set(running))
+            await connection.execute("SELECT pg_sleep(0.01)")
+        running.remove(event.id)
+        await apply(connection, event)
+
+    async with shop.running(queue, handler, concurrency=4):
+        await shop.effects(31)
+
+    assert {len(company) for company in companies if "a1" in company} == {1}
+    assert max(map(len, companies)) > 1
 
 
 def test_listing_blames_no_earlier_event_for_the_first_of_a_key(db, database, capsys):
