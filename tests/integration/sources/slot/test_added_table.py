@@ -54,6 +54,16 @@ async def test_rows_since_init_arrive_once_and_in_order(shop):
     assert [one.gaps for one in shop.position().coverage.covered] == [(), ()]
 
 
+async def test_first_rows_of_overlapping_transactions_arrive_once(shop):
+    await shop.source.execute(CREATE)
+    await shop.succeeds("init", **BOTH)
+    async with await connect(shop.source.dsn) as slow, slow.transaction():
+        last = (await (await slow.execute(INSERT)).fetchone())["id"]
+        first = await insert(shop)
+
+    assert await restart_with_both(shop) == ([first, last], [])
+
+
 async def test_rows_before_init_are_reported_and_not_published(shop):
     await shop.source.execute(CREATE)
     await insert(shop)
