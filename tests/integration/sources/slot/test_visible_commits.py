@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import signal
 import socket
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 
@@ -224,6 +225,33 @@ async def test_fast_shutdown_drains_the_slot(cluster_of, names):
     await asyncio.to_thread(source.server.start)
     rows = await source.fetch("SELECT id::text FROM outbox")
     assert sorted(shop.ids()) == sorted(row["id"] for row in rows)
+
+
+async def test_fast_shutdown_after_an_analyze_drains_the_slot(cluster_of):
+    """The stream then describes the table again, and the catalog cannot be read."""
+    shop, _ = await cluster_of(names="")
+    source = shop.source
+
+    async def is_refused():
+        with suppress(psycopg.OperationalError):
+            await (await connect(source.dsn)).close()
+            return False
+        return True
+
+    async with shop.process() as relay:
+        await relay.streaming()
+        await shop.has(first := await source.value(EVENT))
+        relay.signal(signal.SIGSTOP)
+        await source.execute("ANALYZE outbox")
+        last = [await source.value(EVENT) for _ in range(3)]
+        await source.disconnect()
+        stopping = asyncio.create_task(asyncio.to_thread(source.server.stop))
+        await eventually(is_refused)
+        relay.signal(signal.SIGCONT)
+        await stopping
+
+    await asyncio.to_thread(source.server.start)
+    assert shop.ids() == [first, *last]
 
 
 async def test_resnapshot_waits_for_a_commit_in_its_snapshot(cluster_of):
