@@ -18,11 +18,13 @@ from cdc.cli.startup import (
     run_to_end,
 )
 from cdc.errors import ExitCode, SettingsError
+from walferry_base.errors import BadConnectionSettings
 from walferry_base.program import echo
 from walferry_base.text_files import STDIN, BadTextFile, read_text
 lazy from cdc.app.erasure import report, steps
 lazy from cdc.settings import Settings
 lazy from walferry_base.postgres import Target
+lazy from walferry_base.postgres.target import parse
 
 commands = typer.Typer()
 
@@ -133,10 +135,18 @@ def _request(
             "give the aggregates' type, and then their keys",
             hint="cdc erase customer 42, or cdc erase customer --keys-from FILE",
         )
-    targets = [
-        Target(dsn=SecretStr(dsn), may_be_pooled=True) for dsn in dict.fromkeys(inboxes)
-    ]
-    return steps.Request(aggregate_type, keys, targets)
+    return steps.Request(aggregate_type, keys, [*map(_inbox, dict.fromkeys(inboxes))])
+
+
+def _inbox(dsn: str) -> Target:
+    target = Target(dsn=SecretStr(dsn), may_be_pooled=True)
+    try:
+        parse(target.dsn)
+    except BadConnectionSettings as exc:
+        # The default remedy is about the relay's own DSN.
+        hint = "" if exc.hint == BadConnectionSettings.hint else exc.hint
+        raise SettingsError(f"--inbox: {exc}", hint=hint) from None
+    return target
 
 
 def _read_keys(path: str) -> list[str]:

@@ -3,11 +3,13 @@
 import uuid
 
 import pytest
+from psycopg.conninfo import make_conninfo
 
 pytestmark = pytest.mark.postgres
 
 CUSTOMERS = "outbox.event.customer"
 USAGE = 2
+PASSWORD = "my s3cret"  # noqa: S105 - the server ignores it
 
 
 async def test_keys_from_a_file_as_a_spreadsheet_or_psql_saves_it(shop_of, tmp_path):
@@ -30,7 +32,7 @@ async def test_keys_from_a_file_as_a_spreadsheet_or_psql_saves_it(shop_of, tmp_p
 async def test_mistakes_erase_nothing_and_show_no_password(shop_of, tmp_path):
     shop, file = await shop_of(), tmp_path / "wrong"
     await shop.store(CUSTOMERS, "42", str(uuid.uuid4()))
-    dsn = f"{shop.source.dsn} password='my s3cret'"
+    dsn = make_conninfo(shop.source.dsn, password=PASSWORD)
     file.write_text(dsn)
 
     for code, *arguments in (
@@ -45,4 +47,8 @@ async def test_mistakes_erase_nothing_and_show_no_password(shop_of, tmp_path):
     ):
         printed = await shop.output("erase", "customer", *arguments, code=code)
         assert "s3cret" not in printed
+    command = "erase", "customer", "42", "--inbox", "postgres:/me:s3cret@db"
+    printed = await shop.output(*command, code=USAGE)
+    assert "--inbox" in printed
+    assert "s3cret" not in printed
     assert await shop.stored()
