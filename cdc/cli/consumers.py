@@ -34,12 +34,29 @@ def consumers(
             " repeated.",
         ),
     ] = None,
+    topics: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--topic",
+            metavar="NAME",
+            help="Also count this topic for each --group, even one that has never read"
+            " it. Can be repeated.",
+        ),
+    ] = None,
     max_age: Annotated[
         str | None,
         typer.Option(
             metavar="TIME", help="Fail if an unread event is older than this."
         ),
     ] = None,
+    with_rates: Annotated[
+        bool,
+        typer.Option(
+            "--rate",
+            help="Look again after 5 seconds, and show each group's rate and when it"
+            " will have caught up.",
+        ),
+    ] = False,
     metrics: Annotated[
         Path | None,
         typer.Option(
@@ -57,14 +74,27 @@ def consumers(
         raise SettingsError(
             "--metrics - and --json both need stdout", hint="choose one"
         )
-    for group in groups or ():
-        if not (group and group.isprintable()):
-            raise SettingsError(f"--group: {group!r} is not a group's name")
+    for kind, names in ("group", groups), ("topic", topics):
+        for name in names or ():
+            if not (name and name.isprintable()):
+                raise SettingsError(f"--{kind}: {name!r} is not a {kind}'s name")
+    if topics and not groups:
+        raise SettingsError(
+            "--topic needs --group", hint="name the groups that should read the topic"
+        )
     if metrics and metrics != STDOUT:
         require_writable(metrics, "--metrics")
     settings = load_settings_and_warn()
     configure_logging(settings, only_errors=True)
-    report = run_to_end(read_groups(settings, groups or (), max_age_s))
+    report = run_to_end(
+        read_groups(
+            settings,
+            groups or (),
+            expected=topics or (),
+            max_age_s=max_age_s,
+            with_rates=with_rates,
+        )
+    )
     print_report(report, metrics, as_json=as_json)
     write_metrics(metrics, report.metrics())
     if not report.is_healthy:

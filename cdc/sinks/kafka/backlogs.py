@@ -14,10 +14,12 @@ from typing import Final, NamedTuple
 
 from aiokafka.structs import TopicPartition
 
-from cdc.errors import CdcError, SinkDenied, SinkUnavailable
-from cdc.sinks.backlogs import COUNTED, Backlog
+from cdc.errors import SinkDenied, SinkUnavailable
+from cdc.sinks.backlogs import COUNTED, Backlog, RelayTopics
 from cdc.sinks.kafka.client.cluster import Extent, KafkaClient
-from cdc.sinks.kafka.groups import committed_offsets
+from cdc.sinks.kafka.client.protocol import TopicsRequest, id_of
+from cdc.sinks.kafka.stores.marker_ranges import Log, read_markers
+from cdc.sinks.kafka.subscriptions import Subscription, read_subscriptions, reason_of
 
 FETCH_BYTES: Final = 64 << 10
 """Of a group that is far behind, only the first unread record is needed."""
@@ -36,35 +38,63 @@ type _ByOffset = Mapping[int, _Unread | str]
 
 
 async def read_backlogs(
-    client: KafkaClient, topics: Sequence[str], groups: Sequence[str]
+    client: KafkaClient,
+    relay: RelayTopics,
+    topics: Sequence[str],
+    groups: Sequence[str],
 ) -> list[Backlog]:
-    """Return the groups' backlogs in the topics in which they have committed."""
+    """Return the groups' backlogs in those of these topics that they read."""
     await client.track(topics)
     places = {topic: await _places(client, topic) for topic in topics}
     everywhere = [place for own in places.values() for place in own]
-    committed = await committed_offsets(client, everywhere, groups)
+    subscriptions, others = await read_subscriptions(
+        client, everywhere, groups, relay.expected
+    )
     # Asked second, so that no group can have got past these ends in the meantime.
     extents = await client.extents(everywhere)
-    found: list[Backlog] = []
-    starts: dict[tuple[str, str], dict[TopicPartition, int]] = {}
+    starts = [
+        {place: offsets.get(place, extents[place].start) for place in places[topic]}
+        for _, topic, offsets in subscriptions
+    ]
+    await _pass_deleted_markers(client, relay.relay, extents, starts)
     wanted: defaultdict[TopicPartition, set[int]] = defaultdict(set)
-    for group, offsets in committed.items():
-        if isinstance(offsets, CdcError):
-            found.append(Backlog(group, "", reason=_why(offsets)))
-            continue
-        for topic in {place.topic for place in offsets}:
-            own = {at: offsets.get(at, extents[at].start) for at in places[topic]}
-            starts[group, topic] = own
-            for place, start in own.items():
-                wanted[place].add(start)
+    for own in starts:
+        for place, start in own.items():
+            wanted[place].add(start)
     unread: dict[TopicPartition, _ByOffset] = {}
     for some in batched(wanted, _AT_ONCE, strict=False):
         reads = (_partition(client, at, extents[at], wanted[at]) for at in some)
         unread |= dict(zip(some, await asyncio.gather(*reads), strict=True))
-    return found + [
-        _total(group, topic, [unread[place][start] for place, start in own.items()])
-        for (group, topic), own in starts.items()
+    return others + [
+        _total(subscription, own, unread)
+        for subscription, own in zip(subscriptions, starts, strict=True)
     ]
+
+
+async def _pass_deleted_markers(
+    client: KafkaClient,
+    relay: str,
+    extents: Mapping[TopicPartition, Extent],
+    starts: Sequence[dict[TopicPartition, int]],
+) -> None:
+    """Move each offset past the deleted records, if all of those were markers.
+
+    The evidence is what the relay has stored. Without it, the offsets stay.
+    """
+    passed = [(own, at) for own in starts for at in own if own[at] < extents[at].start]
+    if not passed:
+        return
+    try:
+        markers = await read_markers(client, relay)
+        names = {place.topic for _, place in passed}
+        metadata = await client.ask(lambda _: TopicsRequest(names))
+    except SinkDenied, SinkUnavailable:
+        return
+    ids = {topic[1]: id_of(topic) for topic in metadata.topics}
+    for own, place in passed:
+        log = Log(place.topic, ids[place.topic], place.partition)
+        if markers.start_before(log, extents[place].start) <= own[place]:
+            own[place] = extents[place].start
 
 
 async def _places(client: KafkaClient, topic: str) -> list[TopicPartition]:
@@ -84,7 +114,7 @@ async def _partition(
     try:
         return {**gone, **await _count(client, place, extent, kept)}
     except (SinkDenied, SinkUnavailable) as error:
-        return dict.fromkeys(starts, _why(error))
+        return dict.fromkeys(starts, reason_of(error))
 
 
 async def _count(
@@ -122,19 +152,24 @@ async def _read(
     return seen, True
 
 
-def _total(group: str, topic: str, partitions: Sequence[_Unread | str]) -> Backlog:
-    if reasons := [one for one in partitions if isinstance(one, str)]:
-        return Backlog(group, topic, reason=reasons[0])
+def _total(
+    subscription: Subscription,
+    starts: Mapping[TopicPartition, int],
+    unread: Mapping[TopicPartition, _ByOffset],
+) -> Backlog:
+    """Add up a topic's partitions. One that is unknown does not hide the others."""
+    group, topic, offsets = subscription
+    partitions = [unread[place][start] for place, start in starts.items()]
+    reason = next((one for one in partitions if isinstance(one, str)), "")
     known = [one for one in partitions if isinstance(one, _Unread)]
     times = [one.oldest_ms for one in known if one.oldest_ms is not None]
     return Backlog(
         group,
         topic,
-        sum(one.number for one in known),
+        sum(one.number for one in known) if known else None,
         any(one.is_estimate for one in known),
         min(times, default=None),
+        reason,
+        progress=None if reason else sum(starts.values()),
+        has_committed=not offsets.keys().isdisjoint(starts),
     )
-
-
-def _why(error: CdcError) -> str:
-    return f"{error}: {error.hint}" if isinstance(error, SinkDenied) else str(error)

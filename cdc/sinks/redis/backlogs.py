@@ -35,7 +35,12 @@ async def read_backlog(
     if is_estimate:
         new = max(new, group[b"lag"] or 0)
     oldest_ms = EntryId.parse(oldest).time_ms if oldest else None
-    return Backlog(name, topic, pending + new, is_estimate, oldest_ms)
+    # Redis has no count before a group's first read, and can lose it after an XDEL.
+    is_counted = None not in (group[b"entries-read"], group[b"lag"])
+    progress = group[b"entries-read"] - pending if is_counted else None
+    return Backlog(
+        name, topic, pending + new, is_estimate, oldest_ms, progress=progress
+    )
 
 
 def _may_have_lost(

@@ -1,6 +1,6 @@
 """Exactly-once delivery: fence earlier producers, then read back what they wrote.
 
-Start with ``takeover``.
+Start with ``takeover``. ``marker_watch`` records where its markers are.
 
 Without a transaction coordinator, or the ACL on the transactional id, a running relay
 waits and a starting one exits after CDC_STARTUP_TIMEOUT_S. Without ``Read`` on a topic,
