@@ -17,6 +17,7 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
+	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
 )
 
@@ -90,14 +91,25 @@ func header(record *kgo.Record, key string) string {
 	return ""
 }
 
-// process applies an event, and only then commits its offset.
+// process applies an event, and only then commits its offset. It also commits past a
+// transaction marker, which would look like a missed event once Kafka has deleted it.
 func process(db *pgx.Conn, kafka *kgo.Client, record *kgo.Record) error {
 	ctx, cancel := context.WithTimeout(context.Background(), timeLimit)
 	defer cancel()
-	if err := apply(ctx, db, record); err != nil {
-		return err
+	if !record.Attrs.IsControl() {
+		if err := apply(ctx, db, record); err != nil {
+			return err
+		}
 	}
 	return kafka.CommitRecords(ctx, record)
+}
+
+func explain(failed kgo.FetchError) error {
+	if !errors.Is(failed.Err, kerr.OffsetOutOfRange) {
+		return failed.Err
+	}
+	return fmt.Errorf("%s, partition %d: Kafka has deleted records at this group's offset,"+
+		" so events may be missing", failed.Topic, failed.Partition)
 }
 
 func run(ctx context.Context, brokers, databaseURL string) error {
@@ -115,7 +127,8 @@ func run(ctx context.Context, brokers, databaseURL string) error {
 		kgo.ConsumeTopics(topic),
 		kgo.FetchIsolationLevel(kgo.ReadCommitted()),
 		kgo.ConsumeStartOffset(kgo.NewOffset().AtStart()),
-		kgo.ConsumeResetOffset(kgo.NewOffset().AtStart()),
+		kgo.ConsumeResetOffset(kgo.NoResetOffset()), // by default, it skips deleted events
+		kgo.KeepControlRecords(),
 		kgo.DisableAutoCommit(),
 		kgo.BlockRebalanceOnPoll(),
 		kgo.SessionTimeout(10*time.Second), // how long a killed instance keeps its partitions
@@ -131,8 +144,8 @@ func run(ctx context.Context, brokers, databaseURL string) error {
 		if ctx.Err() != nil {
 			return nil
 		}
-		if err := fetches.Err(); err != nil {
-			return err
+		if failed := fetches.Errors(); len(failed) > 0 {
+			return explain(failed[0])
 		}
 		for record := range fetches.RecordsAll() {
 			if err := process(db, kafka, record); err != nil {

@@ -6,6 +6,7 @@
 import {
   Consumer,
   FetchIsolationLevels,
+  ListOffsetTimestamps,
   stringDeserializers,
 } from "@platformatic/kafka";
 import pg from "pg";
@@ -65,6 +66,41 @@ async function countPartitions(consumer) {
   return topics.get(TOPIC).partitionsCount;
 }
 
+function ownPartitions(consumer) {
+  return consumer.assignments?.find(({ topic }) => topic === TOPIC)?.partitions ?? [];
+}
+
+// If retention has passed the group, the client goes on at the oldest record, in silence.
+async function requireNoGap(consumer) {
+  const partitions = ownPartitions(consumer);
+  if (partitions.length === 0) return;
+  const timestamp = ListOffsetTimestamps.EARLIEST;
+  const oldest = await consumer.listOffsets({ topics: [TOPIC], timestamp });
+  const topics = [{ topic: TOPIC, partitions }];
+  const committed = await consumer.listCommittedOffsets({ topics });
+  for (const partition of partitions) {
+    const offset = committed.get(TOPIC)[partition];
+    if (offset >= 0n && offset < oldest.get(TOPIC)[partition]) {
+      throw new Error(
+        `${TOPIC}, partition ${partition}: Kafka has deleted records at this group's` +
+          " offset, so events may be missing",
+      );
+    }
+  }
+}
+
+// Commits past transaction markers, which would look like missed events once Kafka has
+// deleted them. Call it only while every fetched event has been applied.
+async function commitPositions(consumer, messages) {
+  const offsets = ownPartitions(consumer).flatMap((partition) => {
+    const key = `${TOPIC}:${partition}`;
+    const offset = messages.offsetsToFetch.get(key);
+    const hasMoved = offset > messages.offsetsCommitted.get(key);
+    return hasMoved ? [{ topic: TOPIC, partition, offset, leaderEpoch: -1 }] : [];
+  });
+  if (offsets.length > 0) await consumer.commit({ offsets });
+}
+
 const { KAFKA, DATABASE_URL } = process.env;
 if (!KAFKA || !DATABASE_URL) {
   console.error("set KAFKA to host:port, and DATABASE_URL to a postgresql:// URL");
@@ -99,6 +135,23 @@ const messages = await consumer.consume({
   autocommit: false,
 });
 
+let unfinished = 0; // events and chores
+let chores; // the next event waits for them, and a failure ends the process
+function startChore(chore) {
+  unfinished++;
+  chores = Promise.all([chores, chore]).then(() => unfinished--);
+}
+cleanup.defer(() => chores);
+
+// The stream emits this after each assignment and each jump, before it fetches again.
+messages.on("offsets", () => startChore(requireNoGap(consumer)));
+
+const idle = setInterval(() => {
+  if (unfinished > 0 || messages.readableLength > 0 || !messages.isActive()) return;
+  startChore(commitPositions(consumer, messages));
+}, 500);
+cleanup.defer(() => clearInterval(idle));
+
 // The client finds added partitions only when it joins its group.
 const watch = setInterval(async () => {
   const count = await countPartitions(consumer);
@@ -117,6 +170,8 @@ for (const signal of ["SIGINT", "SIGTERM"]) {
 }
 
 for await (const message of messages) {
+  unfinished++;
+  await chores;
   if (isStopping) break;
   try {
     await apply(db, message);
@@ -125,4 +180,5 @@ for await (const message of messages) {
     const place = `${message.topic}, partition ${message.partition}, offset ${message.offset}`;
     throw new Error(`event ${header(message, "id")} (${place})`, { cause });
   }
+  unfinished--;
 }

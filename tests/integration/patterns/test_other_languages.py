@@ -4,13 +4,17 @@ import asyncio
 import json
 import uuid
 from dataclasses import dataclass
+from types import SimpleNamespace
 
 import pytest
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer, TopicPartition
 from psycopg.conninfo import conninfo_to_dict
 
+from cdc.local.kafka_jars import kafka_jars
+from tests.conftest import KAFKA_VERSION
 from tests.guides import blocks
 from tests.integration.audit.stage import FINDINGS, ask, counted
+from tests.servers.kafka import run_as_printed
 from tests.services.example_consumers import place
 from tests.services.other_languages import Program, build, stop
 from tests.services.patterns import KafkaRelay, blocked, held
@@ -174,6 +178,56 @@ async def test_it_stops_in_front_of_an_unusable_event(billing, payload, options,
     assert await billing.invoices() == [("free", 0)]
     assert await billing.relay.source.value("SELECT count(*) FROM walferry_inbox") == 1
     assert await billing.offsets() == {0: unusable.offset}
+
+
+async def test_it_stops_at_deleted_events_until_its_group_is_moved(
+    billing, kafka, topics
+):
+    program = billing.program
+    first = await billing.send({"id": "1", "total": 1})
+    async with program.running() as process:
+        await billing.has_committed([first])
+        await stop(process)
+    await billing.send({"id": "deleted", "total": 2})
+    last = await billing.send({"id": "3", "total": 3})
+    await topics.delete_records(billing.topic, 0, last.offset)
+
+    for _ in range(2):
+        assert "partition 0: Kafka has deleted" in await program.fails()
+    assert await billing.invoices() == [("1", 1)]
+
+    (remedy,) = (one for one in blocks(PAGE, "sh") if "--reset-offsets" in one)
+    remedy = remedy.replace("billing", billing.name)
+    jars = kafka_jars(KAFKA_VERSION, print)
+    tools = SimpleNamespace(version=KAFKA_VERSION, _jars=jars, **vars(kafka))
+
+    async def is_moved():  # the tool refuses until the last member has timed out
+        await asyncio.to_thread(run_as_printed, tools, remedy)
+        return (await billing.offsets())[0] == last.offset
+
+    await eventually(is_moved, PATIENCE_S)
+    async with program.running():
+        await billing.has_billed(2)
+    assert await billing.invoices() == [("1", 1), ("3", 3)]
+
+
+async def test_it_goes_on_when_an_idle_partitions_markers_are_deleted(billing, topics):
+    await billing.send({"id": "1", "total": 1})
+    async with billing.program.running() as process:
+        await billing.has_billed(1)
+        await billing.send_aborted({"id": "aborted", "total": -1})
+
+        async def has_passed_the_markers():
+            return await billing.offsets() == {0: 3, 1: 2, 2: 2}
+
+        await eventually(has_passed_the_markers, PATIENCE_S)
+        await stop(process)
+    await topics.delete_records(billing.topic, 0, 3)
+
+    await billing.send({"id": "2", "total": 2})
+    async with billing.program.running() as process:
+        await billing.has_billed(2)
+        await stop(process)
 
 
 async def test_it_has_no_default_address(billing):
