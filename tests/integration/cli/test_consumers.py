@@ -1,20 +1,26 @@
 """``cdc consumers`` counts what each group has yet to read, or says that it cannot."""
 
+import asyncio
 import json
 import re
+import struct
 import time
+from collections import Counter
+from contextlib import closing
 
 import pytest
 import redis
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer, TopicPartition
+from confluent_kafka import Consumer, ShareConsumer
 from prometheus_client.parser import text_string_to_metric_families
 
-from cdc.errors import ExitCode
+from cdc.errors import ExitCode, SettingsError
 from cdc.local import PortLease
 from cdc.local.aws import aws_environment
 from tests.guides import section
 from tests.relays.harness import Relay
 from tests.relays.process import cdc
+from tests.servers.kafka_gateway import Gateway
 from tests.servers.redis import FLAVORS, redis_server
 from tests.waiting import eventually
 
@@ -22,13 +28,18 @@ NO_DATABASE = {"CDC_POSTGRES__DSN": "host=/nonexistent user=app"}
 OTHER = "User:somebody-else"
 
 
-async def consumers(settings, *options, code=0):
-    """Return the command's rows, by group and topic."""
+async def document(settings, *options, code=0):
     found, out, err = await cdc(
         "consumers", "--json", *options, settings=NO_DATABASE | settings
     )
     assert found == code, out + err
-    return {(row["group"], row["topic"]): row for row in json.loads(out)["groups"]}
+    return json.loads(out)
+
+
+async def consumers(settings, *options, code=0):
+    """Return the command's rows, by group and topic."""
+    rows = (await document(settings, *options, code=code))["groups"]
+    return {(row["group"], row["topic"]): row for row in rows}
 
 
 def unread(rows):
@@ -138,6 +149,179 @@ async def test_groups_near_and_far_and_past_the_retention(
 
 
 @pytest.mark.kafka
+async def test_partition_that_lost_events_does_not_hide_the_others(
+    kafka, topics, topic, on_kafka, tmp_path
+):
+    own = await topics.create(f"{topic}.order.events", partitions=2)
+    await produce(kafka, own, 2)
+    await produce(kafka, own, 3, partition=1, timestamp_ms=int(time.time() - 60) * 1000)
+    await commit(kafka, topic, own, 1)
+    await topics.delete_records(own, 0, 2)
+    file = tmp_path / "groups.prom"
+
+    rows = await consumers(on_kafka, "--metrics", str(file), code=ExitCode.UNHEALTHY)
+
+    assert "partition 0" in rows[topic, own]["problem"]
+    families = text_string_to_metric_families(file.read_text("utf-8"))
+    metrics = {one.name: one.samples[0].value for one in families}
+    assert metrics["walferry_group_unread_events"] == rows[topic, own]["unread"] == 3
+    assert metrics["walferry_group_oldest_unread_seconds"] >= 60
+    assert metrics["walferry_group_unknown"] == 1
+
+
+@pytest.mark.kafka
+@pytest.mark.parametrize("protocol", ["classic", "consumer"])
+async def test_topic_without_a_commit_counts_while_assigned_or_named(
+    kafka, topics, topic, on_kafka, protocol
+):
+    orders, refunds, _unrelated = [
+        await topics.create(f"{topic}.{name}.events")
+        for name in ("order", "refund", "click")
+    ]
+    await produce(kafka, refunds, 5)
+    await commit(kafka, topic, orders, 0)
+    settings = {
+        "bootstrap.servers": kafka.bootstrap_servers,
+        "group.id": topic,
+        "group.protocol": protocol,
+        "enable.auto.commit": False,
+    }
+    options = "--group", topic, "--max-age", "0s"
+    with closing(Consumer(settings)) as member:
+        member.subscribe([orders, refunds])
+        await eventually(lambda: member.poll(0.1) or len(member.assignment()) == 2, 60)
+
+        live = await consumers(on_kafka, *options, code=ExitCode.UNHEALTHY)
+
+    assert list(await consumers(on_kafka, *options)) == [(topic, orders)]
+    named = "--topic", refunds, "--topic", "mistyped"
+    dead = await consumers(on_kafka, *options, *named, code=ExitCode.UNHEALTHY)
+    assert dead.pop((topic, "mistyped"))["unread"] is None
+    for rows in live, dead:
+        counts = {name: row["unread"] for (_, name), row in rows.items()}
+        assert counts == {orders: 0, refunds: 5}
+
+
+@pytest.mark.kafka
+@pytest.mark.slow
+async def test_share_group_is_a_note_unless_it_is_named(kafka, topics, topic, on_kafka):
+    own, mailer = await topics.create(f"{topic}.order.events"), f"{topic}.mailer"
+    await commit(kafka, topic, own, 0)
+    settings = {"bootstrap.servers": kafka.bootstrap_servers, "group.id": mailer}
+    with closing(ShareConsumer(settings)) as member:
+        member.subscribe([own])
+
+        async def is_noted():
+            member.poll(0.5)
+            notes = (await document(on_kafka))["not_checked"]
+            return mailer in [note["group"] for note in notes]
+
+        await eventually(is_noted, 60)
+
+    _, out, _ = await cdc("consumers", settings=NO_DATABASE | on_kafka)
+    rows = await consumers(on_kafka, "--group", mailer, code=ExitCode.UNHEALTHY)
+
+    assert mailer in out
+    assert "share group" in rows[mailer, None]["problem"]
+
+
+class MovingCoordinator(Gateway):
+    """Answers the first two requests of each kind as a coordinator that is moving."""
+
+    def __init__(self, broker):
+        super().__init__(broker)
+        self.refused = Counter()
+
+    async def respond(self, request):
+        response = await request.forward()
+        # OffsetFetch, DescribeGroups and ListGroups: the error code, and its place.
+        refusals = {9: (16, len(response) - 2), 15: (16, 8), 16: (14, 4)}
+        if request.api not in refusals or self.refused[request.api] == 2:
+            return response
+        self.refused[request.api] += 1
+        code, at = refusals[request.api]
+        return response[:at] + struct.pack(">h", code) + response[at + 2 :]
+
+
+@pytest.mark.kafka
+async def test_moving_coordinator_is_asked_again(kafka, topics, topic, on_kafka):
+    own = await topics.create(f"{topic}.order.events")
+    await produce(kafka, own, 3)
+    await commit(kafka, topic, own, 1)
+    async with MovingCoordinator(kafka.bootstrap_servers) as gateway:
+        through = {"CDC_KAFKA__BOOTSTRAP_SERVERS": gateway.address}
+
+        assert unread(await consumers(on_kafka | through)) == {topic: 2}
+
+    assert list(gateway.refused.values()) == [2, 2, 2]
+
+
+class OthersGroup(Gateway):
+    """Lists one more group, as Kafka does for a user with Describe on the cluster."""
+
+    group = ""
+
+    async def respond(self, request):
+        response = await request.forward()
+        if request.api != 16:
+            return response
+        count = (int.from_bytes(response[6:10]) + 1).to_bytes(4)
+        entry = len(self.group).to_bytes(2) + self.group.encode() + b"\0\x08consumer"
+        return response[:6] + count + entry + response[10:]
+
+
+@pytest.mark.kafka
+async def test_group_that_is_listed_but_denied_is_only_a_note(
+    kafka, kafka_security, topics, topic, on_kafka
+):
+    own = await topics.create(f"{topic}.order.events")
+    await commit(kafka, topic, own, 0)
+    await topics.allow_group(f"{topic}.hidden", OTHER)
+    async with OthersGroup(kafka_security.sasl) as gateway:
+        gateway.group = f"{topic}.hidden"
+        through = {"CDC_KAFKA__BOOTSTRAP_SERVERS": gateway.address}
+
+        found = await document(on_kafka | login(kafka_security) | through)
+
+    assert [row["group"] for row in found["groups"]] == [topic]
+    assert gateway.group in [note["group"] for note in found["not_checked"]]
+
+
+def login(kafka_security):
+    return {
+        "CDC_KAFKA__BOOTSTRAP_SERVERS": kafka_security.sasl,
+        "CDC_KAFKA__SECURITY_PROTOCOL": "SASL_PLAINTEXT",
+        "CDC_KAFKA__SASL__USERNAME": kafka_security.user,
+        "CDC_KAFKA__SASL__PASSWORD": kafka_security.password,
+    }
+
+
+class CommitsBetweenSamples(Gateway):
+    """Calls ``commit`` in front of the second request for a group's offsets."""
+
+    async def respond(self, request):
+        if request.api == 9 and self.requests[9] == 2:
+            await self.commit()
+        return await request.forward()
+
+
+@pytest.mark.kafka
+async def test_rate_comes_from_two_samples(kafka, topics, topic, on_kafka):
+    own = await topics.create(f"{topic}.order.events")
+    await produce(kafka, own, 300)
+    await commit(kafka, topic, own, 0)
+    async with CommitsBetweenSamples(kafka.bootstrap_servers) as gateway:
+        gateway.commit = lambda: commit(kafka, topic, own, 100)
+        through = {"CDC_KAFKA__BOOTSTRAP_SERVERS": gateway.address}
+
+        rows = await consumers(on_kafka | through, "--group", topic, "--rate")
+
+    row = rows[topic, own]
+    assert row["events_per_s"] * row["caught_up_s"] == pytest.approx(200, rel=0.05)
+    assert row["unread"] == 200
+
+
+@pytest.mark.kafka
 async def test_missing_acl_is_named(kafka, kafka_security, topics, topic, on_kafka):
     own = await topics.create(f"{topic}.order.events", partitions=1)
     await produce(kafka, own, 2)
@@ -145,15 +329,10 @@ async def test_missing_acl_is_named(kafka, kafka_security, topics, topic, on_kaf
         await commit(kafka, group, own, 1)
     await topics.allow_group(f"{topic}.hidden", OTHER)
     await topics.allow(own, f"User:{kafka_security.user}", "Describe")
-    login = {
-        "CDC_KAFKA__BOOTSTRAP_SERVERS": kafka_security.sasl,
-        "CDC_KAFKA__SECURITY_PROTOCOL": "SASL_PLAINTEXT",
-        "CDC_KAFKA__SASL__USERNAME": kafka_security.user,
-        "CDC_KAFKA__SASL__PASSWORD": kafka_security.password,
-    }
+    settings = on_kafka | login(kafka_security)
     groups = [f"--group={topic}{end}" for end in ("", ".hidden", ".new")]
 
-    rows = await consumers(on_kafka | login, *groups, code=ExitCode.UNHEALTHY)
+    rows = await consumers(settings, *groups, code=ExitCode.UNHEALTHY)
 
     assert list(unread(rows).values()) == [None] * 3
     assert "Read on the topic" in rows[topic, own]["problem"]
@@ -196,6 +375,58 @@ async def test_redis_counts_pending_entries_until_they_are_trimmed(flavor):
 
 
 @pytest.mark.redis
+async def test_redis_age_is_that_of_the_oldest_pending_or_new_entry():
+    with redis_server() as server, redis.Redis.from_url(server.url) as client:
+        settings = {
+            "CDC_SINK": "redis",
+            "CDC_REDIS__URL": server.url,
+            "CDC_OUTBOX__TOPIC": "orders",
+        }
+        ids = [
+            client.xadd("orders", {"id": hours}, int(time.time() - hours * 3600) * 1000)
+            for hours in (3, 2, 1)
+        ]
+        for group, read, acknowledged in (
+            ("pending", 2, 1),
+            ("new", 2, 2),
+            ("done", 3, 3),
+        ):
+            client.xgroup_create("orders", group, "0")
+            client.xreadgroup(group, "one", {"orders": ">"}, read)
+            client.xack("orders", group, *ids[:acknowledged])
+
+        rows = await consumers(settings, "--max-age", "90m", code=ExitCode.UNHEALTHY)
+
+    ages = {
+        group: (row["oldest_s"] and row["oldest_s"] // 3600, bool(row["problem"]))
+        for (group, _), row in rows.items()
+    }
+    assert ages == {"pending": (2, True), "new": (1, False), "done": (None, False)}
+
+
+@pytest.mark.redis
+@pytest.mark.slow
+async def test_redis_rate_counts_acknowledgements():
+    with redis_server() as server, redis.Redis.from_url(server.url) as client:
+        settings = {
+            "CDC_SINK": "redis",
+            "CDC_REDIS__URL": server.url,
+            "CDC_OUTBOX__TOPIC": "orders",
+        }
+        ids = [client.xadd("orders", {"id": number}) for number in range(5000)]
+        for group in "busy", "stuck":
+            client.xgroup_create("orders", group, "0")
+            client.xreadgroup(group, "one", {"orders": ">"})
+        measuring = asyncio.create_task(consumers(settings, "--rate"))
+        while not (await asyncio.wait([measuring], timeout=0.05))[0]:
+            client.xack("orders", "busy", ids.pop(0))
+
+    busy, stuck = measuring.result().values()
+    assert min(busy["events_per_s"], busy["caught_up_s"]) > 0
+    assert (stuck["events_per_s"], stuck["caught_up_s"]) == (0, None)
+
+
+@pytest.mark.redis
 @pytest.mark.postgres
 async def test_redis_streams_of_a_template_are_those_that_the_relay_wrote(source_of):
     source = await source_of()
@@ -221,6 +452,13 @@ async def test_redis_streams_of_a_template_are_those_that_the_relay_wrote(source
                 ["billing", stream.decode(), "1"],
                 ["shipping", stream.decode(), "0"],
             ]
+
+
+async def test_topic_needs_a_group():
+    code, _, err = await cdc("consumers", "--topic", "orders", settings=NO_DATABASE)
+
+    assert code == SettingsError.exit_code
+    assert "--group" in err
 
 
 async def test_group_is_unknown_while_the_broker_is_away():
