@@ -46,6 +46,7 @@ class MarkerWatch:
         self._positions = positions
         self._stored: MarkerRanges | None = None
         self._ends: dict[TopicPartition, int | None] = {}
+        self._record_ends: dict[TopicPartition, int] = {}
         self._has_work = asyncio.Event()
 
     def note(self, ends: Mapping[TopicPartition, int | None]) -> None:
@@ -53,6 +54,10 @@ class MarkerWatch:
         if ends:
             self._ends |= ends
             self._has_work.set()
+
+    def note_records(self, ends: Mapping[TopicPartition, int]) -> None:
+        """Take offsets that are known to follow a record, which is not read again."""
+        self._record_ends |= ends
 
     async def run(self) -> NoReturn:
         while True:
@@ -106,7 +111,11 @@ class MarkerWatch:
                     for place in moved:
                         starts[place] = stored.start_before(logs[place], starts[place])
                     moved = await self._markers_at(
-                        {place: starts[place] - 1 for place in moved if starts[place]}
+                        {
+                            place: starts[place] - 1
+                            for place in moved
+                            if starts[place] not in (0, self._record_ends.get(place))
+                        }
                     )
                     for place in moved:
                         starts[place] -= 1
