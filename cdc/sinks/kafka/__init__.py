@@ -3,7 +3,8 @@
 Start at ``sink``, then follow a batch through ``session``, ``sender`` and
 ``in_flight``. ``client`` speaks the protocol, ``exactly_once`` prevents duplicates
 after a restart, and ``stores`` keeps positions and parked events in topics.
-``partitioner`` chooses a record's partition.
+``partitioner`` chooses a record's partition. For ``cdc consumers``, ``backlogs`` counts
+unread events, in the topics that ``subscriptions`` finds by asking ``groups``.
 
 ``client`` has the connections, metadata, topic creation, the record format and the
 producer, and is the relay's only user of aiokafka's undocumented names.
