@@ -3,7 +3,7 @@
 import pytest
 
 from cdc.position.record import DeletedRows, KnownLosses, LostTopic, Outage
-from cdc.position.record.losses import SkippedRows
+from cdc.position.record.losses import RowsBeforeStart, SkippedRows
 from cdc.relay.health import Activity, Evidence, Problem, assess, readiness
 from cdc.runtime.relay_states import OPERATOR, State
 from cdc.sinks.interface import DelayReason
@@ -118,6 +118,7 @@ def test_recovery_is_a_warning_only_while_it_is_blocked():
     [
         (Kind.OUTAGE, {"losses": KnownLosses(outage=Outage(None, ZERO, 1, 2))}),
         (Kind.OUTAGE, {"losses": KnownLosses(skipped_rows=SkippedRows(1, 2))}),
+        (Kind.OUTAGE, {"losses": KnownLosses(rows_before_start=RowsBeforeStart(1))}),
         (Kind.ROWS_DELETED, {"losses": KnownLosses(deleted_rows=DeletedRows(1, 1, 2))}),
         (
             Kind.TOPIC_LOST,
