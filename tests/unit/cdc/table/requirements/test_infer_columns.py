@@ -12,6 +12,10 @@ TIME = "timestamp with time zone"
     [
         ({"aggregate_id": "text"}, "aggregate_type", None),
         ({"published_at": TIME}, "age", None),
+        ({"next_try": TIME, "updated_at": TIME, "due_at": TIME}, "age", None),
+        ({"date_created": TIME, "sent_at": TIME}, "age", "date_created"),
+        ({"erstellt": TIME, "sent_at": TIME}, "age", "ask: erstellt"),
+        ({"erstellt": TIME, "versandt": TIME}, "age", "ask: erstellt versandt"),
         ({"OccurredOnUtc": TIME}, "age", "OccurredOnUtc"),
         ({"occurred_at": TIME, "created_at": TIME}, "age", "created_at"),
         ({"metadata": "jsonb", "doc": "jsonb"}, "payload", "doc"),
@@ -38,10 +42,11 @@ def test_each_event_field_is_matched_to_a_suitable_column(types, role, expected)
 
 def test_optional_columns_are_not_proposed_for_an_already_mapped_table():
     types = {"payload": "jsonb", "destination_topic": "text", "metadata": "jsonb"}
+    types |= {"date_created": TIME, "erstellt": TIME}
 
     roles = propose(types, {}, lambda *_: "", with_optional=False)
 
-    assert not {"topic", "headers"} & roles.keys()
+    assert not {"topic", "headers", "age"} & roles.keys()
 
 
 def test_retry_counter_is_never_offered_as_the_id_column():
