@@ -8,6 +8,7 @@ that is, so that ``CDC_SLOT__TAKEOVER`` can still remove it at a later start.
 
 from typing import Final
 
+from cdc.position.gaps import without_settled_loss
 from cdc.position.record.coverage import SlotTakeover
 lazy from cdc.position.record import Gap, Position
 
@@ -50,7 +51,7 @@ def taken_over(position: Position) -> Position:
     """Return a position that counts the inherited rows as published."""
     if not has_inherited_rows(position):
         return position
-    return position.with_coverage(
+    accepted = position.with_coverage(
         covered=tuple(
             table._replace(
                 gaps=tuple(
@@ -62,6 +63,7 @@ def taken_over(position: Position) -> Position:
         slot_takeover=position.coverage.inherited,
         inherited=None,
     )
+    return without_settled_loss(accepted)
 
 
 def inherited_below(position: Position | None) -> int:

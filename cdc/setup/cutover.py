@@ -1,63 +1,117 @@
-"""What ``cdc init`` and ``cdc check`` say about ``CDC_ALREADY_PUBLISHED``."""
+"""What ``cdc init`` and ``cdc check`` say about a first start that sends old rows.
 
+They refuse whatever that start would refuse, because the old poller still runs then.
+"""
+
+from contextlib import suppress
 from typing import Final
 
 from cdc.check_result import failure, ok, warning
+from cdc.errors import RequirementMissing
 from cdc.position.record.recovery import FIRST
 from cdc.position.rows_before_takeover import inherited_below
-from cdc.relay.leadership import stored_position
+from cdc.relay.leadership import begun_position
+from cdc.sources.polling.streaming.first_snapshot import refuse_earlier_setup
+from cdc.sources.polling.verification.state import open_connection
+from cdc.sources.slot.verification.first_snapshot import first_start
+from cdc.sources.slot.verification.ownership import require_own_slot
+from cdc.table.catalog.slot_use import read_slot_activity
+from cdc.table.catalog.source_config import NO_PLUGIN
 from cdc.table.snapshot.condition import BadCondition
 from cdc.table.snapshot.old_poller import count_rows
+from cdc.table.snapshot.unknown_order import UnknownOrder, refuse_unknown_order
 from cdc.wiring import relay_of, sink_of
-from walferry_base.errors import WalferryError
+from walferry_base.errors import PermissionDenied, WalferryError
 from walferry_base.postgres import connect
 from walferry_base.text import counted
 lazy from cdc.check_result import CheckResult
 lazy from cdc.position import Position
 lazy from cdc.relay.config import RelayConfig
 lazy from cdc.settings import Settings
+lazy from cdc.sinks import PositionStore
 lazy from cdc.table.snapshot.old_poller import PollersRows
 
 _NAME: Final = "outbox.old_poller"
 _REMOVE: Final = "remove CDC_ALREADY_PUBLISHED from the settings"
+_NO_EFFECT: Final = "CDC_ALREADY_PUBLISHED has no effect here"
 
 
-async def preview_cutover(settings: Settings, *, is_new: bool) -> list[str]:
-    """Say what the first start will send; raise SettingsError for a bad condition.
+async def preview_first_start(settings: Settings, *, is_new: bool) -> list[str]:
+    """Say what the first start will send; raise the error at which it would stop.
 
     ``is_new`` decides whether that start is still ahead if the sink cannot be asked.
     """
-    config = relay_of(settings)
+    config, position = relay_of(settings), None
     try:
-        async with sink_of(settings).positions as positions:
-            position = await stored_position(positions, config.name)
-        is_ahead = _is_ahead(config, position)
+        positions = sink_of(settings).positions
+        position = await _position(config, positions)
     except WalferryError:  # reported by the steps that follow
         is_ahead = is_new
-    return list(map(_division, await _count(config))) if is_ahead else []
+    else:
+        await _refuse_earlier_setup(config, positions, position)
+        is_ahead = _is_ahead(config, position)
+    if is_ahead:
+        return await _preview(config)
+    if config.source.already_published and position and not _has_cut_over(position):
+        return [f"{_NO_EFFECT}: the relay continues where it has stopped"]
+    return []
 
 
 async def check_cutover(
-    config: RelayConfig, position: Position | None
+    config: RelayConfig, positions: PositionStore, position: Position | None
 ) -> list[CheckResult]:
-    """Check the condition before the first start, and the old poller after it."""
-    if not config.source.already_published:
+    """Check the rows before the first start, and the old poller after it."""
+    if not config.first_snapshot:
         return []
-    is_ahead = _is_ahead(config, position)
-    since = inherited_below(position)
-    if not (is_ahead or (since and position and position.coverage.has_cut_over)):
-        return [warning(_NAME, "CDC_ALREADY_PUBLISHED has no effect here", _REMOVE)]
     try:
-        counts = await _count(config, since)
+        await _refuse_earlier_setup(config, positions, position)
+    except WalferryError as exc:
+        return [failure(_NAME, str(exc), exc.hint)]
+    try:
+        if _is_ahead(config, position):
+            return await _check_first_start(config)
+        return await _check_old_poller(config, position)
     except WalferryError as exc:
         is_bad = isinstance(exc, BadCondition)
-        if is_bad and is_ahead:
-            return [failure(_NAME, str(exc), exc.hint)]
         remedy = f"if the old poller is gone, {_REMOVE}" if is_bad else exc.hint
         return [warning(_NAME, f"not checked: {exc}", remedy or "try again")]
-    if is_ahead:
-        return [ok(_NAME, _division(rows)) for rows in counts]
-    return list(map(_judge, counts))
+
+
+async def _check_first_start(config: RelayConfig) -> list[CheckResult]:
+    try:
+        return [ok(_NAME, line) for line in await _preview(config)]
+    except BadCondition as exc:
+        return [failure(_NAME, str(exc), exc.hint)]
+    except UnknownOrder as exc:
+        return [failure("outbox.first_rows", str(exc), exc.hint)]
+
+
+async def _position(config: RelayConfig, positions: PositionStore) -> Position | None:
+    with suppress(RequirementMissing):  # the store itself does not exist
+        async with positions:
+            return begun_position(await positions.read(config.name))
+    return None
+
+
+async def _refuse_earlier_setup(
+    config: RelayConfig, positions: PositionStore, position: Position | None
+) -> None:
+    """Raise the error of a relay whose starting point predates the cutover."""
+    source = config.source
+    if not source.already_published:
+        return
+    async with open_connection(config) as connection, positions:
+        if source.plugin == NO_PLUGIN:
+            with suppress(PermissionDenied):  # another step prints the grant
+                await refuse_earlier_setup(connection, config, positions, position)
+        elif position is None:
+            slot = (await read_slot_activity(connection)).get(source.slot)
+            if slot is None or (slot.was_read and source.is_takeover):
+                return
+            if slot.was_read:
+                with suppress(RequirementMissing):  # there is no position store
+                    await require_own_slot(connection, config, positions, None)
+            raise first_start(config, is_there=True, was_read=slot.was_read)
 
 
 def _is_ahead(config: RelayConfig, position: Position | None) -> bool:
@@ -68,9 +122,42 @@ def _is_ahead(config: RelayConfig, position: Position | None) -> bool:
     return begun is not None and FIRST in begun.bounds
 
 
-async def _count(config: RelayConfig, since: int = 0) -> list[PollersRows]:
+def _has_cut_over(position: Position) -> bool:
+    """Return whether the position can tell an old poller's rows from later ones."""
+    coverage = position.coverage
+    by_xid = coverage.has_cut_over and inherited_below(position)
+    return bool(by_xid or coverage.cutovers)
+
+
+async def _preview(config: RelayConfig) -> list[str]:
+    source, counts = config.source, []
     async with await connect(config.target) as connection:
-        return await count_rows(connection, config.source, config.mapping, since=since)
+        if source.already_published:
+            counts = await count_rows(connection, source, config.mapping)
+        try:
+            await refuse_unknown_order(connection, source, config.mapping)
+        except UnknownOrder:
+            raise
+        except WalferryError:  # the table or its grants may not exist yet
+            pass
+    return list(map(_division, counts))
+
+
+async def _check_old_poller(
+    config: RelayConfig, position: Position | None
+) -> list[CheckResult]:
+    if not config.source.already_published:
+        return []
+    if position is None or not _has_cut_over(position):
+        return [warning(_NAME, _NO_EFFECT, _REMOVE)]
+    since, cutovers = inherited_below(position), position.coverage.cutovers
+    async with await connect(config.target) as connection:
+        counts = await count_rows(
+            connection, config.source, config.mapping, since=since, cutovers=cutovers
+        )
+    # On another cluster, only their times tell the poller's rows from later ones.
+    dated = {cutover.table for cutover in cutovers}
+    return [_judge(rows) for rows in counts if since or str(rows.table) in dated]
 
 
 def _division(rows: PollersRows) -> str:

@@ -235,6 +235,21 @@ class SlotTakeover(NamedTuple):
     end: int
 
 
+class Cutover(NamedTuple):
+    """Dates the rows of one table that an old poller had published at the cutover.
+
+    An UPDATE, a rewrite or a dump changes a row's xid, but not its time.
+
+    Attributes:
+        table: the table's name, which unlike its oid is the same on another server.
+        latest: the time of the newest of those rows.
+
+    """
+
+    table: str
+    latest: Latest
+
+
 @dataclass(frozen=True, kw_only=True)
 class Coverage:
     """Tracks which outbox rows are known to be published, and so may be deleted.
@@ -285,6 +300,7 @@ class Coverage:
             sent them.
         has_cut_over: whether that publisher was a poller, which had sent only the rows
             that match ``CDC_ALREADY_PUBLISHED``. This relay has sent the others.
+        cutovers: how old that poller's rows are, for each table with a time column.
         inherited: set if the relay started without a position and found rows, which an
             operator has not yet accepted as published.
         old_additions: the transactions that added a partition over two billion
@@ -308,6 +324,7 @@ class Coverage:
     restored_seq: int = 0
     slot_takeover: SlotTakeover | None = None
     has_cut_over: bool = False
+    cutovers: tuple[Cutover, ...] = ()
     inherited: SlotTakeover | None = None
     old_additions: tuple[int, ...] = ()
     older_rows: OlderRows | None = None

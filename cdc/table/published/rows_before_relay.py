@@ -1,5 +1,6 @@
 """Determines which rows of a table predate the relay, and so are unpublished."""
 
+import time
 from collections.abc import Collection, Mapping
 
 import structlog
@@ -11,7 +12,9 @@ from cdc.position import (
     uncovered_tables,
     with_attachments,
 )
+from cdc.position.gaps import has_earlier_rows
 from cdc.position.record.coverage import SlotTakeover
+from cdc.position.record.losses import RowsBeforeStart
 from cdc.table.catalog.partition_trees import read_partition_trees
 from cdc.table.catalog.server_state import (
     is_empty,
@@ -89,6 +92,17 @@ async def take_over(
     return covering(first, tables, whole=tables, next_xid=end).with_coverage(
         slot_takeover=SlotTakeover(first.identity.system_id, end)
     )
+
+
+def reporting_earlier_rows(first: Position) -> Position:
+    """Return a first position that raises an alarm if it leaves out earlier rows.
+
+    ``cdc init`` asks about those rows, but a migration that has replaced it does not.
+    """
+    if not has_earlier_rows(first):
+        return first
+    now_ms = time.time_ns() // 1_000_000
+    return first.with_losses(rows_before_start=RowsBeforeStart(now_ms))
 
 
 def warn_of_leftover_takeover(position: Position) -> None:

@@ -7,15 +7,17 @@ never from a stored position, which others may be able to write.
 The functions that query need the read-only transaction of a snapshot.
 """
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
 from typing import Final
 
 from psycopg import sql
 
 from cdc.errors import SettingsError
+from cdc.table.published.gaps import predates_cutover
 from cdc.table.snapshot.query import matches, rows_of
 from walferry_base.errors import PostgresError
+lazy from cdc.position.record.coverage import Cutover
 lazy from cdc.table.snapshot.query import OutboxTable
 lazy from walferry_base.postgres import Connection
 
@@ -66,6 +68,29 @@ async def validate(connection: Connection, table: OutboxTable, condition: str) -
         for form in (sql.SQL(condition), matches(condition)):
             # Binary results need the extended protocol, which takes one statement.
             await connection.execute(_NO_ROWS.format(rows_of(table), form), binary=True)
+
+
+async def is_old_pollers(
+    connection: Connection,
+    table: OutboxTable,
+    condition: str,
+    cutovers: Iterable[Cutover],
+) -> sql.Composed | None:
+    """Return SQL for the old poller's rows, whatever their xid; None if it is unknown.
+
+    The condition alone would not do, because going back to the poller marks every row.
+    """
+    is_old = predates_cutover(cutovers, table.name, table.time_column)
+    if not (condition and is_old):
+        return None
+    try:
+        await validate(connection, table, condition)
+    except BadCondition:  # the poller's column may be gone by now
+        return None
+    # CASE keeps the condition from newer rows, for which it might raise an error.
+    return sql.SQL("CASE WHEN {} THEN {} ELSE false END").format(
+        is_old, matches(condition)
+    )
 
 
 async def matches_new_row(

@@ -7,8 +7,10 @@ from typing import Final, NamedTuple
 from psycopg import sql
 
 from cdc.errors import SettingsError
-from cdc.position.record.coverage import SlotTakeover
-from cdc.table.catalog.row_transactions import ROW_XID
+from cdc.position.record.coverage import Cutover, Latest, SlotTakeover
+from cdc.table.catalog.row_transactions import ROW_XID, latest_time
+from cdc.table.catalog.time_zones import ANY_ZONE, earliest_local, latest_local
+from cdc.table.published.gaps import predates_cutover
 from cdc.table.snapshot.bounds import Bounds
 from cdc.table.snapshot.condition import BadCondition, matches_new_row, trying
 from cdc.table.snapshot.query import is_published, matches, rows_of
@@ -17,7 +19,7 @@ from walferry_base.text import counted
 lazy from cdc.outbox import EventMapping, TableName
 lazy from cdc.position import Position
 lazy from cdc.table.catalog.source_config import SourceConfig
-lazy from cdc.table.snapshot.query import OutboxTable
+lazy from cdc.table.snapshot.query import OutboxTable, Selection
 lazy from walferry_base.postgres import Connection
 
 _QUIET_S: Final = 5.0
@@ -31,9 +33,34 @@ _COUNTS: Final = sql.SQL("""
 SELECT pg_catalog.count(*) FILTER (WHERE {matches}),
        pg_catalog.count(*) FILTER (WHERE NOT {matches}),
        pg_catalog.count(*) FILTER (
-           WHERE {matches} AND ({xid} >= {since} OR {xid} = ANY({running}::int8[])))
+           WHERE {matches} AND ({xid} >= {since} OR {xid} = ANY({running}::int8[]))
+             AND NOT {is_old}),
+       pg_catalog.sum(pg_catalog.hashtext({id}::text)) FILTER (WHERE {matches})
   FROM {rows} WHERE {is_published}
 """)
+_NEWEST: Final = sql.SQL(
+    "SELECT {latest} FROM {rows} WHERE {matches} AND {column} < {now}::{type}"
+)
+_OTHER_READINGS: Final = tuple(zip(ANY_ZONE, ("ISO, MDY", "ISO, DMY"), strict=True))
+"""The values of TimeZone and DateStyle between which those of a user's session lie."""
+
+
+class SetUpEarlier(SettingsError):
+    """The relay's starting point predates the cutover, so the condition is ignored."""
+
+    # A slot has the only copy of an event whose row is deleted.
+    hint = (
+        "nothing was changed, so keep the poller running. To get every event since"
+        " then, including the poller's, remove CDC_ALREADY_PUBLISHED and set"
+        " CDC_SNAPSHOT=never. Or, only if no row is deleted before the poller has sent"
+        " it, start afresh: run `cdc destroy --force --yes`, then `cdc init`"
+    )
+
+    def __init__(self, what: str) -> None:
+        super().__init__(
+            f"{what} before the cutover, so CDC_ALREADY_PUBLISHED cannot apply: the"
+            " relay would repeat all that the poller has published since"
+        )
 
 
 class PollersRows(NamedTuple):
@@ -59,17 +86,21 @@ async def count_rows(
     *,
     since: int = 0,
     running: Collection[int] = (),
+    cutovers: Collection[Cutover] | None = None,
 ) -> list[PollersRows]:
     """Count each table's rows; raise BadCondition if the condition cannot be right.
 
-    A row is recent if its xid is at least ``since``, or among ``running``.
+    A row is recent if its xid is at least ``since``, or among ``running``. After the
+    cutover, pass its ``cutovers``: a row that predates them has only been updated.
     """
     counts, condition = [], source.already_published
     async with open_snapshot(connection, None) as snapshot:
         bounds = Bounds(already_published=condition)
         for table in (await snapshot.select(source, mapping, bounds)).tables:
-            await _refuse_inverted(connection, table, condition)
+            is_old = predates_cutover(cutovers or (), table.name, table.time_column)
             query = _COUNTS.format(
+                is_old=is_old or False,
+                id=sql.Identifier(table.id_column or "ctid"),
                 matches=matches(condition),
                 xid=ROW_XID,
                 since=since,
@@ -79,8 +110,37 @@ async def count_rows(
             )
             async with trying(connection, table):
                 (row,) = await connection.rows(query)
-            counts.append(PollersRows(table.name, *row))
+            if cutovers is None:
+                await _refuse_local_times(connection, table, query, row)
+            await _refuse_inverted(connection, table, condition)
+            counts.append(PollersRows(table.name, *row[:-1]))
     return counts
+
+
+async def _refuse_local_times(
+    connection: Connection, table: OutboxTable, query: sql.Composed, found: object
+) -> None:
+    """Raise BadCondition if ``query`` has another result in another time zone.
+
+    Our sessions use UTC, and cannot know the zone in which the user has tried the
+    condition: it may come from the server, the database, the role or the client.
+    """
+    await connection.run("SAVEPOINT reading", limit_s=_ANSWER_LIMIT_S)
+    for zone, style in _OTHER_READINGS:
+        reading = sql.SQL("SET LOCAL TimeZone = {}; SET LOCAL DateStyle = {}")
+        await connection.run(reading.format(zone, style), limit_s=_ANSWER_LIMIT_S)
+        async with trying(connection, table):
+            is_same = await connection.row(query) == found
+        await connection.run("ROLLBACK TO reading", limit_s=_ANSWER_LIMIT_S)
+        if not is_same:
+            raise BadCondition(
+                f"which rows of {table.name} match CDC_ALREADY_PUBLISHED depends on the"
+                " session's time zone or date style, so unsent rows could count as"
+                " published",
+                hint="write a time with the year first and with its zone, such as"
+                " '2026-01-31 12:00+09'; to convert between timestamptz and a"
+                " type without a zone, use AT TIME ZONE",
+            )
 
 
 async def _refuse_inverted(
@@ -115,7 +175,38 @@ async def refuse_running_poller(
         )
 
 
-def cut_over(position: Position, next_xid: int) -> Position:
+async def date_rows(connection: Connection, first: Selection) -> tuple[Cutover, ...]:
+    """Find the time of the poller's newest row in each table of a first snapshot.
+
+    Unlike a clock's time, it compares with the column in whatever zone that has. A row
+    from the future does not count, or the relay's own rows would predate the cutover.
+    """
+    condition, cutovers = first.bounds.already_published, []
+    for table in first.tables if condition else ():
+        column = table.time_column
+        if column is None or column not in table.traits.readable:
+            continue
+        kind = table.types[column]
+        # The current day also has rows that are yet to be written.
+        local = earliest_local if kind == "date" else latest_local
+        query = _NEWEST.format(
+            latest=latest_time(column),
+            rows=rows_of(table),
+            matches=matches(condition),
+            column=sql.Identifier(column),
+            now=local(sql.SQL("pg_catalog.now()"), table.zones.possible),
+            type=sql.SQL(kind),
+        )
+        ((time,),) = await connection.rows(query)
+        cutovers.append(Cutover(str(table.name), Latest(column, time)))
+    return tuple(cutovers)
+
+
+def cut_over(
+    position: Position, next_xid: int, cutovers: tuple[Cutover, ...]
+) -> Position:
     """Record that the old poller has published some of the rows below ``next_xid``."""
     takeover = SlotTakeover(position.identity.system_id, next_xid)
-    return position.with_coverage(slot_takeover=takeover, has_cut_over=True)
+    return position.with_coverage(
+        slot_takeover=takeover, has_cut_over=True, cutovers=cutovers
+    )

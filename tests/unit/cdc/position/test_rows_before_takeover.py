@@ -2,6 +2,7 @@
 
 from cdc.position import Gap, covering, gaps_of, interrupted, parse
 from cdc.position.gaps import with_gaps
+from cdc.position.record.losses import RowsBeforeStart
 from cdc.position.rows_before_takeover import (
     has_inherited_rows,
     inherited_below,
@@ -29,6 +30,17 @@ def test_takeover_removes_only_the_inherited_gap():
     assert gaps_of(accepted, FULL) == (Gap(200, 300),)
     assert gaps_of(accepted, ADDED) == (Gap(0, 400),)
     assert accepted.coverage.slot_takeover == (SYSTEM, 100)
+
+
+def test_alarm_for_earlier_rows_ends_once_no_table_has_any():
+    first = first_start().with_losses(rows_before_start=RowsBeforeStart(1))
+    first = parse(first.document())
+    with_more = covering(first, [FULL, EMPTY, ADDED], whole=[], next_xid=400)
+
+    (loss,) = taken_over(with_more).losses.listed
+    assert "1970" in loss.text
+    assert "cdc recover --all" in loss.remedy
+    assert taken_over(first).losses.listed == []
 
 
 def test_gap_that_a_skip_has_widened_stays():
