@@ -1,19 +1,28 @@
 """``CDC_ALREADY_PUBLISHED`` replaces a poller, as ``moving-from-polling.md`` says."""
 
+import asyncio
 import json
 import re
 import shlex
 from contextlib import asynccontextmanager
+from dataclasses import replace
 
 import pytest
 
+from cdc.errors import SettingsError
+from cdc.settings.loading import validated
+from cdc.table.snapshot.old_poller import refuse_running_poller
+from cdc.wiring import relay_of
 from docs.lists import ROOT
+from tests.integration.recovery.test_recover import kept_rows
 from tests.integration.test_documented_procedures import printed
 from tests.relays.to_file import FileRelay
+from tests.servers.postgres_copies import dump, restore
 from tests.services.patterns import KafkaRelay
 from tests.waiting import eventually
+from walferry_base.postgres import connect
 
-pytestmark = [pytest.mark.postgres, pytest.mark.slow]
+pytestmark = pytest.mark.postgres
 
 PAGE = "moving-from-polling.md"
 USAGE = 2
@@ -29,6 +38,7 @@ HISTORY = """INSERT INTO events (created_at, published_at)
       FROM generate_series(1, {}) AS n"""
 INSERT = "INSERT INTO events DEFAULT VALUES RETURNING event_id::text"
 POLL = "UPDATE events SET published_at = now() WHERE published_at IS NULL"
+SOFT_DELETE = "UPDATE events SET event_type = event_type WHERE published_at IS NOT NULL"
 
 both_sources = pytest.mark.parametrize("kind", ["slot", "polling"])
 
@@ -82,6 +92,235 @@ async def old_poller(relay, **changes):
     return [one["status"] for one in checks if one["name"] == "outbox.old_poller"]
 
 
+async def audited(relay):
+    _, out, _ = await relay.cdc("audit", "--since", "2h", "--json")
+    return {name: rows for name, rows in json.loads(out)["counts"].items() if rows}
+
+
+@pytest.mark.parametrize(
+    "kind", ["slot", pytest.param("polling", marks=pytest.mark.slow)]
+)
+async def test_only_the_unsent_rows_are_ever_sent(relay, source, kind):
+    relay.overrides["CDC_ALREADY_PUBLISHED"] = "published_at >= created_at"  # or NULL
+    wanted = await prepare(relay)
+    async with running(relay):
+        await relay.has(*wanted)
+    assert relay.ids() == wanted
+
+    await source.execute(SOFT_DELETE)
+    assert await audited(relay) == {"verified": 5, "inherited": 45}
+    assert await old_poller(relay) == ["ok"]
+
+    wanted.append(await source.value(INSERT))
+    await source.execute(POLL)  # as when going back: the new row was never the poller's
+    if kind == "slot":
+        await source.drop_slot()
+    await relay.succeeds("recover", "--yes", *["--all"] * (kind == "polling"))
+    async with running(relay):
+        await relay.has(*wanted)
+    assert relay.ids() == wanted
+    assert await kept_rows(relay) == 0
+
+
+@pytest.mark.parametrize("kind", ["slot"])
+async def test_batch_that_the_poller_commits_during_the_watch_is_noticed(relay, source):
+    await source.execute(PLAIN)
+    await source.execute(HISTORY.format(50))
+    config = relay_of(validated(relay.settings(CDC_SNAPSHOT="outbox")))
+
+    async with await source.open() as poller, await connect(config.target) as ours:
+
+        async def has_begun():
+            return await source.fetch(
+                "SELECT FROM pg_stat_activity"
+                " WHERE pid = %s AND state = 'idle' AND query ~ 'pg_snapshot_xip'",
+                ours.info.backend_pid,
+            )
+
+        async with poller.transaction():
+            await poller.execute(POLL)
+            await source.execute(INSERT)  # the poller's xid is no longer the newest
+            watch = asyncio.create_task(
+                refuse_running_poller(ours, config.source, config.mapping)
+            )
+            await eventually(has_begun)
+
+        with pytest.raises(SettingsError, match="5 rows"):
+            await watch
+
+
+@pytest.mark.slow
+@both_sources
+@pytest.mark.parametrize("time_type", ["timestamptz", "timestamp"])
+async def test_rows_stay_the_pollers_on_another_cluster(
+    private_postgres, source_of, tmp_path, kind, time_type
+):
+    old, new = private_postgres("18"), private_postgres("18")
+    source = await source_of("18", server=old)
+    relay = FileRelay(source=source, path=tmp_path / "events", overrides=settings(kind))
+    table = PLAIN.replace("created_at timestamptz", f"created_at {time_type}")
+    await prepare(relay, table)
+    await source.execute("INSERT INTO events (published_at) VALUES (now())")
+    async with running(relay):
+
+        async def is_proven():
+            await source.execute("SELECT pg_logical_emit_message(true, '', '')")
+            return relay.position().coverage.horizon
+
+        await relay.has(await source.value(INSERT))
+        await eventually(is_proven, 30)
+    wanted = [*relay.ids(), await source.value(INSERT)]
+
+    target = await source_of("18", server=new)
+    script = await asyncio.to_thread(dump, old, source.dsn)
+    await asyncio.to_thread(restore, new, target.dsn, script)
+    relay = replace(relay, source=target)
+    await target.execute(SOFT_DELETE)
+    await relay.succeeds("recover", "--yes")
+    async with running(relay):
+        wanted.append(await target.value(INSERT))
+        await relay.has(*wanted)
+
+    assert set(relay.ids()) == set(wanted)  # without txid, our own rows may repeat
+    assert (await audited(relay))["inherited"] == 46
+    assert await old_poller(relay) == ["ok"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["slot"])
+async def test_pollers_rows_in_a_gap_are_proven_without_being_sent(relay, source):
+    wanted = await prepare(relay)
+    async with running(relay):
+        await relay.has(*wanted)
+    await source.drop_slot()
+    await source.execute(SOFT_DELETE)
+    await relay.succeeds("recover", "--skip-missing", "--accept-losses", "--yes")
+    async with running(relay):
+        wanted.append(await source.value(INSERT))
+        await relay.has(*wanted)
+
+    await relay.succeeds("recover", "--all", "--yes")
+
+    assert relay.ids() == wanted
+    assert not any(table.gaps for table in relay.position().coverage.covered)
+
+
+@pytest.mark.slow
+@both_sources
+@pytest.mark.parametrize("by", ["command", "script"])
+@pytest.mark.parametrize("way", ["afresh", "with_repeats"])
+async def test_earlier_init_is_refused_everywhere(relay, source, kind, by, way):
+    await source.execute(PLAIN)
+    init = "init", "--yes" if by == "command" else "--print"
+    script = await relay.succeeds(*init, CDC_ALREADY_PUBLISHED="")
+    if by == "script":
+        await asyncio.to_thread(restore, source.server, source.dsn, script.encode())
+    await source.execute(HISTORY.format(50))
+    if way == "with_repeats" and kind == "slot":  # only the slot has this event now
+        await source.execute("DELETE FROM events WHERE event_id = 50")
+
+    said = await relay.output("init", "--yes", code=USAGE)
+    assert await old_poller(relay) == ["failure"]
+    _, remedy = await relay.stops(USAGE)
+    assert remedy in said
+    assert relay.ids() == []
+
+    if way == "afresh":
+        for command in re.findall(r"`cdc ([^`]+)`", remedy):
+            await relay.succeeds(*command.split())
+        wanted = range(10, 51, 10)
+    else:
+        relay.overrides |= dict(re.findall(r"(CDC_\w+)=(\w+)", remedy))
+        del relay.overrides[re.search(r"remove (\w+)", remedy)[1]]
+        wanted = range(1, 51)
+    async with running(relay):
+        await relay.has("50")
+    assert list(map(int, relay.ids())) == list(wanted)
+
+
+@pytest.mark.slow
+@both_sources
+async def test_time_without_a_zone_is_refused(relay, source):
+    await source.execute(PLAIN)
+    await source.execute(
+        "INSERT INTO events (created_at) SELECT timestamptz '2026-03-04 00:00+09'"
+        " + n * interval '1 hour' FROM generate_series(0, 23) AS n"
+    )
+    relay.overrides["CDC_ALREADY_PUBLISHED"] = "created_at < '2026-03-04 20:00+09'"
+    await relay.succeeds("init", "--yes")
+
+    for condition in (
+        "created_at < '2026-03-04 20:00'",
+        "created_at < '03/04/2026 20:00+09'",
+        "created_at::date < '2026-03-04'",
+    ):
+        local = {"CDC_ALREADY_PUBLISHED": condition}
+        assert "zone" in await relay.output("init", "--yes", code=USAGE, **local)
+    assert await old_poller(relay, **local) == ["failure"]
+    await relay.stops(USAGE, **local)
+
+    async with running(relay):
+        await relay.has("24")
+    assert relay.ids() == ["21", "22", "23", "24"]
+
+
+RETRIED = """
+CREATE TABLE events (event_id text, order_id text, event_type text DEFAULT 'Placed',
+    payload jsonb DEFAULT '{}', erstellt timestamptz DEFAULT clock_timestamp(),
+    attempts int DEFAULT 0, published_at timestamptz)"""
+
+
+async def retry(source, *ids, key="17"):
+    """Insert events of one key, and count an attempt in the row of the first."""
+    for one in ids:
+        await source.execute("INSERT INTO events VALUES (%s, %s)", one, key)
+    await source.execute("UPDATE events SET attempts = 1 WHERE event_id = %s", ids[0])
+    await source.execute("SELECT pg_stat_force_next_flush()")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("kind", "condition", "answer", "order"),
+    [
+        ("slot", "published_at IS NOT NULL", "erstellt", "cba"),
+        ("polling", "", "erstellt", "cba"),
+        ("slot", "", "none", "bac"),
+    ],
+)
+async def test_retried_row_needs_a_time_column(relay, source, condition, answer, order):
+    relay.overrides |= {"CDC_ALREADY_PUBLISHED": condition, "CDC_SNAPSHOT": "outbox"}
+    await source.execute(RETRIED)
+    await retry(source, "c", "b", "a")
+    await relay.succeeds("init", "--yes", CDC_RETENTION__AGE_COLUMN=answer)
+
+    said = await relay.output("init", "--yes", code=USAGE)
+    code, checked, _ = await relay.cdc("check")
+    _, remedy = await relay.stops(USAGE)
+
+    assert code
+    assert all(f"CDC_RETENTION__AGE_COLUMN={answer}" in one for one in (said, checked))
+    assert remedy in said
+    assert relay.ids() == []
+    async with running(relay, CDC_RETENTION__AGE_COLUMN=answer):
+        await relay.has(*order)
+    assert relay.ids() == list(order)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["slot"])
+async def test_no_time_column_is_needed_where_no_key_can_be_reordered(relay, source):
+    await source.execute(RETRIED)
+    await retry(source, "a")
+    await retry(source, "b", key="18")
+    await retry(source, "c", "d", key=None)
+    await relay.succeeds("init", "--yes")
+
+    await source.execute("TRUNCATE events")
+    await retry(source, *[str(await source.value("SELECT uuidv7()")) for _ in "ab"])
+    await relay.succeeds("init", "--yes")
+
+
+@pytest.mark.slow
 @both_sources
 async def test_cutover_and_the_way_back(relay, source):
     wanted = await prepare(relay, PARTITIONED)
@@ -101,11 +340,12 @@ async def test_cutover_and_the_way_back(relay, source):
         await source.execute(printed(PAGE, "sql"))
         later = await source.value(INSERT)
 
-        async def is_published():
-            return "published" in (await relay.cdc("trace", later))[1]
+        async def has_caught_up():
+            code, out, _ = await relay.cdc("status")
+            return code == 0 and "unacknowledged" not in out
 
         await relay.has(later)
-        await eventually(is_published, 60)
+        await eventually(has_caught_up, 60)
 
     assert await old_poller(relay) == ["failure"]
     assert await old_poller(relay, CDC_ALREADY_PUBLISHED="") == []
@@ -118,6 +358,7 @@ async def test_cutover_and_the_way_back(relay, source):
     assert await source.slot_row() is None
 
 
+@pytest.mark.slow
 @both_sources
 async def test_kafka_gets_the_unsent_rows(source, kafka, topic, topics, kind):
     overrides = settings(kind) | {"CDC_OUTBOX__TOPIC": f"{topic}.orders"}
@@ -138,6 +379,7 @@ async def test_kafka_gets_the_unsent_rows(source, kafka, topic, topics, kind):
     assert [dict(one.headers)["id"].decode() for one in records] == wanted
 
 
+@pytest.mark.slow
 @both_sources
 async def test_start_beside_a_poller_that_also_cleans_up_is_refused(relay, source):
     await prepare(relay)
@@ -158,6 +400,7 @@ async def test_start_beside_a_poller_that_also_cleans_up_is_refused(relay, sourc
     assert await source.slot_row() is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "condition"),
     [
@@ -196,6 +439,7 @@ async def test_killed_first_start_repeats_nothing(relay, source, condition):
     assert relay.ids() == wanted
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["polling"])
 async def test_new_relay_sends_new_rows_that_equal_an_earlier_ones(relay, source):
     wanted = await prepare(relay)
@@ -213,6 +457,7 @@ async def test_new_relay_sends_new_rows_that_equal_an_earlier_ones(relay, source
     assert relay.ids() == [*wanted, *wanted, later]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["slot"])
 async def test_bad_condition_changes_nothing(relay, source):
     await source.execute(PLAIN)
@@ -243,6 +488,7 @@ async def test_bad_condition_changes_nothing(relay, source):
     assert await old_poller(relay, CDC_ALREADY_PUBLISHED="nonsense") == ["failure"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["slot"])
 async def test_audit_and_recovery_tell_the_pollers_rows_from_ours(relay, source):
     wanted = await prepare(relay)
