@@ -128,7 +128,8 @@ async def test_batch_that_the_poller_commits_during_the_watch_is_noticed(relay, 
     await source.execute(HISTORY.format(50))
     config = relay_of(validated(relay.settings(CDC_SNAPSHOT="outbox")))
 
-    async with await source.open() as poller, await connect(config.target) as ours:
+    poller, ours = await connect(config.target), await connect(config.target)
+    async with poller, ours:
 
         async def has_begun():
             return await source.fetch(
@@ -138,7 +139,7 @@ async def test_batch_that_the_poller_commits_during_the_watch_is_noticed(relay, 
             )
 
         async with poller.transaction():
-            await poller.execute(POLL)
+            await poller.execute(POLL.replace("events", "public.events"))
             await source.execute(INSERT)  # the poller's xid is no longer the newest
             watch = asyncio.create_task(
                 refuse_running_poller(ours, config.source, config.mapping)
