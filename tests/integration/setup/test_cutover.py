@@ -308,6 +308,18 @@ async def test_retried_row_needs_a_time_column(relay, source, condition, answer,
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("answer", ["erstellt", "none"])
+async def test_time_column_of_any_name_is_proposed(project, tmp_path, answer):
+    await project.sql(RETRIED.replace("order_id", "aggregate_id"))
+    command, name = ("init", "--table", "events", "--yes"), "CDC_RETENTION__AGE_COLUMN"
+
+    assert f"{name}={answer}" in await project.cdc(*command, code=USAGE)
+
+    await project.cdc(*command, **{name: answer})
+    assert f'age_column = "{answer}"' in (tmp_path / "cdc.toml").read_text("utf-8")
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["slot"])
 async def test_no_time_column_is_needed_where_no_key_can_be_reordered(relay, source):
     await source.execute(RETRIED)
