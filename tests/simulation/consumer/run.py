@@ -9,7 +9,7 @@ from psycopg_pool import AsyncConnectionPool
 
 from tests.simulation.clock import run_on_virtual_time
 from tests.simulation.consumer.broker import TOPIC, Broker
-from tests.simulation.consumer.database import Database, FakeProcessor
+from tests.simulation.consumer.database import Database, FakeContinuity, FakeProcessor
 from walferry import Inbox, Message, TransientError
 from walferry.inbox.loop import Loop, Options
 
@@ -87,7 +87,8 @@ class Run:
         parts = {part.name: getattr(real, part.name) for part in fields(real)}
         processor = FakeProcessor(**parts, fake=self.database)
         options = Options(1, self.scenario.concurrency, None, None, stop)
-        return Loop(self.broker, processor, self.database, options)
+        continuity = FakeContinuity(processor, None)
+        return Loop(self.broker, processor, self.database, continuity, options)
 
     def is_complete(self):
         scenario = self.scenario

@@ -1,0 +1,75 @@
+"""``walferry inbox rewind``."""
+
+import sys
+lazy from argparse import ArgumentParser, Namespace
+
+from walferry.cli.arguments import printable
+from walferry.cli.database import known_consumers, query
+from walferry.cli.forget import _agrees
+from walferry.errors import UsageError
+from walferry.inbox import loss_markers
+from walferry.inbox.kafka import bookmark_rows
+from walferry.inbox.kafka.bookmarks import ACCEPT, REWIND
+from walferry.inbox.loss import Loss
+from walferry.inbox.tables import Store, in_schema
+lazy from walferry.cli.arguments import Commands
+
+_HAS_OUTBOX = (
+    "this database also has an outbox. If the consumer reads that outbox's events, a"
+    ' rewind applies changes that were undone: see "If the outbox was restored too" in'
+    " the manual"
+)
+
+
+def add_to(commands: Commands) -> list[ArgumentParser]:
+    about = "make a consumer that waits after a loss read the lost events again"
+    rewind = commands.add_parser("rewind", help=about, description=about)
+    rewind.add_argument("consumer", help="the inbox's name")
+    rewind.add_argument(
+        "--accept-loss",
+        action="store_true",
+        help="go on from the broker's position instead; this works with any broker",
+    )
+    rewind.add_argument(
+        "-y",
+        "--yes",
+        action="store_true",
+        help="do not ask if the database also has an outbox",
+    )
+    rewind.set_defaults(run=_rewind)
+    return [rewind]
+
+
+def _rewind(options: Namespace) -> tuple[int, str]:
+    known_consumers(options)
+    store = Store(in_schema(options.schema), options.consumer, by_key=True)
+    loss = query(options.dsn, loss_markers.read(store))
+    if options.accept_loss and not loss:
+        return 0, "it has noticed no loss"
+    if options.accept_loss:
+        query(options.dsn, bookmark_rows.decide(store, ACCEPT))
+        return 0, "going on from the broker's position"
+    if not loss:
+        raise UsageError(
+            f"consumer {store.consumer!r} waits for no rewind. On Kafka, start it"
+            " first, so that it compares its bookmarks with its group's offsets."
+            ' Elsewhere, follow "After a restore" in the manual'
+        )
+    if loss != Loss.BEHIND:
+        raise UsageError(f"cannot rewind: {loss.explain(store.consumer)}")
+    if not (options.yes or _may_rewind(options.dsn)):
+        return 1, "nothing was rewound"
+    rows = query(options.dsn, bookmark_rows.decide(store, REWIND))
+    lines = (
+        printable(f"{key.topic}, partition {key.partition}: from offset {row.offset}")
+        for key, row in sorted(rows.items())
+    )
+    return 0, "\n".join(lines) or "reading again from the group's offsets"
+
+
+def _may_rewind(dsn: str) -> bool:
+    if not query(dsn, loss_markers.has_outbox()):
+        return True
+    if not (sys.stdin.isatty() or sys.stderr.isatty()):
+        raise UsageError(f"{_HAS_OUTBOX}. To rewind all the same, pass --yes")
+    return _agrees(f"Warning: {_HAS_OUTBOX}.\nRewind? [y/N] ")
