@@ -26,9 +26,9 @@ from tests.waiting import eventually
 
 TIMEOUT_S = 4
 """How long each broker but Redis waits for a consumer that has taken a message."""
+PARTITIONS = 4
 
 _MAX_RECEIVES = 10  # the lowest that run() accepts
-_PARTITIONS = 4
 _HIGH_WATERMARK = -1
 _PATIENCE_S = 120
 
@@ -45,6 +45,7 @@ class Broker(AsyncExitStack):
     Attributes:
         name: the relay's sink.
         faults: those that only some brokers have.
+        rewinds: whether a consumer can read the events of lost commits again.
         outage_s: how long the database must be down for the broker to give up on a
             consumer that does nothing about it.
         address: for the consumers, as are ``queues`` and ``environment``.
@@ -52,6 +53,7 @@ class Broker(AsyncExitStack):
     """
 
     faults = ("restart_broker", "cut_broker_connections")
+    rewinds = False
     outage_s = 2 * TIMEOUT_S
 
     def __init__(self, shared, sources):
@@ -86,6 +88,7 @@ class Kafka(Broker):
 
     name = "kafka"
     faults = ("restart_broker",)
+    rewinds = True
 
     @staticmethod
     def new_server(version):
@@ -98,7 +101,7 @@ class Kafka(Broker):
         self.address = self._server.bootstrap_servers
         async with Topics(self.address, "none to delete") as topics:
             for topic in self.queues:
-                await topics.create(topic, partitions=_PARTITIONS)
+                await topics.create(topic, partitions=PARTITIONS)
         self.relay_settings = {
             "CDC_KAFKA__BOOTSTRAP_SERVERS": self.address,
             "CDC_KAFKA__CREATE_TOPICS": "true",
@@ -106,15 +109,22 @@ class Kafka(Broker):
 
     async def purge(self, queue):
         async with Topics(self.address, "none to delete") as topics:
-            for partition in range(_PARTITIONS):
+            for partition in range(PARTITIONS):
                 await topics.delete_records(queue, partition, _HIGH_WATERMARK)
         # A consumer stops at deleted records, until an operator resets its offsets.
         await asyncio.to_thread(self._reset_to_earliest, queue)
 
+    def acknowledged(self, topic):
+        """Return the sum of the group's offsets."""
+        settings = {"bootstrap.servers": self.address, "group.id": topic}
+        with closing(Consumer(settings)) as consumer:
+            partitions = [TopicPartition(topic, one) for one in range(PARTITIONS)]
+            return sum(max(one.offset, 0) for one in consumer.committed(partitions, 60))
+
     def _reset_to_earliest(self, topic):
         settings = {"bootstrap.servers": self.address, "group.id": topic}
         with closing(Consumer(settings)) as consumer:
-            partitions = [TopicPartition(topic, one) for one in range(_PARTITIONS)]
+            partitions = [TopicPartition(topic, one) for one in range(PARTITIONS)]
             for partition in partitions:
                 partition.offset, _ = consumer.get_watermark_offsets(partition, 30)
             consumer.commit(offsets=partitions, asynchronous=False)

@@ -15,10 +15,11 @@ DRIVERS = {
     "threads": ("psycopg",),
     "tasks": ("async psycopg", "asyncpg"),
 }
+_LOSS = "lossy_failover"
 FAULTS = (
     *("kill", "freeze", "rolling_update", "racing_retries"),
     *("database_outage", "stop_during_outage", "cut_database_connections"),
-    *("dependency_outage", "pause"),
+    *("dependency_outage", "pause", _LOSS),
 )
 """Those of every broker; ``Broker.faults`` has the others."""
 
@@ -70,12 +71,13 @@ class History(NamedTuple):
         """Return a history with ``length`` of the broker's faults, or all of them.
 
         Every fourth seed has ``park_key=False``, and two in three have new types.
+        Every second one also has a lossy failover, whatever the length.
         """
         chance = Random(seed)
         modes = chance.choices(_MODES, k=2)
         # With a thousand attempts, an event that fails is never parked.
         attempts, sources = chance.choice([1, 3, 3, 1000]), chance.choice([1, 2])
-        possible = (*FAULTS, *broker.faults)
+        possible = [one for one in (*FAULTS, *broker.faults) if one != _LOSS]
         faults = chance.sample(possible, len(possible))[:length]
         for fault in set(faults).intersection(_SERVER_WIDE):
             # Histories that share a server wait for each other at this point.
@@ -86,6 +88,8 @@ class History(NamedTuple):
             # With a single attempt, two instances on Redis can run a key's handlers at
             # once, as the manual says.
             attempts = 3 if broker.name == "redis" else min(attempts, 3)
+        if seed % 2:
+            faults.insert(chance.randint(0, len(faults)), _LOSS)
         options = attempts, sources, park_key, seed % 3 != 0
         return cls(seed, (first, second), tuple(faults), *options)
 

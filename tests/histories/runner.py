@@ -12,6 +12,7 @@ with their keys' new ones. Nothing may deadlock.
 import asyncio
 import json
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -34,7 +35,7 @@ from psycopg.sql import SQL
 
 from cdc.errors import ExitCode
 from tests.histories import consumer as program
-from tests.histories.brokers import TIMEOUT_S
+from tests.histories.brokers import PARTITIONS, TIMEOUT_S
 from tests.histories.checker import (
     HANDLED_TYPES,
     Effect,
@@ -46,6 +47,7 @@ from tests.histories.history import BUG, NEW_TYPE, Traffic
 from tests.relays.harness import Relay
 from tests.relays.process import UNCLEAN
 from tests.servers.postgres import Source
+from tests.servers.postgres_copies import base_backup
 from tests.servers.postgres_template import TemplatePostgres
 from tests.waiting import eventually
 from walferry import Inbox
@@ -80,6 +82,15 @@ CREATE FUNCTION note_parked() RETURNS trigger LANGUAGE plpgsql
 AS $$ BEGIN INSERT INTO passable VALUES (NEW.event_id); RETURN NULL; END $$;
 CREATE TRIGGER note_parked AFTER INSERT OR UPDATE OF is_parked ON walferry_inbox_failed
 FOR EACH ROW WHEN (NEW.is_parked AND NEW.attempts > 0) EXECUTE FUNCTION note_parked()
+"""
+_ARE_RECORDED = """
+SELECT %s::text[] <@ ARRAY(
+    SELECT event_id FROM walferry_inbox
+    UNION ALL SELECT event_id FROM walferry_inbox_failed
+)"""
+_BOOKMARKS = """
+SELECT count(*), sum(last_offset) FILTER (WHERE topic::json ->> 2 = %s)
+FROM walferry_inbox_offsets
 """
 _DEADLOCK = "deadlock detected"
 _REDIRECTING = threading.Lock()
@@ -118,6 +129,10 @@ class Process:
     def paused_loops(self):
         log = self._log.read_text()
         return log.count("is paused by an operator") - log.count("' resumes")
+
+    def waiting_loops(self):
+        log = self._log.read_text()
+        return log.count("' waits: ") - log.count("goes on after the loss")
 
     def require_no_deadlock(self):
         if _DEADLOCK in self._log.read_text():
@@ -264,6 +279,71 @@ class Run(AsyncExitStack):
         async with self._database_down():
             await self._current[victim].stop()
             await self._start(victim)
+
+    async def lossy_failover(self):
+        """Lose acknowledged events. No later one may be applied before their repair."""
+        lost, later = self._traffic.unrelated(3), self._traffic.unrelated(3)
+        applied = "SELECT count(*) FROM effect WHERE id = ANY (%s)"
+
+        async def are_lost_applied():
+            return await self._shop.value(applied, _ids(lost)) == len(lost)
+
+        await self._prepare_to_lose()
+        server = self._shop.server
+        with closing(await asyncio.to_thread(base_backup, server)) as standby:
+            if self._broker.rewinds:
+                await self._acknowledge_more(lost)
+            else:
+                await self._send(lost)
+            await eventually(are_lost_applied, _PATIENCE_S)
+            await self._shop.disconnect()
+            await asyncio.to_thread(_replace_data, server, standby)
+        self._effects = []
+        await self._send([*later, *self._traffic.events(_BURST)])
+        await eventually(self._are_all_waiting, _PATIENCE_S, what="all are waiting")
+        if count := await self._shop.value(applied, _ids(later)):
+            raise Failure(f"{count} later events were applied after the loss")
+        if self._broker.rewinds:
+            await self._operate("rewind", program.INBOX)
+            return
+        (path := self._logs / "lost.txt").write_text("\n".join(_ids(lost)))
+        await self._commands.succeeds("replay", "--ids-from", str(path))
+        await self._operate("rewind", program.INBOX, "--accept-loss")
+
+    async def _prepare_to_lose(self):
+        """Wait until what a backup lacks can be repaired in each key's order."""
+
+        async def has_bookmarks():
+            [found] = await self._shop.fetch(_BOOKMARKS, "")
+            return found["count"] == PARTITIONS * self._history.sources
+
+        if self._broker.rewinds:
+            await self._busy()
+            await eventually(has_bookmarks, _PATIENCE_S)
+            return
+        # A replay comes after newer events, so only those of unused keys may be lost.
+        self._live_until = 0
+        await self._send(self._traffic.events(1))
+        ids = _ids(one for one in self._sent if one.type in HANDLED_TYPES)
+        await eventually(lambda: self._shop.value(_ARE_RECORDED, ids), _PATIENCE_S)
+
+    async def _acknowledge_more(self, events):
+        """Send events among others, until Kafka is ahead of the present bookmarks."""
+        topic = self._broker.queues[0]
+        [before] = await self._shop.fetch(_BOOKMARKS, topic)
+        await self._send(events)
+
+        async def is_ahead():
+            offsets = await asyncio.to_thread(self._broker.acknowledged, topic)
+            return offsets > before["sum"]
+
+        await eventually(is_ahead, _PATIENCE_S)
+        await self._busy()
+
+    def _are_all_waiting(self):
+        self._require_no_exit()
+        sources = self._history.sources
+        return all(one.waiting_loops() == sources for one in self._current.values())
 
     async def dependency_outage(self):
         """Let every event fail for a while."""
@@ -591,6 +671,19 @@ async def _repeating(action, pause_s):
     finally:
         is_over = True
         await task
+
+
+def _ids(events):
+    return [event.id for event in events]
+
+
+def _replace_data(server, copy):
+    """Crash a server, and start it from a copy, as a failover behind one address."""
+    server.stop("immediate")
+    shutil.rmtree(server.data_dir)
+    copy.data_dir.rename(server.data_dir)
+    server.set()
+    server.start()
 
 
 def _run_quietly(command):

@@ -26,7 +26,8 @@ DELETE FROM invoice WHERE total >= 2;
 DELETE FROM walferry_inbox WHERE event_id >= 'order-2'
 """
 KAFKA_REWIND, REDIS_REWIND = re.findall(
-    r"(?s)```sh\n(.*?)```", section("docs/operating-a-consumer.md", "After a restore")
+    r"(?s)```sh\n(.*?)```",
+    section("docs/operating-a-consumer.md", "Without a bookmark"),
 )
 HOUR_MS = 3_600_000
 NOW_MS = int(datetime.now(UTC).timestamp() * 1000)

@@ -119,6 +119,7 @@ def exercise(operator):
         "held": 1,
         "waiting": 1,
         "paused_for_s": pytest.approx(1.5 * HOUR_S, abs=60),
+        "loss": None,
     }
     assert found["shipping"]["paused_for_s"] == 0
     assert list(operator.status("--consumer", "shipping")) == ["shipping"]

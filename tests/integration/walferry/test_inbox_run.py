@@ -336,7 +336,7 @@ async def test_outage_of_hours_does_not_end_the_consumer(shop, topics, monkeypat
     await shop.send("a1")
     hours = []
     clock = SimpleNamespace(monotonic=lambda: time.monotonic() + 3600 * len(hours))
-    for module in "loop", "applying", "upkeep":
+    for module in "loop", "applying", "upkeep", "continuity":
         monkeypatch.setattr(f"walferry.inbox.{module}.time", clock)
 
     def handler(connection, event):

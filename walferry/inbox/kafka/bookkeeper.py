@@ -84,6 +84,11 @@ class Bookkeeper:
             self._noted |= moved
             self.unsent |= {one: (at, "") for one, at in moved.items()}
 
+    def is_behind(self, offsets: dict[Partition, int]) -> bool:
+        """Return whether any of these offsets waits for its bookmark."""
+        known = offsets.keys() & self._verified.keys()
+        return any(self._noted[one] < offsets[one] for one in known)
+
     def start_over(self, *, has_lost_ids: bool) -> None:
         """Return to the committed offsets, as the new server may lack later events."""
         self._has_lost_ids |= has_lost_ids

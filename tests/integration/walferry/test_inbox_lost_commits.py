@@ -1,0 +1,158 @@
+"""Without bookmarks, a running consumer still notices that commits are lost."""
+
+import json
+from contextlib import AsyncExitStack
+
+import pytest
+
+from tests.integration.walferry.test_inbox_queues import (  # noqa: F401 - fixtures
+    MARKS,
+    is_async,
+    queue,
+    redis_url,
+    shop,
+    sqs,
+)
+from tests.services.kafka_consumers import EFFECTS
+from tests.services.lost_commits import (
+    USAGE,
+    WAITS,
+    back_up,
+    has_effects,
+    operate,
+    restore,
+    waits_for_operator,
+)
+from tests.waiting import eventually
+from walferry import Inbox
+
+# ruff: noqa: F811 - fixtures
+pytestmark = pytest.mark.postgres
+slow = pytest.mark.slow
+on_redis = pytest.mark.parametrize(
+    "queue", [pytest.param("redis", marks=MARKS["redis"])], indirect=True
+)
+
+
+async def lose_a2(shop, queue, *, value=b"{}", then="SELECT"):
+    queue.send("a1")
+    await has_effects(shop.database, "a1")
+    await back_up(shop.database)
+    queue.send("a2", value=value)
+    await eventually(lambda: (now := shop.inbox.status()).applied + now.failures == 2)
+    await restore(shop.database, then)
+    queue.send("a3")
+
+
+@pytest.mark.parametrize(
+    ("queue", "is_async", "options"),
+    [
+        pytest.param("redis", False, {}, marks=MARKS["redis"]),
+        pytest.param("redis", True, {"batch_size": 9}, marks=[MARKS["redis"], slow]),
+        pytest.param("rabbit", True, {"concurrency": 2}, marks=[MARKS["rabbit"], slow]),
+        pytest.param("sqs", False, {"concurrency": 2}, marks=[MARKS["sqs"], slow]),
+    ],
+    indirect=["queue"],
+)
+async def test_consumer_waits_until_the_loss_is_accepted(shop, queue, options):
+    database = shop.database
+    async with shop.running(queue, **options):
+        await lose_a2(shop, queue)
+        await waits_for_operator(shop.inbox)
+
+    async with shop.running(queue, inbox=(restarted := Inbox("billing")), **options):
+        await waits_for_operator(restarted)
+        assert "--accept-loss" in await operate(database, "status", code=WAITS)
+        await operate(database, "rewind", "billing", code=USAGE)
+        assert await database.value(EFFECTS) == ["a1"]
+
+        await operate(database, "rewind", "billing", "--accept-loss")
+
+        await has_effects(database, "a1", "a3")
+    await operate(database, "status")
+
+
+@on_redis
+@pytest.mark.parametrize(
+    "how",
+    [
+        {"then": "INSERT INTO walferry_inbox VALUES ('billing', 'a2')"},
+        {"value": b"invalid"},
+    ],
+    ids=["a_fill_records_its_id", "it_was_only_stored"],
+)
+async def test_loss_is_noticed_although(shop, queue, how):
+    async with shop.running(queue):
+        await lose_a2(shop, queue, **how)
+        await waits_for_operator(shop.inbox)
+
+    assert await shop.database.value(EFFECTS) == ["a1"]
+
+
+@slow
+@on_redis
+async def test_duplicates_do_not_crowd_out_a_lost_id(shop, queue):
+    filled = [f"b{number}" for number in range(100)]
+    fill = "INSERT INTO walferry_inbox SELECT 'billing', unnest(%s::text[])"
+    await shop.database.execute(fill, filled)
+    await back_up(shop.database)
+    async with shop.running(queue):
+        queue.send("a1", *filled)
+        await eventually(lambda: shop.inbox.status().duplicates == len(filled))
+        await restore(shop.database)
+
+        await waits_for_operator(shop.inbox)
+
+
+@slow
+@on_redis
+async def test_ids_of_a_fill_and_forgotten_ids_are_no_loss(shop, queue):
+    database = shop.database
+    await database.execute("INSERT INTO walferry_inbox VALUES ('billing', 'a1')")
+    async with shop.running(queue):
+        queue.send("a1", "a2")
+        await has_effects(database, "a2")
+        await database.execute("DELETE FROM walferry_inbox WHERE event_id = 'a2'")
+        [loop] = shop.inbox._loops
+        await eventually(lambda: "a2" not in loop._continuity._commits)
+        await back_up(database)
+        await restore(database, "DELETE FROM walferry_inbox")
+        queue.send("a3")
+
+        await has_effects(database, "a2", "a3")
+
+
+@slow
+@on_redis
+async def test_instance_that_has_lost_nothing_itself_waits_too(shop, queue):
+    other = Inbox("billing")
+    async with AsyncExitStack() as stack:
+        await stack.enter_async_context(shop.running(queue))
+        await back_up(shop.database)
+        queue.send("a1")
+        await has_effects(shop.database, "a1")
+        await eventually(lambda: not queue.left())
+        await stack.enter_async_context(shop.running(queue, inbox=other))
+        await eventually(lambda: other.status().state == "consuming")
+        await restore(shop.database)
+        queue.send("a2")
+
+        await waits_for_operator(other)
+
+    assert await shop.database.value(EFFECTS) == []
+
+
+async def test_other_commands_leave_the_record_of_a_loss_alone(database, tmp_path):
+    marker, ids = "walferry-loss-behind", tmp_path / "ids.txt"
+    ids.write_text(marker)
+    await database.execute(
+        "INSERT INTO walferry_inbox VALUES ('billing', %s, now() - interval '2 h')",
+        marker,
+    )
+
+    await operate(database, "prune", "--keep", "1h")
+    await operate(database, "forget", "billing", "--ids-from", str(ids))
+
+    shown = json.loads(await operate(database, "status", "--json", code=WAITS))
+    [billing] = shown["consumers"]
+    assert (billing["loss"], billing["last_applied_age_s"]) == ("behind", None)
