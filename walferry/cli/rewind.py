@@ -1,11 +1,10 @@
 """``walferry inbox rewind``."""
 
-import sys
+from typing import Final
 lazy from argparse import ArgumentParser, Namespace
 
-from walferry.cli.arguments import printable
+from walferry.cli.arguments import agrees, has_terminal, printable
 from walferry.cli.database import known_consumers, query
-from walferry.cli.forget import _agrees
 from walferry.errors import UsageError
 from walferry.inbox import loss_markers
 from walferry.inbox.kafka import bookmark_rows
@@ -14,7 +13,7 @@ from walferry.inbox.loss import Loss
 from walferry.inbox.tables import Store, in_schema
 lazy from walferry.cli.arguments import Commands
 
-_HAS_OUTBOX = (
+_HAS_OUTBOX: Final = (
     "this database also has an outbox. If the consumer reads that outbox's events, a"
     ' rewind applies changes that were undone: see "If the outbox was restored too" in'
     " the manual"
@@ -70,6 +69,6 @@ def _rewind(options: Namespace) -> tuple[int, str]:
 def _may_rewind(dsn: str) -> bool:
     if not query(dsn, loss_markers.has_outbox()):
         return True
-    if not (sys.stdin.isatty() or sys.stderr.isatty()):
+    if not has_terminal():
         raise UsageError(f"{_HAS_OUTBOX}. To rewind all the same, pass --yes")
-    return _agrees(f"Warning: {_HAS_OUTBOX}.\nRewind? [y/N] ")
+    return agrees(f"Warning: {_HAS_OUTBOX}.\nRewind? [y/N] ")
