@@ -305,9 +305,9 @@ async def test_second_service_is_refused_until_it_takes_the_group_over(
     await asyncio.to_thread(run_as_printed, local_kafka, remedy)
 
     async with started(shop, "shipping", dsn=other.dsn):
+        await has_effects(other, "b1")
         await shop.send("a2", partition=0)
-        await eventually(lambda: other.value("SELECT 1 FROM effect WHERE id = 'a2'"))
-    assert "a1" not in await other.value(EFFECTS)
+        await has_effects(other, "b1", "a2")
 
 
 def record(connection, event):

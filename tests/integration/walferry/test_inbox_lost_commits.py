@@ -34,6 +34,11 @@ on_redis = pytest.mark.parametrize(
 )
 
 
+@pytest.fixture(scope="session")
+def rabbitmq_version():
+    return ""
+
+
 async def lose_a2(shop, queue, *, value=b"{}", then="SELECT"):
     queue.send("a1")
     await has_effects(shop.database, "a1")
