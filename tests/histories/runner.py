@@ -282,7 +282,6 @@ class Run(AsyncExitStack):
 
     async def lossy_failover(self):
         """Lose acknowledged events. No later one may be applied before their repair."""
-        lost, later = self._traffic.unrelated(3), self._traffic.unrelated(3)
         applied = "SELECT count(*) FROM effect WHERE id = ANY (%s)"
 
         async def are_lost_applied():
@@ -291,6 +290,7 @@ class Run(AsyncExitStack):
         await self._prepare_to_lose()
         server = self._shop.server
         with closing(await asyncio.to_thread(base_backup, server)) as standby:
+            lost = self._traffic.unrelated(3)
             if self._broker.rewinds:
                 await self._acknowledge_more(lost)
             else:
@@ -298,7 +298,7 @@ class Run(AsyncExitStack):
             await eventually(are_lost_applied, _PATIENCE_S)
             await self._shop.disconnect()
             await asyncio.to_thread(_replace_data, server, standby)
-        self._effects = []
+        self._effects, later = [], self._traffic.unrelated(3)
         await self._send([*later, *self._traffic.events(_BURST)])
         await eventually(self._are_all_waiting, _PATIENCE_S, what="all are waiting")
         if count := await self._shop.value(applied, _ids(later)):

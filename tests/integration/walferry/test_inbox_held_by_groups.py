@@ -18,7 +18,9 @@ from walferry.inbox import RedisStream
 
 pytestmark = pytest.mark.postgres
 STORED = "SELECT count(*) FROM walferry_inbox_failed"
-HOLDERS = "SELECT regexp_count(headers::text, 'held by') FROM walferry_inbox_failed"
+HOLDERS = """
+SELECT sum(regexp_count(headers::text, 'held by')) FROM walferry_inbox_failed
+"""
 
 
 @pytest.fixture(

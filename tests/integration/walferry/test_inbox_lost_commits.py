@@ -23,11 +23,15 @@ from tests.services.lost_commits import (
     restore,
     waits_for_operator,
 )
+from tests.services.patterns import returns
 from tests.waiting import eventually
 from walferry import Inbox
 
 # ruff: noqa: F811 - fixtures
 pytestmark = pytest.mark.postgres
+RECORDED = """
+SELECT (SELECT count(*) FROM walferry_inbox) + count(*) FROM walferry_inbox_failed
+"""
 slow = pytest.mark.slow
 on_redis = pytest.mark.parametrize(
     "queue", [pytest.param("redis", marks=MARKS["redis"])], indirect=True
@@ -44,7 +48,7 @@ async def lose_a2(shop, queue, *, value=b"{}", then="SELECT"):
     await has_effects(shop.database, "a1")
     await back_up(shop.database)
     queue.send("a2", value=value)
-    await eventually(lambda: (now := shop.inbox.status()).applied + now.failures == 2)
+    await returns(shop.database, RECORDED, 2)
     await restore(shop.database, then)
     queue.send("a3")
 

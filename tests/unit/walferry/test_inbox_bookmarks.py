@@ -27,8 +27,11 @@ def compared(row, group):
     return for_owner(row and with_loss(row, group), group, NEW)
 
 
-def test_label_has_the_bookmark_and_its_inbox():
-    assert labelled(ROW) == GroupOffset(50, ROW, "a b")
+@pytest.mark.parametrize("ending", ["", "\0"])
+def test_label_has_the_bookmark_and_its_inbox(ending):
+    found = GroupOffset.parse(50, ROW.label("a b") + ending)
+
+    assert found == GroupOffset(50, ROW, "a b")
 
 
 @pytest.mark.parametrize(

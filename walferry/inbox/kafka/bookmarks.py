@@ -16,8 +16,9 @@ from walferry.inbox.loss import Loss, worst
 
 REWIND: Final = "rewind"
 ACCEPT: Final = "accept"
+# confluent-kafka writes a NUL behind the text, which only other clients return.
 _LABEL: Final = re.compile(
-    r"walferry (\w+) (\d{1,18}) (\d{1,18}) (\d{1,19}) ([^\0]+)", re.ASCII
+    r"walferry (\w+) (\d{1,18}) (\d{1,18}) (\d{1,19}) ([^\0]+)\0?", re.ASCII
 )
 
 
