@@ -28,6 +28,7 @@ from bench.cutover import cutover
 from bench.delayed import delayed
 from bench.distant import distant
 from bench.everyday import everyday, everyday_debezium
+from bench.fill import fill
 from bench.fleet import fleet
 from bench.groups import groups
 from bench.growth import growth
@@ -73,6 +74,7 @@ SCENARIOS: Final[Mapping[str, Callable[[Session], Awaitable[None]]]] = {
     "paused-consumer": paused,
     "concurrency": concurrency,
     "stored": stored,
+    "fill": fill,
     "catch-up": catch_up,
     "latency": latency,
     **BATCH_JOBS,

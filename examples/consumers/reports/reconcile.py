@@ -1,5 +1,7 @@
 """Emits a snapshot of each order whose row in the projection is wrong.
 
+It stops the checkout while it holds its lock, so prefer fill.py wherever that works.
+
 SHOP_URL is the shop's database, with a role that may insert and delete outbox rows.
 DATABASE_URL is the projection's. First follow "Reconciling a projection" in
 docs/operating-a-consumer.md.

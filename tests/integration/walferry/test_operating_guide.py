@@ -16,7 +16,7 @@ from tests.guides import is_shown, section
 from tests.relays.harness import Relay
 from tests.servers.rabbitmq import Queues
 from tests.servers.redis import redis_server
-from tests.services.patterns import returns, traffic
+from tests.services.patterns import traffic
 from tests.services.queues import Redis
 from tests.services.transactions import uri
 from tests.waiting import eventually
@@ -27,12 +27,6 @@ pytestmark = [pytest.mark.postgres, pytest.mark.redis]
 
 PAGE = "docs/operating-a-consumer.md"
 BILLED = "SELECT coalesce(array_agg(total ORDER BY number), '{}') FROM invoice"
-IS_REFUNDED_ONCE = """
-SELECT ARRAY(SELECT (event_id, amount) FROM refund ORDER BY 1) = ARRAY(
-    SELECT (id::text, amount) FROM outbox, unnest(ARRAY[0, payload::text::int]) amount
-    ORDER BY 1
-)
-"""
 
 
 def commands(heading):
@@ -92,9 +86,9 @@ class Shop:
         await connection.execute("INSERT INTO invoice VALUES (%s)", [event.json()])
 
     @asynccontextmanager
-    async def billing(self, *types, database=None, stream=None, handler=None):
+    async def billing(self, *types, database=None, stream=None):
         inbox, stop = Inbox("billing"), asyncio.Event()
-        handlers = dict.fromkeys(types, handler or self.bill) | {"*": None}
+        handlers = dict.fromkeys(types, self.bill) | {"*": None}
         dsn = (database or self.database).dsn
         async with (
             await psycopg.AsyncConnection.connect(dsn) as connection,
@@ -212,59 +206,9 @@ async def test_earlier_events_reach_only_the_queue_of_the_new_exchange(
         await queues.read(shipping, 2)
 
 
-def refunding(sign):
-    """Return a handler that writes a refund and its fee, which is never wrong."""
-
-    async def refund(connection, event):
-        rows = [event.id, sign * event.json(), event.id]
-        await connection.execute("INSERT INTO refund VALUES (%s, %s), (%s, 0)", rows)
-
-    return refund
-
-
-@pytest.fixture
-async def wrongly_refunded(shop):
-    await shop.database.execute("CREATE TABLE refund (event_id text, amount int)")
-    ids = shop.emit("OrderRefunded", 1, 2, 3)
-    async with shop.billing("OrderRefunded", handler=refunding(-1)):
-        await returns(shop.database, "SELECT sum(amount) FROM refund", -6)
-    return ids
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("wrongly_refunded")
-async def test_wrong_effects_are_replaced_once_however_the_steps_are_repeated(shop):
-    undo, replay = commands("Applying events again")
-    database = shop.database
-    shop.emit("OrderRefunded", 4)
-
-    async with (
-        shop.billing("OrderRefunded", handler=refunding(1)),
-        traffic(database, lambda on: emit(on, "order", 1, "OrderRefunded", 5)),
-    ):
-        await returns(database, "SELECT count(*) FROM refund WHERE amount = 4", 1)
-        for step in undo, undo, replay, undo, replay:
-            await shop.type_in(step)
-    async with shop.billing("OrderRefunded", handler=refunding(1)):
-        await eventually(lambda: shop.stream.left() == 0, 60)
-        await returns(database, IS_REFUNDED_ONCE, expected=True)
-
-    await shop.type_in(f"{replay.strip()} && test ! -s redo.txt")
-
-
-async def test_effect_is_not_undone_if_its_event_is_pruned(shop, wrongly_refunded):
-    undo, _ = commands("Applying events again")
-    await shop.database.execute("DELETE FROM outbox WHERE id = %s", wrongly_refunded[0])
-
-    await shop.type_in(undo, code=5)
-
-    assert await shop.database.value("SELECT sum(amount) FROM refund") == -6
-
-
 async def test_discarded_event_is_applied_once_it_is_forgotten(shop, tmp_path):
-    (forget,) = re.findall(
-        r"`(walferry inbox forget .*?)`", section(PAGE, "Applying events again")
-    )
+    text = section(PAGE, "Correcting a handler's mistakes")
+    forget, replay = re.findall(r"`((?:walferry|cdc) .*?)`", text)
     shop.broken = {1}
     discarded, _ = shop.emit("OrderPlaced", 1, 2)
     (tmp_path / "ids.txt").write_text(f"{discarded}\n")
@@ -273,7 +217,7 @@ async def test_discarded_event_is_applied_once_it_is_forgotten(shop, tmp_path):
         await shop.has_billed(2)
         await shop.type_in(f"walferry inbox discard billing {discarded}")
         shop.broken = set()
-        await shop.type_in(f"{forget} --discarded && cdc replay --ids-from ids.txt")
+        await shop.type_in(f"{forget} && {replay}")
         await shop.has_billed(2, 1)
 
 
