@@ -42,6 +42,7 @@ from tests.histories.checker import (
     missing,
     violations,
 )
+from tests.histories.filling import Filling
 from tests.histories.history import BUG, NEW_TYPE, Traffic
 from tests.relays.harness import Relay
 from tests.relays.process import UNCLEAN
@@ -318,6 +319,16 @@ class Run(AsyncExitStack):
             await self._fix(cause)
             await self._catch_up()
             await self._start(storing)
+
+    async def fill(self):
+        """Keep filling a few keys, while their events arrive and a consumer dies."""
+        filling = Filling(self._orders.dsn, self._shop.dsn, self._sources[0])
+        async with _repeating(lambda: self._send(filling.events()), pause_s=0.2):
+            await self._busy()
+            await filling.fill(is_caught_up=False)
+            async with _repeating(filling.fill, pause_s=0.3):
+                await self.kill()
+                await self._busy()
 
     async def _deploy_new_types(self):
         """Release the held events without a command, while more of them arrive."""
