@@ -6,7 +6,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
-from itertools import batched
+from itertools import batched, product
 from typing import Any, Final, NamedTuple, override
 lazy from collections.abc import Callable
 
@@ -20,18 +20,19 @@ from walferry.testing import make_message
 lazy from bench.session import Session
 
 type Connection = psycopg.Connection[Any]
+type Copy = Callable[[Connection, Connection, list[int]], None]
 
 _SMALL_OUTBOX: Final = 100
 _HEAD: Final = (
-    *("keys", "outbox rows", "of those keys"),
+    *("keys", "outbox rows", "of those keys", "written by"),
     *("plain keys/s", "fill keys/s", "ratio", "longest wait s"),
 )
 _NOTE: Final = (
     "psycopg, with fsync. Both call one function for up to 1,000 keys, which reads two"
-    " integers for each, deletes, and writes with COPY. The fill's time includes its"
-    " scan and its check of the consumer, but not its pauses. All outbox rows have the"
-    " fill's type. The wait is that of another consumer, which applies an event every"
-    " 20 ms."
+    " integers for each, deletes, and writes them, as in the example or with COPY. The"
+    " fill's time includes its scan and its check of the consumer, but not its pauses."
+    " All outbox rows have the fill's type. The wait is that of another consumer, which"
+    " applies an event every 20 ms."
 )
 _TABLES: Final = """
 CREATE TABLE orders (id int PRIMARY KEY, total int);
@@ -43,6 +44,8 @@ INSERT INTO outbox (id, aggregatetype, aggregateid, type, payload)
 SELECT uuidv7(), 'order', %s + n %% %s, 'Changed', '{"by": 1}'
 FROM generate_series(1, %s) AS n
 """
+_READ: Final = "SELECT id, total FROM orders WHERE id = ANY (%s)"
+_DELETE: Final = "DELETE FROM projection WHERE id = ANY (%s)"
 _CAUGHT_UP: Final = """
 INSERT INTO walferry_inbox
 SELECT 'search', id FROM outbox ORDER BY txid DESC, seq DESC LIMIT 100
@@ -82,21 +85,22 @@ async def fill(session: Session) -> None:
     ):
         await asyncio.to_thread(postgres.start)
         waits = []
-        for size in sizes:
+        for size, how in product(sizes, _COPIES):
             plain_s, fill_s, wait_s = await asyncio.to_thread(
-                _measure, postgres.dsn(), size
+                _measure, postgres.dsn(), size, _COPIES[how]
             )
             counts = f"{size.keys:,}", f"{size.rows:,}", f"{size.rows * size.is_own:,}"
             figures = size.keys / plain_s, size.keys / fill_s, plain_s / fill_s, wait_s
-            table.add(*counts, *map(number, figures))
-            report.keep("fill", {**size._asdict(), "seconds": [plain_s, fill_s]})
-            what = "fill against a plain copy: {} keys, {} rows, {} theirs"
-            report.target(what.format(*counts), plain_s / fill_s, least=0.5)
+            table.add(*counts, how, *map(number, figures))
+            seconds = {"copy": how, "plain_s": plain_s, "fill_s": fill_s}
+            report.keep("fill", size._asdict() | seconds)
+            what = "fill / plain copy: {} keys, {} rows, {} theirs, {}"
+            report.target(what.format(*counts, how), plain_s / fill_s, least=0.5)
             waits.append(wait_s)
         report.target("fill: another consumer's longest wait, s", max(waits), most=1)
 
 
-def _measure(dsn: str, size: _Size) -> tuple[float, float, float]:
+def _measure(dsn: str, size: _Size, copy: Copy) -> tuple[float, float, float]:
     """Return the seconds of a plain copy, of a fill, and of the longest wait in it."""
     keys, log, pauses = (
         range(1, size.keys + 1),
@@ -111,11 +115,11 @@ def _measure(dsn: str, size: _Size) -> tuple[float, float, float]:
         def copy_plainly() -> None:
             for batch in batched(keys, 1000, strict=False):
                 with search.transaction():
-                    _copy(search, shop, list(batch))
+                    copy(search, shop, list(batch))
 
         def copy_by_fill() -> None:
             Inbox("search").fill(
-                *(search, shop, _copy),
+                *(search, shop, copy),
                 aggregate_type="order",
                 types=["Changed"],
                 keys=keys,
@@ -148,12 +152,21 @@ def _load(shop: Connection, size: _Size) -> None:
     shop.execute("CHECKPOINT")
 
 
-def _copy(search: Connection, shop: Connection, keys: list[int]) -> None:
-    rows = shop.execute("SELECT id, total FROM orders WHERE id = ANY (%s)", [keys])
-    search.execute("DELETE FROM projection WHERE id = ANY (%s)", [keys])
+def _by_inserts(search: Connection, shop: Connection, keys: list[int]) -> None:
+    rows = shop.execute(_READ, [keys])
+    search.execute(_DELETE, [keys])
+    search.cursor().executemany("INSERT INTO projection VALUES (%s, %s)", rows)
+
+
+def _by_copy(search: Connection, shop: Connection, keys: list[int]) -> None:
+    rows = shop.execute(_READ, [keys])
+    search.execute(_DELETE, [keys])
     with search.cursor().copy("COPY projection FROM STDIN") as table:
         for row in rows.fetchall():
             table.write_row(row)
+
+
+_COPIES: Final = {"executemany": _by_inserts, "COPY": _by_copy}
 
 
 def _timed(dsn: str, work: Callable[[], None]) -> tuple[float, float]:

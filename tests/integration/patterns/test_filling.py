@@ -81,7 +81,8 @@ async def test_consumer_in_another_language_skips_what_was_copied(
     shop, numbers = relay.source, count(301)
     await shop.execute(*blocks("examples/consumers/README.md", "sql")[:1])
     await shop.execute(
-        "CREATE TABLE sale AS SELECT (n % 7)::text AS id, n FROM generate_series(1, 300) n"
+        "CREATE TABLE sale AS"
+        " SELECT (n % 7)::text AS id, n FROM generate_series(1, 300) n"
     )
     command = await asyncio.to_thread(
         build, language, tmp_path / "copy", name=name, topic=f"{topic}.order"

@@ -39,16 +39,19 @@ _REPORT_S: Final = 5.0
 
 # At a higher level, the copy would not see what handlers commit before the lock.
 _SEE_COMMITS: Final = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED"
-_LIMITS: Final = f"""
-SELECT set_config('lock_timeout', '10s', true), {FORCE_DURABLE_COMMIT},
-    set_config('statement_timeout', '60s', true),
-    set_config('idle_in_transaction_session_timeout', '60s', true)
-"""
-# Waits for a vacuum or another fill, while the handlers go on. Autovacuum gives way
-# only after a second.
-_QUEUE: Final = "LOCK {taken} IN SHARE UPDATE EXCLUSIVE MODE"
-_HURRY: Final = f"SET LOCAL lock_timeout = '{_LOCK_TIMEOUT}'"
-_LOCK: Final = "LOCK {taken} IN SHARE ROW EXCLUSIVE MODE"
+# The first lock waits for a vacuum or another fill, while the handlers go on.
+# Autovacuum gives way only after a second.
+_LOCK: Final = f"""
+DO $walferry$ BEGIN
+    PERFORM {FORCE_DURABLE_COMMIT};
+    SET LOCAL statement_timeout = '60s';
+    SET LOCAL idle_in_transaction_session_timeout = '60s';
+    SET LOCAL lock_timeout = '10s';
+    LOCK {{taken}} IN SHARE UPDATE EXCLUSIVE MODE;
+    SET LOCAL lock_timeout = '{_LOCK_TIMEOUT}';
+    LOCK {{taken}} IN SHARE ROW EXCLUSIVE MODE;
+END $walferry$
+"""  # noqa: S608 - composed from constants
 _RECORD: Final = """
 INSERT INTO {taken} (consumer, event_id)
 SELECT CAST($1 AS text), unnest(string_to_array(CAST($2 AS text), ','))
@@ -127,8 +130,9 @@ class Fill:
         consumer = self._store.consumer
         of_all = "" if queue.total is None else f" of {queue.total}"
         while keys := await queue.peek(self._size):
+            pausing = time.monotonic()
             await sleep(self._database, self._held_s)  # the handlers' turn
-            paused_s += self._held_s
+            paused_s += time.monotonic() - pausing
             count = await self._fill_patiently(index, keys)
             queue.advance(count)
             if time.monotonic() >= reported + _REPORT_S:
@@ -163,17 +167,27 @@ class Fill:
             await sleep(self._database, _RETRY_S)
 
     async def _fill(self, index: OutboxIndex, keys: list[Any], texts: list[str]) -> int:
-        # A large transaction may have committed, so read most rows before the lock.
+        if count := await self._fill_locked(index, keys, texts, is_hurried=True):
+            return count
+        # Many events have been committed, so read them while the handlers go on.
         async with transaction(self._producer) as source:
-            await ask(source, index.update(_LOCK_TIMEOUT))
+            await ask(source, index.update(_LOCK_TIMEOUT, is_hurried=False))
+        return await self._fill_locked(index, keys, texts, is_hurried=False)
+
+    async def _fill_locked(
+        self, index: OutboxIndex, keys: list[Any], texts: list[str], *, is_hurried: bool
+    ) -> int:
         count = 0
         async with (
             transaction(self._producer) as source,
             transaction(self._database) as connection,
         ):
-            requested = await ask(connection, self._lock())
+            requested = time.monotonic()
+            await ask(connection, self._lock())
             locked = time.monotonic()
-            await ask(source, index.update(_LOCK_TIMEOUT))
+            updating = index.update(_LOCK_TIMEOUT, is_hurried=is_hurried)
+            if not await ask(source, updating):
+                return 0
             fitting, ids = index.ids_of(texts, _ENOUGH_IDS)
             await ask(connection, self._record(ids))
             distinct = dict(zip(texts[:fitting], keys, strict=False))
@@ -187,17 +201,14 @@ class Fill:
         self._held_s = ended - requested
         return count
 
-    def _lock(self) -> Steps[float]:
-        """Stop the handlers, and return since when they wait."""
-        for statement in _SEE_COMMITS, _LIMITS, _QUEUE, _HURRY:
-            yield Query(self._store.sql(statement), has_rows=statement is _LIMITS)
-        requested = time.monotonic()
+    def _lock(self) -> Steps[None]:
+        yield Query(_SEE_COMMITS, has_rows=False)
         yield Query(self._store.sql(_LOCK), has_rows=False)
-        return requested
 
     def _record(self, ids: list[str]) -> Steps[None]:
-        values = self._store.consumer, ",".join(ids)
-        yield Query(self._store.sql(_RECORD), values, has_rows=False)
+        if ids:
+            values = self._store.consumer, ",".join(ids)
+            yield Query(self._store.sql(_RECORD), values, has_rows=False)
 
     async def _call_copy(self, connection: Any, source: Any, keys: list[Any]) -> None:
         for session in filter(is_session, (connection, source)):

@@ -30,7 +30,8 @@ _ONE_SNAPSHOT: Final = "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ON
 _BEGIN: Final = """
 SELECT pg_is_in_recovery(), date_part('epoch', pg_postmaster_start_time()),
     CAST(pg_current_snapshot() AS text), set_config('row_security', 'off', true),
-    set_config('lock_timeout', $1, true), set_config('statement_timeout', $2, true)
+    set_config('lock_timeout', $1, true), set_config('statement_timeout', $2, true),
+    set_config('enable_seqscan', $3, true)
 """
 _COLUMNS: Final = "id", "aggregatetype", "aggregateid", "type", "txid", "seq"
 _LAYOUT: Final = """
@@ -40,31 +41,35 @@ SELECT CAST(attname AS text), EXISTS (
 FROM pg_catalog.pg_attribute WHERE attrelid = to_regclass(CAST($1 AS text))
 """
 _DECLARE: Final = "DECLARE walferry_fill NO SCROLL CURSOR FOR"
-_ROWS: Final = f"""
+_ALL: Final = f"""{_DECLARE}
 SELECT CAST(aggregateid AS text), CAST(id AS text) FROM {{outbox}} WHERE {IS_SELECTED}
 """
-_ALL: Final = _DECLARE + _ROWS
 # With IS TRUE, Postgres hashes the keys. A join could compare each row with each key.
 _OF_KEYS: Final = f"""{_ALL} AND (CAST(aggregateid AS text) IN (
     SELECT json_array_elements_text(CAST(CAST($3 AS text) AS json))
 )) IS TRUE
 """
+# Other events become rows without a key, so that a page takes a limited time.
+_ROWS: Final = f"""
+SELECT CASE WHEN {IS_SELECTED} THEN CAST(aggregateid AS text) END, CAST(id AS text)
+FROM {{outbox}} WHERE
+"""
 # Not from the snapshot's xmin on, which one long transaction would hold back.
 _PREVIOUS: Final = "CAST(CAST($3 AS text) AS pg_snapshot)"
-_NEW: Final = f"""
-{_ALL} AND txid >= pg_snapshot_xmax({_PREVIOUS}) AND {IS_PAST}
-UNION ALL {_ROWS} AND txid = ANY (ARRAY(SELECT pg_snapshot_xip({_PREVIOUS})))
+_NEW: Final = f"""{_DECLARE}
+{_ROWS} txid >= pg_snapshot_xmax({_PREVIOUS}) AND {IS_PAST}
+UNION ALL {_ROWS} txid = ANY (ARRAY(SELECT pg_snapshot_xip({_PREVIOUS})))
 """
-# After a bulk insert, the statistics promise many rows for any transaction.
-_SET_SEQSCAN: Final = "SELECT set_config('enable_seqscan', CAST($1 AS text), true)"
+_ALLOW_SCANS: Final = "SET LOCAL enable_seqscan TO DEFAULT"
 _FETCH: Final = f"FETCH {_PAGE} FROM walferry_fill"
 _CLOSE: Final = "CLOSE walferry_fill"
 
 _CREATE: Final = """
 PRAGMA journal_mode = OFF;
 PRAGMA cache_size = -32000;
-CREATE TABLE event (key TEXT, id TEXT, PRIMARY KEY (key, id)) WITHOUT ROWID;
+CREATE TABLE event (key TEXT NOT NULL, id TEXT, PRIMARY KEY (key, id)) WITHOUT ROWID;
 """
+# This also ignores a row without a key.
 _ADD: Final = "INSERT OR IGNORE INTO event VALUES (?, ?)"
 _FIND: Final = """
 SELECT (SELECT group_concat(id) FROM event WHERE event.key = given.value)
@@ -114,21 +119,28 @@ class OutboxIndex:
 
     def build(self, keys: list[str] | None) -> Steps[None]:
         """Scan the outbox for these keys, or else for all."""
-        snapshot = yield from self._begin("10s", "1h")
+        snapshot = yield from self._begin("10s", "1h", "on")
         yield from self._require_layout()
         if keys is None:
             yield self._selection.query(_ALL, has_rows=False)
         else:
             yield self._selection.query(_OF_KEYS, _as_json(keys), has_rows=False)
-        yield from self._read(snapshot)
+        while not (yield from self._read_page(snapshot)):
+            pass
 
-    def update(self, lock_timeout: str) -> Steps[None]:
-        """Add what has been committed since the previous snapshot."""
-        snapshot = yield from self._begin(lock_timeout, "60s")
-        yield Query(_SET_SEQSCAN, ("off",))
+    def update(self, lock_timeout: str, *, is_hurried: bool) -> Steps[bool]:
+        """Add what has been committed since the previous snapshot.
+
+        With ``is_hurried``, give up after one page. Returns whether it has read all.
+        """
+        # After a bulk insert, the statistics promise many rows for any transaction.
+        snapshot = yield from self._begin(lock_timeout, "60s", "off")
         yield self._selection.query(_NEW, self._snapshot, has_rows=False)
-        yield Query(_SET_SEQSCAN, (None,))
-        yield from self._read(snapshot)
+        yield Query(_ALLOW_SCANS, has_rows=False)
+        while not (yield from self._read_page(snapshot)):
+            if is_hurried:
+                return False
+        return True
 
     def ids_of(self, keys: list[str], enough: int) -> tuple[int, list[str]]:
         """Collect keys' ids until there are ``enough``; also return how many keys."""
@@ -141,9 +153,10 @@ class OutboxIndex:
                     break
         return count, ids
 
-    def _begin(self, *timeouts: str) -> Steps[str]:
+    def _begin(self, lock_timeout: str, timeout: str, seqscan: str) -> Steps[str]:
         yield Query(_ONE_SNAPSHOT, has_rows=False)
-        [(is_standby, started_at, snapshot, *_)] = yield Query(_BEGIN, timeouts)
+        settings = lock_timeout, timeout, seqscan
+        [(is_standby, started_at, snapshot, *_)] = yield Query(_BEGIN, settings)
         if is_standby:
             raise UsageError(
                 "a standby can lack events that the consumer has applied: give fill()"
@@ -170,19 +183,19 @@ class OutboxIndex:
                 " index on txid: 'cdc init --upgrade' adds txid, seq and that index"
             )
 
-    def _read(self, snapshot: str) -> Steps[None]:
-        while True:
-            rows = yield Query(_FETCH)
-            try:
-                self._file.executemany(_ADD, rows)
-            except sqlite3.OperationalError as error:
-                raise OSError(
-                    f"fill() cannot write its temporary file ({error}): set"
-                    " SQLITE_TMPDIR to a directory with 100 bytes for each outbox row"
-                ) from error
-            if len(rows) < _PAGE:
-                self._snapshot = snapshot
-                return
+    def _read_page(self, snapshot: str) -> Steps[bool]:
+        """Add the cursor's next rows, and return whether they were its last."""
+        rows = yield Query(_FETCH)
+        try:
+            self._file.executemany(_ADD, rows)
+        except sqlite3.OperationalError as error:
+            raise OSError(
+                f"fill() cannot write its temporary file ({error}): set SQLITE_TMPDIR"
+                " to a directory with 100 bytes of space for each outbox row"
+            ) from error
+        if is_last := len(rows) < _PAGE:
+            self._snapshot = snapshot
+        return is_last
 
 
 def require_same_transaction() -> Steps[None]:

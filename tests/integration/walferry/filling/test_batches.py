@@ -205,6 +205,17 @@ async def test_batch_ends_early_at_keys_with_very_many_events(services):
     assert (calls, services.recorded()) == ([[1, 2], [3, 4]], 22_001)
 
 
+async def test_large_transaction_between_batches_hides_no_event(services):
+    def emit_once(_search, _shop, keys):
+        if keys == [1]:
+            services.emit_many([2] * 20_000, "Sold")
+            services.emit_many([2, 2])
+
+    services.fill([1, 2], emit_once, batch_size=1)
+
+    assert services.recorded() == 2
+
+
 async def test_batches_grow_only_if_the_copy_is_quick(services, monkeypatch):
     for budget_s, sizes in (60, [100, 300, 50]), (0, [100, 100, 100, 100, 50]):
         monkeypatch.setattr(batches, "_BATCH_S", budget_s)

@@ -19,7 +19,9 @@ pytestmark = pytest.mark.postgres
 
 READ = "SELECT price FROM item WHERE id = $1"
 WRITE = "INSERT INTO item VALUES ($1, $2)"
-SETTINGS = "SELECT array_agg(setting ORDER BY name) FROM pg_settings"
+SETTINGS = """
+SELECT jsonb_object_agg(name, setting) FROM pg_settings WHERE name !~ '^plpgsql'
+"""
 
 
 def rows(sql, *values, has_rows=True):

@@ -208,7 +208,8 @@ async def test_copy_that_hides_its_failure_is_undone(services):
 async def test_row_that_a_policy_hides_is_not_deleted(services, topic):
     services.deliver(services.raise_price("1"))
     services.shop.execute(
-        f"CREATE ROLE {topic}; GRANT SELECT ON item, outbox TO {topic}; SET ROLE {topic}"
+        f"CREATE ROLE {topic}; GRANT SELECT ON item, outbox TO {topic};"
+        f" SET ROLE {topic}"
     )
     try:
         services.fill(["1"], shop=services.shop)
@@ -248,9 +249,13 @@ async def test_standby_and_a_restart_of_the_producer_are_refused(
         yield "1"
         server.stop("fast")
         server.start()
-        pool.check()
+        shop.check()
+        search.check()
         yield "2"
 
-    pool = ConnectionPool(services.shop_dsn, min_size=1, open=False)
-    with pool, pytest.raises(RuntimeError, match="restarted"):
-        services.fill(keys(), shop=pool, batch_size=1)
+    with (
+        ConnectionPool(services.shop_dsn, min_size=1, open=False) as shop,
+        ConnectionPool(services.search_dsn, min_size=1, open=False) as search,
+        pytest.raises(RuntimeError, match="restarted"),
+    ):
+        services.fill(keys(), search=search, shop=shop, batch_size=1)
