@@ -50,11 +50,6 @@ async def test_example_fills_and_repairs_through_a_kill(
     programs.environment |= {"SHOP_URL": shop.dsn, "DATABASE_URL": reports.dsn}
     busy = cycle(["1", "250", "99", "new"])
 
-    async def is_equal():
-        totals = await reports.value(TOTALS.format("order_total"))
-        assert totals == await shop.value(TOTALS.format("orders"))
-        return True
-
     async with relay.process(), programs.running("consumer.py"):
         async with traffic(shop, lambda writer: add_item(writer, next(busy))):
             await eventually(lambda: reports.value(RECORDED), 90)
@@ -66,9 +61,12 @@ async def test_example_fills_and_repairs_through_a_kill(
             await programs.run("fill.py")
             await reports.execute("UPDATE order_total SET total = 0 WHERE id = '99'")
             await programs.run("fill.py", "99")
-        await add_item(await shop.open(), "1")
+        async with (writer := await shop.open()).transaction():
+            await add_item(writer, "1")
         await returns(reports, RECORDED, await shop.value(EVENTS))
-        await is_equal()
+
+    totals = await reports.value(TOTALS.format("order_total"))
+    assert totals == await shop.value(TOTALS.format("orders"))
 
 
 @pytest.mark.slow
