@@ -51,7 +51,7 @@ async def test_example_fills_and_repairs_through_a_kill(
     busy = cycle(["1", "250", "99", "new"])
 
     async with relay.process(), programs.running("consumer.py"):
-        async with traffic(shop, lambda writer: add_item(writer, next(busy))):
+        async with traffic(shop, lambda writer: add_item(writer, next(busy)), 1):
             await eventually(lambda: reports.value(RECORDED), 90)
             async with (
                 held(reports, "order_total", rows=50),

@@ -25,13 +25,17 @@ IS_PAST: Final = "txid < pg_snapshot_xmax(pg_current_snapshot())"
 """False for rows that were restored from a cluster with higher transaction ids."""
 
 _PAGE: Final = 10_000
-_ONE_SNAPSHOT: Final = "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY"
+# NOT DEFERRABLE fails if a hook's query has taken the snapshot too early.
+_ONE_SNAPSHOT: Final = (
+    "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY, NOT DEFERRABLE"
+)
 # Row security then raises, instead of making a hidden row look deleted.
 _BEGIN: Final = """
 SELECT pg_is_in_recovery(), date_part('epoch', pg_postmaster_start_time()),
     CAST(pg_current_snapshot() AS text), set_config('row_security', 'off', true),
     set_config('lock_timeout', $1, true), set_config('statement_timeout', $2, true),
-    set_config('enable_seqscan', $3, true)
+    set_config('enable_seqscan', $3, true),
+    set_config('idle_in_transaction_session_timeout', '60s', true)
 """
 _COLUMNS: Final = "id", "aggregatetype", "aggregateid", "type", "txid", "seq"
 _LAYOUT: Final = """
@@ -171,7 +175,7 @@ class OutboxIndex:
 
     def _require_layout(self) -> Steps[None]:
         outbox = self._selection.outbox
-        is_indexed = dict((yield Query(_LAYOUT, (outbox,))))
+        is_indexed: dict[str, bool] = dict((yield Query(_LAYOUT, (outbox,))))
         if not is_indexed:
             raise UsageError(
                 f"the producer's database has no table {outbox}: pass the consumer's"

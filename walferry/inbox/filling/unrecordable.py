@@ -120,7 +120,7 @@ async def stored_without_row(
     """Return, by key, an event that the inbox has stored, and the outbox has not."""
     types = [json.dumps(name) for name in (*selection.types, None)]
     query = Query(store.sql(_STORED), (store.consumer, types))
-    keys = dict(await committed(database, _rows(query)))
+    keys: dict[str, bytes | None] = dict(await committed(database, _rows(query)))
     if ids := ",".join(filter(_is_uuid, keys)):
         query = Query(_IN_OUTBOX.format(outbox=selection.outbox), (ids,))
         for (event_id,) in await committed(producer, _rows(query)):

@@ -6,7 +6,8 @@ from contextlib import AsyncExitStack
 import psycopg
 import pytest
 from django.db import connections
-from sqlalchemy import orm, select
+from sqlalchemy import event, orm, select
+from sqlalchemy.exc import DBAPIError
 
 from tests.integration.walferry.test_inbox_process import DATABASES, engine
 from tests.servers.pgbouncer import pgbouncer
@@ -55,7 +56,7 @@ async def test_each_library_copies_from_the_snapshot_whose_ids_it_records(
     services.search.execute("DELETE FROM item")
     services.raise_price("3")
     included, later = [], []
-    services.deliver(services.raise_price("3"), handler=lambda *_: 1 / 0)
+    services.deliver(services.raise_price("3"), handler=lambda *_: 1 / 0)  # parked
 
     async def copy_one(connection, source, key):
         later.append(services.raise_price(key))
@@ -104,6 +105,16 @@ async def test_session_does_not_copy_objects_that_it_has_loaded_before(services)
         services.fill(keys, copy_objects, search=orm.sessionmaker(search), shop=shop)
 
     services.assert_equal()
+
+
+async def test_snapshot_that_a_hook_takes_before_the_lock_is_refused(services):
+    shop = engine(services.shop_dsn).execution_options(
+        isolation_level="REPEATABLE READ"
+    )
+    event.listen(shop, "begin", lambda begun: begun.exec_driver_sql("SELECT 1"))
+
+    with pytest.raises(DBAPIError, match="before any query"):
+        services.fill(["1"], lambda *_: None, shop=shop)
 
 
 async def test_fill_through_pgbouncer_leaves_nothing_on_its_connections(services):
