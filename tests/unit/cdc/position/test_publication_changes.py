@@ -6,6 +6,7 @@ import pytest
 
 from cdc.position.publication_changes import (
     OWNER,
+    PARTITION_STORAGE,
     ROW_FILTER,
     STORAGE,
     Publication,
@@ -147,3 +148,16 @@ def test_new_owner_does_not_hide_that_a_table_was_removed_and_added_again():
     after = {PUBLICATION_PART: "1:9", TABLE: "8:9", owner: "11 options"}
 
     assert changed_parts(BY_TABLE | {owner: "10 options"}, now(after)) == [TABLE]
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "is_changed"),
+    [("", "", False), ("7 8", "8", False), ("", "7", True), ("7 8", "7 9", True)],
+)
+def test_only_a_newly_rewritten_partition_is_a_change(before, after, is_changed):
+    name = f"{PARTITION_STORAGE}public.outbox"
+    part = f"{name} 1234"
+
+    changed = changed_parts(BY_TABLE | {part: before}, now(BY_TABLE | {part: after}))
+
+    assert changed == [name] * is_changed
