@@ -1,9 +1,13 @@
 """``cdc trace`` follows events into the sink and the inboxes."""
 
 import pytest
+from aiohttp import web
 
 from cdc.local import PortLease
 from tests.integration.audit.stage import NOT_FOUND, ask, deliver, insert, rewrite
+from tests.relays.harness import Relay
+from tests.servers.receiver import Receiver
+from tests.waiting import eventually
 from walferry.inbox import tables
 
 pytestmark = pytest.mark.postgres
@@ -26,6 +30,10 @@ async def test_trace_by_key_shows_each_event_with_its_state(shop):
         (parked, "parked"),
         (pending, "pending"),
     ]
+    assert [one["type"] for one in events] == ["Placed", "Placed", "created", "Placed"]
+    assert "no relay is running" in events[3]["reason"]
+    assert "cdc run" in events[3]["remedy"]
+    assert "Placed" in (await shop.cdc("trace", published))[1]
     assert (
         events[0]["committed_at"] == dict(shop.events()[0]["headers"])["cdc.committed"]
     )
@@ -45,11 +53,35 @@ async def test_pruned_rows_are_found_in_the_sink_and_unknown_ids_say_what_was_se
     code, out, _ = await shop.cdc("trace", "'; \x1b[2J")
 
     assert (event["table"], event["records"][0]["offset"]) == (None, 2)
+    assert event["type"] == "Placed"
     assert [one["id"] for one in newest] == ids[1:]
     assert (code, "\x1b" in out) == (NOT_FOUND, False)
     assert "public.outbox" in out
     assert "3 records from the beginning to the end" in out
     assert (await shop.cdc("trace"))[0] == 2
+
+
+async def test_event_that_waits_for_its_receiver_says_why(source_of):
+    async def unavailable(_seen):
+        return web.Response(status=503)
+
+    async def is_explained():
+        (event,) = (await ask(shop, "trace", event_id))["events"]
+        assert (event["state"], "503" in event["reason"]) == ("pending", True), event
+        return True
+
+    async with Receiver().listening() as receiver:
+        receiver.respond = unavailable
+        http = {"CDC_SINK": "http", "CDC_HTTP_SINK__URL": receiver.url}
+        shop = Relay(source=await source_of(), overrides=http)
+        await shop.succeeds("init", "--yes")
+        async with shop.process() as relay:
+            await relay.streaming()
+            event_id = await shop.source.insert_event()
+            await eventually(is_explained, 60)
+            text = await shop.succeeds("trace", event_id)
+
+    assert "503" in text.partition("Searched")[0]
 
 
 async def test_unreachable_sink_is_told_from_one_that_cannot_be_read_back(shop):
