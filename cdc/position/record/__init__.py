@@ -30,6 +30,7 @@ from cdc.position.record.polling import (
     PollId,
     PollingState,
     Receipts,
+    TableState,
     Tally,
     WriteCounters,
 )
@@ -77,6 +78,7 @@ __all__ = [
     "Running",
     "Savepoints",
     "TableIdentity",
+    "TableState",
     "Tally",
     "TransactionSample",
     "Unfinished",
