@@ -28,4 +28,4 @@ def test_checklist_has_the_measured_sizes(tmp_path):
         for payload, size in zip(payloads, sizes, strict=True):
             assert size <= float(factor) * payload + int(overhead) <= 1.5 * size
     (_, alone), (_, both) = connections["rows"]
-    assert f"{alone} for a leader, or {both} with a standby" in page
+    assert f"| Kafka, JSON lines | {alone} / {both} |" in page
