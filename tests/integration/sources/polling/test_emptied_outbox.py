@@ -31,13 +31,13 @@ FURTHER = {
     "rolled-back delete": ([f"BEGIN; {EMIT}; {DELETE}; ROLLBACK", ANALYZE], 0),
     "rewrite": ([EMIT, ROLLED_BACK, "VACUUM FULL outbox", ANALYZE], 0),
 }
-_NEWEST = "SELECT id::text FROM outbox ORDER BY seq DESC LIMIT 1"
+_ALL = "SELECT ARRAY(SELECT id::text FROM outbox)"
 _SESSION_HAS_ENDED = "SELECT NOT EXISTS (SELECT FROM pg_stat_activity WHERE pid = %s)"
 
 
 def jobs():
     for name, job in (COMMON | FURTHER).items():
-        marks = [pytest.mark.slow] * (name in FURTHER)
+        marks = [pytest.mark.slow] * (name in {*FURTHER, "truncate, analyze"})
         yield pytest.param("18", *job, id=name, marks=marks)
     for major in OLDEST_AND_NEWEST:
         for name, job in COMMON.items():
@@ -61,15 +61,15 @@ async def run_until_compared(relay):
     async def is_compared():
         # The position is stored along with events.
         await run_and_report(source, EMIT_ONE)
-        await relay.has(await source.value(_NEWEST))
+        await relay.has(*await source.value(_ALL))
         tally = relay.position().polling.tally
         return tally and tally.counters.inserted > inserted
 
-    await run_and_report(source, EMIT)
     inserted = await source.value(query)
     async with relay.process() as process:
-        # A row that is polled before it is counted would offset a lost one.
-        await relay.has(await source.value(_NEWEST))
+        await process.streaming()
+        # A row that the first poll finds before it is counted would offset a lost one.
+        await relay.has(*await source.value(_ALL))
         await eventually(is_compared)
         assert await process.stop() == 0
 
@@ -82,7 +82,7 @@ async def test_only_committed_rows_that_no_poll_has_seen_are_reported(
     source = await source_of(major, server=private_postgres(major))
     relay = await initialized(source, tmp_path)
     await run_until_compared(relay)
-    for statement in statements:
+    for statement in (*statements, EMIT):
         await run_and_report(source, statement)
 
     await run_until_compared(relay)
