@@ -102,6 +102,14 @@ async def test_event_from_before_a_subscription_is_found(source_of, topic, monke
             "CDC_SNS__TOPIC": sns.create_topic(Name=topic)["TopicArn"],
             "CDC_STATUS_INTERVAL_S": "0.2",
         }
+        sns.subscribe(  # otherwise the event would wait
+            TopicArn=overrides["CDC_SNS__TOPIC"],
+            Protocol="sqs",
+            Endpoint=sqs.get_queue_attributes(
+                QueueUrl=create_queue(sqs, f"{topic}-other"),
+                AttributeNames=["QueueArn"],
+            )["Attributes"]["QueueArn"],
+        )
         shop = Relay(source=source, overrides=overrides)
         await run_as_printed(shop, "cdc init --yes")
         billing = await Consumer(shop).begin()
