@@ -1,6 +1,6 @@
 """How a sender's request can fail; ``rejection_rules`` says which failures count."""
 
-from cdc.errors import RecordRefused, SinkUnavailable, SinkUncertain
+from cdc.errors import SinkUnavailable, SinkUncertain
 
 
 class Busy(SinkUnavailable):
@@ -37,10 +37,6 @@ class Throttled(SinkUnavailable):
 
 class TimedOut(SinkUncertain):
     """The destination did not respond in time, which may mean that it is overloaded."""
-
-
-class TooLarge(RecordRefused):
-    """The event exceeds a size limit. Many of these in a row are still no outage."""
 
 
 class Declined(SinkUncertain):

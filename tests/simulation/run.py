@@ -119,7 +119,7 @@ class Run(Sender):
         wait_s = 3600 if kind == "always" and status not in {429, 503} else wait_s
         return error_of("receiver", status, kind and str(math.ceil(wait_s)), 0)
 
-    def accepts(self, _event):
+    def accepts(self, _event, _error=None):
         return True
 
     def reject(self, event, _reason):

@@ -15,6 +15,8 @@ _RECOVER = "cdc recover"
 _STATEMENT = re.compile(r"(?:INSERT INTO|UPDATE) [^;]+;(?: SELECT [^;]+;)*")
 _UNPROVEN = "cdc recover --all"
 _REQUIREMENT, _REJECTED = 3, 5
+STOPPING = "stop", "default"
+"""The policies under which a rejected event can stop a relay or a command."""
 _MAX_STOPS = 40
 
 
@@ -127,7 +129,7 @@ async def may_lack_proof(system):
 
 
 def stops_at_rejects(system):
-    return system.has_rejected_event and system.settings["rejected"] == "stop"
+    return system.has_rejected_event and system.settings["rejected"] in STOPPING
 
 
 async def _run_once(system, settings):

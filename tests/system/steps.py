@@ -401,12 +401,12 @@ async def upgrade_table(system):
     await system.init(upgrade=True)
 
 
-@step("command", 2, rejected=("park", "stop"))
+@step("command", 2, rejected=("park", "stop", "default"))
 async def retry_parked(system):
     await system.cdc("parked", "retry", "--all", "--wait", "1s", codes=(0, 5))
 
 
-@step("command", 2, rejected=("park", "stop"))
+@step("command", 2, rejected=("park", "stop", "default"))
 async def discard_parked(system):
     parked = (await system.cdc("parked", "list", "--json")).json
     if parked:
@@ -441,7 +441,7 @@ async def replay(system):
     if system.settings["sink"] == "jsonl":  # a file has one writer
         await system.stop_relays()
     async with new_runs(system, system.history.replays):
-        codes = (0, 5) if system.settings["rejected"] == "stop" else (0,)
+        codes = (0, 5) if system.settings["rejected"] in remedies.STOPPING else (0,)
         await system.cdc("replay", "--key", key, "--yes", codes=codes)
 
 

@@ -154,7 +154,7 @@ async def test_a_stop_does_not_wait_for_a_broker_that_never_comes_back(
     assert dict(record.headers)["id"].decode() == event_id
 
 
-async def test_oversized_record_stops_the_relay_and_is_named(
+async def test_oversized_record_is_named_if_it_stops_the_relay(
     outbox: Source, kafka: Any, topics: Topics, topic: str
 ) -> None:
     await topics.create(topic)
@@ -168,7 +168,7 @@ async def test_oversized_record_stops_the_relay_and_is_named(
             await outbox.insert_event("order", "k", payload=number)
 
     settings = to_kafka(outbox, kafka.bootstrap_servers, topic)
-    async with RelayProcess(settings) as relay:
+    async with RelayProcess(settings | {"CDC_ON_REFUSED": "stop"}) as relay:
         assert await relay.exited(30.0) == 5
 
     (line,) = [entry for entry in relay.log if entry["event"] == "giving_up"]

@@ -127,6 +127,7 @@ async def test_only_the_rejected_transaction_is_skipped(
         source,
         CDC_KAFKA__BOOTSTRAP_SERVERS=kafka.bootstrap_servers,
         CDC_OUTBOX__TOPIC=topic + "{aggregatetype}",
+        CDC_ON_REFUSED="stop",
     )
     values = {
         "too large": "('', 'bad', 't', to_jsonb(repeat('x', 1200000)))",

@@ -38,29 +38,15 @@ class Group:
         steps = re.sub(r"outbox\.event\.order|billing", name, steps)
         (self._alter,) = re.findall(r"kafka-\S+\.sh .*", steps)
         (self._check,) = re.findall(r"(?m)^ +cdc (consumers .*)", steps)
-        self._describe = (
-            'kafka-consumer-groups.sh --bootstrap-server "$KAFKA" --describe'
-            f" --group {name}"
-        )
+        self.setting = dict(re.findall(r"(?m)^ +(CDC_\w+)=(.*)", steps))
         self._kafka = kafka
-        self.partitions = int(self._alter.split()[-1])
 
     async def add_partitions(self):
         await asyncio.to_thread(run_as_printed, self._kafka, self._alter)
 
-    async def described(self):
-        text = await asyncio.to_thread(run_as_printed, self._kafka, self._describe)
-        lines = [line.split() for line in text.splitlines() if line.strip()]
-        head, *rows = lines or [[]]
-        return [dict(zip(head, row, strict=False)) for row in rows]
-
     async def has_no_lag(self, relay):
         code, *_ = await relay.cdc(*self._check.split())
         return code == 0
-
-    async def has_a_consumer_for_each_partition(self):
-        owners = [row.get("CONSUMER-ID", "-") for row in await self.described()]
-        return len(owners) == self.partitions and "-" not in owners
 
 
 @pytest.mark.kafka
@@ -82,17 +68,18 @@ async def test_added_kafka_partitions_keep_each_keys_order(
     await relay.succeeds("init", "--yes")
 
     async with relay.process() as process:
-        await place(database, range(300))
+        await place(database, range(150))
+        await topics.read(topic, 150, 60)
+        await group.add_partitions()
+        await place(database, range(150, 300))
         await topics.read(topic, 300, 60)
         assert await process.stop(60) == 0
     await place(database, range(300, 600))  # the application keeps writing
+    assert not await group.has_no_lag(relay)
     async with running(program, database, KAFKA=servers):
         await eventually(lambda: group.has_no_lag(relay), 120)
         assert await database.value(COUNT) == 300
-        await group.add_partitions()
-    async with running(program, database, KAFKA=servers):
-        await eventually(group.has_a_consumer_for_each_partition, 120)
-        async with relay.process():
+        async with relay.process(**group.setting):
             await returns(database, COUNT, 600)
 
     billed = await database.value(BILLED)

@@ -10,7 +10,6 @@ from aiokafka.structs import TopicPartition
 from cdc.errors import SinkUnavailable
 from cdc.sinks.kafka.client.cluster import KafkaClient
 from cdc.sinks.kafka.client.producer import SEQUENCE_NUMBERS
-from cdc.sinks.kafka.partitioner import murmur2
 from cdc.sinks.kafka.sink import KafkaSink
 from tests.integration.sinks.kafka.events import (
     batch,
@@ -148,10 +147,10 @@ async def test_events_arrive_with_every_compression_codec(
     assert values(records) == [str(number).encode() for number in range(100)]
 
 
-async def test_added_partitions_are_used(
+async def test_added_partitions_are_used_only_without_a_key(
     kafka: Any, topics: Topics, topic: str
 ) -> None:
-    """Keys are partitioned by the topic's current partition count."""
+    """A key keeps its partition, even while the sink stays connected."""
     await topics.create(topic, partitions=1)
     keys = [b"key-%d" % number for number in range(20)]
 
@@ -160,10 +159,13 @@ async def test_added_partitions_are_used(
         await topics._admin.create_partitions({topic: NewPartitions(4)})
         await _refreshed(sink, topic, 4)
         await (await sink.publish(batch([event(topic, key, b"2") for key in keys])))
+        for _ in range(4):
+            await (await sink.publish(batch([event(topic, None, b"3")])))
 
-    records = await topics.read(topic, 40)
+    records = await topics.read(topic, 44)
+    assert len({one.partition for one in records if one.value == b"3"}) > 1
     later = {record.key: record.partition for record in records if record.value == b"2"}
-    assert later == {key: (murmur2(key) & 0x7FFFFFFF) % 4 for key in keys}
+    assert later == dict.fromkeys(keys, 0)
 
 
 async def _refreshed(sink: KafkaSink, topic: str, partitions: int) -> None:

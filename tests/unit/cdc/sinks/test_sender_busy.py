@@ -230,7 +230,7 @@ async def test_backlog_is_rejected_on_request_about_as_fast_as_it_would_be_deliv
 
     async with Gateway(order=route) as sink:
         sink.rejection_handler = SimpleNamespace(
-            accepts=lambda _: True,
+            accepts=lambda *_: True,
             reject=lambda event, _: rejected.append(event),
             withhold=lambda _: False,
             flush=lambda: asyncio.sleep(0),

@@ -25,6 +25,7 @@ async def test_added_partitions_cause_no_duplicates(
     """A resent event's key may now map to another partition."""
     await topics.create(topic, partitions=1)
     events = [event(topic, lsn, key=b"%d" % lsn) for lsn in range(100, 130)]
+    settings = settings.model_copy(update={"key_partitions": f"{topic}:4"})
 
     async with Relay(settings).leading() as sink:
         await (await sink.publish(batch(events[:10])))
