@@ -208,6 +208,7 @@ async def test_oversized_event_arrives_once_the_printed_limits_are_set(
         source,
         CDC_KAFKA__BOOTSTRAP_SERVERS=kafka.bootstrap_servers,
         CDC_OUTBOX__TOPIC=topic,
+        CDC_ON_REFUSED="stop",
     )
     large = await source.insert_event(key="k", payload="x" * 1_200_000)
     behind = await source.insert_event(key="k")
