@@ -329,7 +329,8 @@ def test_only_undelivered_events_and_the_wal_limit_page(promtool, tmp_path):
         "input_series": [{"series": k, "values": v} for k, v in series.items()],
         "promql_expr_test": [
             firing_at(2, "", "alarm", *at_once),
-            firing_at(70, 'severity="critical"', "alarm", *PAGING),
+            # Only an oversized event makes the alarm for parked events critical.
+            firing_at(70, 'severity="critical"', "alarm", *PAGING, Kind.PARKED),
             firing_at(70, 'severity="warning"', "alarm", *(kinds - PAGING)),
         ],
     }
