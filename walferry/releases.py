@@ -2,6 +2,9 @@
 
 The library declares no dependencies, so no installer checks this. Some of the calls are
 made only during a failover, which is too late to learn that they do not exist.
+
+An import proves nothing, because a service may import a library for its own purposes.
+So check a release only where walferry is about to use it.
 """
 
 import re
@@ -18,12 +21,16 @@ _OLDEST: Final = frozendict(
 )
 
 
+def is_too_old(name: str) -> bool:
+    """Return whether the application has imported too old a release of this."""
+    module = sys.modules.get(name)
+    return module is not None and _numbers(module.__version__) < _numbers(_OLDEST[name])
+
+
 def require_release(name: str) -> None:
     """Raise UsageError if the application has imported too old a release of this."""
-    if (module := sys.modules.get(name)) is None:
-        return
-    found, oldest = module.__version__, _OLDEST[name]
-    if _numbers(found) < _numbers(oldest):
+    if is_too_old(name):
+        found, oldest = sys.modules[name].__version__, _OLDEST[name]
         raise UsageError(
             f"walferry needs {name} {oldest} or later, but {found} is installed:"
             f" pip install '{name}>={oldest}'"
