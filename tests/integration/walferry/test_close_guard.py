@@ -1,5 +1,7 @@
 """A task or event that follows the commit is never discarded silently."""
 
+import subprocess
+import sys
 from contextlib import closing, contextmanager, nullcontext, suppress
 from typing import Annotated
 
@@ -313,3 +315,48 @@ def test_error_handled_before_flasks_teardown_keeps_its_response(engine, scope, 
 
     with logs_an_error(caplog):
         assert api.test_client().post("/").status_code == 409
+
+
+FIRST_USE = """
+import sys, threading
+{first}
+from sqlalchemy import create_engine, event, text
+from sqlalchemy.orm import sessionmaker
+
+sessions = sessionmaker(create_engine(sys.argv[1]))
+
+def emit_in(session):
+    from walferry import emit
+    emit(session, "order", 1, "Placed", dict())
+
+def other_request():
+    with sessions.begin() as session:
+        emit_in(session)
+
+@event.listens_for(sessions, "after_commit")
+def clear_cache(session):
+    if session.info:
+        thread = threading.Thread(target=other_request)
+        thread.start()
+        thread.join()
+
+with sessions(info=dict(is_slow=True)) as session:
+    session.commit()
+with sessions() as session:
+    session.commit()
+    session.execute(text("INSERT INTO orders DEFAULT VALUES"))
+    emit_in(session)
+"""
+
+
+@pytest.mark.parametrize("first", ["import walferry", ""], ids=["early", "late"])
+def test_first_event_of_a_process_disturbs_no_other_commit(engine, first):
+    url = engine.url.render_as_string(hide_password=False)
+    command = [sys.executable, "-c", FIRST_USE.format(first=first), url]
+
+    done = subprocess.run(
+        command, capture_output=True, text=True, timeout=60, check=False
+    )
+
+    assert done.returncode == 0, done.stderr
+    assert "discarded" in done.stderr  # later sessions' commits are still noticed
