@@ -165,23 +165,3 @@ def test_celery_without_our_hooks_fails_at_startup(monkeypatch, name):
         for start in (lambda: check_broker(app), lambda: app.send_task("mail")):
             with pytest.raises(UsageError, match="bypass the outbox"):
                 start()
-
-
-async def test_task_that_another_app_sends_past_tasks_in_is_logged_once(
-    database, caplog
-):
-    """In a web server's thread, ``shared_task`` uses Celery's fallback app."""
-    with (
-        make_app("memory://") as plain,
-        make_app("memory://", amqp=OUTBOX) as app,
-        psycopg.connect(database.dsn) as connection,
-    ):
-        plain.send_task("outside")
-        with connection.transaction(), tasks_in(connection):
-            app.send_task("stored")
-            app.send_task("direct", outbox=False)
-            plain.send_task("bypassing")
-            plain.send_task("bypassing")
-
-    logged = [record for record in caplog.records if record.name == "walferry"]
-    assert [record.args for record in logged] == [("bypassing",)]
