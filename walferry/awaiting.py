@@ -5,16 +5,21 @@ connection refuses to commit from the call until that coroutine starts, or the w
 transaction rolls back. Waiting for the coroutine to be discarded would not do, because
 ``event_id = emit(...)`` keeps it alive.
 
-SQLAlchemy has events for this. psycopg and asyncpg have none, and asyncpg's objects
-take no new attributes, so the connection's class is a subclass of ours for that moment.
+A session has events for this. The drivers have none, and those of a SQLAlchemy
+connection slow down every statement. asyncpg's objects take no new attributes either,
+so for that moment a connection's class is a subclass of ours.
+
+A COMMIT that is sent in SQL through SQLAlchemy or a psycopg cursor goes unnoticed, and
+so does the two-phase commit of a connection.
 """
 
+from collections import deque
 from collections.abc import Callable, Generator
 from functools import cache
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
-from walferry.connections import class_names, driver_in_transaction, is_session
+from walferry.connections import class_names, driver_in_transaction
 from walferry.errors import UsageError
 from walferry.private_names import private
 from walferry.statements import control_of
@@ -69,50 +74,37 @@ def _forget(watched: Any) -> bool:
 
 
 def _watch_scoped_session(scoped: Any) -> list[Any]:
-    return _watch_sqlalchemy(scoped())
+    return _watch_session(scoped())
 
 
-def _watch_sqlalchemy(given: Any) -> list[Any]:
-    from sqlalchemy import event
-
-    if is_session(given):
-        found = [given.sync_session]
-        # The owner of a connection that the session wraps may commit without it.
-        if hasattr(given.sync_session.bind, "in_transaction"):
-            found.append(given.sync_session.bind)
-    else:
-        found = [given.sync_connection] if given.sync_connection else []
-    for one in found:
-        if one in _unstarted:
-            continue
-        if is_session(one):
-            event.listen(one, "before_commit", _before_session_commit)
-            event.listen(one, "after_transaction_end", _after_session_transaction)
-        else:
-            event.listen(one, "commit", _before_connection_commit)
-            event.listen(one, "rollback", _forget)
-    return found
+def _watch_session(given: Any) -> list[Any]:
+    session = given.sync_session
+    if session not in _unstarted:
+        _unstarted[session] = set()
+        _listen(session.dispatch, "before_commit", _before_commit)
+        _listen(session.dispatch, "after_transaction_end", _after_transaction)
+    # The owner of a connection that the session wraps may commit without it.
+    wraps = hasattr(session.bind, "in_transaction")
+    return [session, *_watch_connection(session.bind, is_open=wraps)]
 
 
-def _before_session_commit(session: Any) -> None:
+def _listen(events: Any, name: str, hook: Callable[..., None]) -> None:
+    # event.listen() would add a tenth to the CPU time of a short transaction.
+    hooks = private(getattr(events, name), "for_modify", "SQLAlchemy")(events)
+    hooks.listeners = deque([*hooks.listeners, hook])  # the old ones may be running
+
+
+def _before_commit(session: Any) -> None:
     if _unstarted[session]:
         raise UsageError(_NOT_AWAITED)
 
 
-def _after_session_transaction(session: Any, transaction: Any) -> None:
+def _after_transaction(session: Any, transaction: Any) -> None:
     if transaction.parent is None:
         _forget(session)
 
 
-def _before_connection_commit(connection: Any) -> None:
-    if _forget(connection):
-        # SQLAlchemy assumes that a failed commit has ended the transaction.
-        if not connection.invalidated:
-            connection.connection.rollback()
-        raise UsageError(_NOT_AWAITED)
-
-
-# These four replace a driver's methods. One may start only after the connection has its
+# These replace a connection's methods. One may start only after the connection has its
 # own class again, as in asyncio.gather(), and so none can use super().
 async def _execute(connection: Any, query: Any, *rest: Any, **options: Any) -> Any:
     execute = _own_class(connection).execute
@@ -149,34 +141,68 @@ async def _rollback(connection: Any) -> None:
     await _own_class(connection).rollback(connection)
 
 
+def _commit_impl(connection: Any) -> None:
+    if _forget(connection):
+        # SQLAlchemy assumes that a failed commit has ended the transaction.
+        _rollback_impl(connection)
+        raise UsageError(_NOT_AWAITED)
+    private(connection, "_commit_impl", "SQLAlchemy")()
+
+
+def _rollback_impl(connection: Any) -> None:
+    _forget(connection)
+    private(connection, "_rollback_impl", "SQLAlchemy")()
+
+
+# For each library, the methods through which its transactions end.
+_METHODS: Final[dict[str, dict[str, Callable[..., Any]]]] = {
+    "asyncpg.Connection": {"execute": _execute},
+    "psycopg.AsyncConnection": {
+        "execute": _execute,
+        "commit": _commit,
+        "rollback": _rollback,
+        "_exec_command": _command,
+    },
+    "sqlalchemy.Connection": {
+        "_commit_impl": _commit_impl,
+        "_rollback_impl": _rollback_impl,
+    },
+}
+
+
 def _own_class(connection: Any) -> Any:
     return getattr(connection, "walferry_base", None) or type(connection)
 
 
 @cache
 def _refusing(kind: type) -> type:
-    """Return the subclass of a driver's class that rolls back instead of committing."""
-    members = {"__slots__": (), "walferry_base": kind, "execute": _execute}
-    # asyncpg ends a transaction() block through execute(), and psycopg does not.
-    if hasattr(kind, "commit"):
-        members |= {"_exec_command": _command, "commit": _commit, "rollback": _rollback}
-    return type(kind.__name__, (kind,), members)
+    """Return a subclass of a connection's class, which rolls back at a commit."""
+    known = next(name for name in class_names(kind) if name in _METHODS)
+    for method in _METHODS[known]:  # nothing would call an override of a renamed one
+        private(kind, method, known.partition(".")[0])
+    members = {"__slots__": (), "walferry_base": kind}
+    return type(kind.__name__, (kind,), members | _METHODS[known])
 
 
-def _watch_driver(connection: Any, *, is_open: bool) -> list[Any]:
+def _watch_connection(connection: Any, *, is_open: bool) -> list[Any]:
     if not is_open:  # the next commit would be another transaction's
         return []
     connection.__class__ = _refusing(_own_class(connection))
     return [connection]
 
 
+def _watch_sqlalchemy(given: Any) -> list[Any]:
+    connection = given.sync_connection  # None until it has been started
+    return _watch_connection(connection, is_open=connection is not None)
+
+
 def _watch_psycopg(connection: Any) -> list[Any]:
     is_open = not connection.autocommit or driver_in_transaction(connection)
-    return _watch_driver(connection, is_open=is_open)
+    return _watch_connection(connection, is_open=is_open)
 
 
 def _watch_asyncpg(connection: Any) -> list[Any]:
-    return _watch_driver(connection, is_open=connection.is_in_transaction())
+    return _watch_connection(connection, is_open=connection.is_in_transaction())
 
 
 def _watch_asyncpg_proxy(proxy: Any) -> list[Any]:
@@ -189,6 +215,6 @@ _WATCHERS: Final[dict[str, Callable[[Any], list[Any]]]] = {
     "asyncpg.Connection": _watch_asyncpg,
     "asyncpg.PoolConnectionProxy": _watch_asyncpg_proxy,
     "sqlalchemy.AsyncConnection": _watch_sqlalchemy,
-    "sqlalchemy.AsyncSession": _watch_sqlalchemy,
+    "sqlalchemy.AsyncSession": _watch_session,
     "sqlalchemy.async_scoped_session": _watch_scoped_session,
 }
