@@ -155,7 +155,7 @@ def _rollback_impl(connection: Any) -> None:
 
 
 # For each library, the methods through which its transactions end.
-_METHODS: Final[dict[str, dict[str, Callable[..., Any]]]] = {
+_METHODS: Final[dict[str, dict[str, object]]] = {
     "asyncpg.Connection": {"execute": _execute},
     "psycopg.AsyncConnection": {
         "execute": _execute,
