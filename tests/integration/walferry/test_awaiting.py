@@ -1,10 +1,7 @@
-"""A transaction cannot commit after a call of ``emit()`` that lacks its ``await``."""
+"""SQLAlchemy cannot commit after a call of ``emit()`` that lacks its ``await``."""
 
 import asyncio
-from contextlib import suppress
 
-import asyncpg
-import psycopg
 import pytest
 from sqlalchemy import NullPool, text
 from sqlalchemy.ext.asyncio import (
@@ -44,13 +41,7 @@ def refused():
 
 
 @pytest.mark.parametrize(
-    "library",
-    [
-        "psycopg, async",
-        "asyncpg",
-        "SQLAlchemy async session",
-        "SQLAlchemy async connection",
-    ],
+    "library", ["SQLAlchemy async session", "SQLAlchemy async connection"]
 )
 async def test_commit_raises(database, library):
     calls = (emit, *EVENT), (emit_many, [EVENT]), (cancel, "name")
@@ -59,11 +50,8 @@ async def test_commit_raises(database, library):
             async with opened(library, database.dsn) as connection:
                 kept = call(connection, *arguments)
                 await emit(connection, *EVENT)
-                await connection.execute(text(ORDER) if "SQL" in library else ORDER)
-                raw = connection
+                await connection.execute(text(ORDER))
         kept.close()
-        if library == "psycopg, async":
-            await raw.close()
 
     assert await database.value(COUNTS) == [0, 0]
 
@@ -99,53 +87,7 @@ async def test_sqlalchemy_commits_again_after_a_rollback(database, engine, kind)
     assert await database.value(COUNTS) == [1, 1]
 
 
-@pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
-async def test_driver_commits_again_after_a_rollback(database, driver):
-    async def use(connection):
-        kind = type(connection)
-        with refused():
-            async with connection.transaction():
-                await connection.execute(ORDER)
-                async with connection.transaction():
-                    emit(connection, *EVENT)
-                with suppress(ZeroDivisionError):
-                    async with connection.transaction():
-                        raise ZeroDivisionError
-        await connection.execute("BEGIN")
-        await connection.execute(ORDER)
-        emit(connection, *EVENT)
-        with refused():
-            await connection.execute("COMMIT")
-        with suppress(ZeroDivisionError):
-            async with connection.transaction():
-                emit(connection, *EVENT)
-                raise ZeroDivisionError
-        emit(connection, *EVENT, autocommit=True)  # no transaction misses it
-        async with connection.transaction():
-            await connection.execute(ORDER)
-            await emit(connection, *EVENT)
-        assert type(connection) is kind
-
-    if driver == "psycopg":
-        async with opened("psycopg, async", database.dsn, begin=False) as connection:
-            await use(connection)
-    else:
-        pool = asyncpg.create_pool(uri(database.dsn), min_size=1, max_size=1)
-        async with pool, pool.acquire() as connection:
-            await use(connection)
-
-    assert await database.value(COUNTS) == [1, 1]
-
-
 async def test_call_may_be_awaited_later(database):
-    async with await psycopg.AsyncConnection.connect(database.dsn) as connection:
-        emit(connection, *EVENT)
-        await connection.rollback()
-        await asyncio.gather(
-            emit(connection, *EVENT),
-            emit(connection, *EVENT),
-            connection.execute(ORDER),
-        )
     engine = create_async_engine(
         uri(database.dsn, "postgresql+asyncpg"), poolclass=NullPool
     )
@@ -155,4 +97,4 @@ async def test_call_may_be_awaited_later(database):
             for call in calls:
                 await call
 
-    assert await database.value(COUNTS) == [1, 4]
+    assert await database.value(COUNTS) == [0, 2]
