@@ -3,8 +3,11 @@
 Start at ``sink``, then follow a batch through ``session``, ``sender`` and
 ``in_flight``. ``client`` speaks the protocol, ``exactly_once`` prevents duplicates
 after a restart, and ``stores`` keeps positions and parked events in topics.
-``partitioner`` chooses a record's partition, among as many as ``key_partitions`` says.
+``partitioner`` chooses a record's partition. For ``cdc consumers``, ``backlogs`` counts
+unread events, in the topics that ``subscriptions`` finds by asking ``groups``.
 
 ``client`` has the connections, metadata, topic creation, the record format and the
 producer, and is the relay's only user of aiokafka's undocumented names.
+
+``key_partitions`` keeps each key in its partition when a topic gains more.
 """

@@ -168,6 +168,28 @@ async def test_added_partitions_are_used_only_without_a_key(
     assert later == dict.fromkeys(keys, 0)
 
 
+@pytest.mark.parametrize("earlier", ["without a key", "in a deleted topic"])
+async def test_only_keys_in_the_same_topic_pin_its_partition_count(
+    kafka, topics, topic, earlier
+):
+    await topics.create(topic, partitions=1)
+    keys = [b"key-%d" % number for number in range(20)]
+
+    async with entered(KafkaSink(options(kafka.bootstrap_servers))) as sink:
+        if earlier == "without a key":
+            await (await sink.publish(batch(event(topic, None))))
+            await topics.grow(topic, 4)
+        else:
+            await (await sink.publish(batch(event(topic, b"key"))))
+            await topics.create_again(topic, partitions=4)
+        await _refreshed(sink, topic, 4)
+        await (await sink.publish(batch([event(topic, key) for key in keys])))
+        assert sink.alarm is None
+
+    records = await topics.read_to_end(topic)
+    assert {one.partition for one in records if one.key} == {0, 1, 2, 3}
+
+
 async def _refreshed(sink: KafkaSink, topic: str, partitions: int) -> None:
     client = sink._session.sender.producer.connections
 
