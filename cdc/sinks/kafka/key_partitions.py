@@ -2,8 +2,8 @@
 
 Hashing by a higher count moves most keys, so that a key's new events can overtake those
 that wait in its old partition. The relay therefore keeps the count that it first used,
-until ``CDC_KAFKA__KEY_PARTITIONS`` names a higher one. It never lowers a count, so an
-outdated setting, as after a rollback, moves no key.
+until ``CDC_KAFKA__KEY_PARTITIONS`` names the count that the topic now has. Any other
+value is ignored, so that a typo or an outdated setting moves no key.
 """
 
 from collections.abc import Callable, Mapping
@@ -48,9 +48,9 @@ class KeyPartitions:
         known = self._stored().get(topic)
         if known is None or not known.is_for(topic_id):
             return partitions
-        accepted = self._accepted.get(topic, 0)
-        is_raised = known.partitions < accepted <= partitions
-        return accepted if is_raised else min(known.partitions, partitions)
+        if self._accepted.get(topic) == partitions:
+            return partitions
+        return min(known.partitions, partitions)
 
     def keep(self, topic: str, topic_id: str, partitions: int) -> int:
         """Return what :meth:`count` does, and have it stored."""

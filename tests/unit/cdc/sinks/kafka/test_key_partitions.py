@@ -22,7 +22,7 @@ def keys_of(stored, setting=""):
         ("", "", 8, 4, 4),  # a broker without topic ids
         ("other:8", "a", 8, 4, 4),
         ("t:8", "a", 8, 8, 8),
-        ("t:6", "a", 8, 6, 6),
+        ("t:6", "a", 8, 4, 4),  # from before the topic was recreated
         ("t:9", "a", 8, 4, 4),  # a typo, or the partitions do not exist yet
         ("t:2", "a", 8, 4, 4),  # outdated
         ("", "a", 2, 2, 4),  # a lagging broker
