@@ -96,8 +96,8 @@ class Continuity:
         """The loss, or else the transient error of a chore."""
         if loss := self.loss:
             return loss.explain(self._store.consumer)
-        keeper = self._keeper
-        return self._look_error or self._bookmark_error or (keeper and keeper.error)
+        of_broker = self._keeper.error if self._keeper else None
+        return self._look_error or self._bookmark_error or of_broker
 
     @property
     def outage(self) -> str | None:

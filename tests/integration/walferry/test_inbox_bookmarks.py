@@ -22,7 +22,7 @@ from tests.servers.pgbouncer import pgbouncer
 from tests.servers.postgres import Source
 from tests.servers.postgres_copies import promote, standby_of
 from tests.servers.proxy import Proxy
-from tests.services.kafka_consumers import EFFECTS, TABLES, running
+from tests.services.kafka_consumers import CLIENTS, EFFECTS, TABLES, running
 from tests.services.lost_commits import (
     USAGE,
     WAITS,
@@ -161,6 +161,22 @@ async def test_restore_is_noticed_after_a_restart(shop, options, effects):
 
     async with started(shop):
         await has_effects(shop.database, *effects)
+
+
+@slow
+async def test_each_client_reads_the_labels_of_the_other(shop):
+    async with started(shop):
+        await consume(shop, "a1")
+        await back_up(shop.database)
+        await consume(shop, "a2")
+    await restore(shop.database)
+    [shop.client] = set(CLIENTS) - {shop.client}
+
+    async with started(shop):
+        await waits_for_operator(shop.inbox)
+        await operate(shop.database, *REWIND)
+
+        await has_effects(shop.database, "a1", "a2")
 
 
 @slow

@@ -20,23 +20,23 @@ NEW = "new"
 
 
 def labelled(row, offset=None):
-    return GroupOffset.parse(row.offset if offset is None else offset, row.label("a b"))
+    return GroupOffset.parse(row.offset if offset is None else offset, row.label("a;é"))
 
 
 def compared(row, group):
     return for_owner(row and with_loss(row, group), group, NEW)
 
 
-@pytest.mark.parametrize("ending", ["", "\0"])
+@pytest.mark.parametrize("ending", ["", "\0", "x\ufffd;"])
 def test_label_has_the_bookmark_and_its_inbox(ending):
-    found = GroupOffset.parse(50, ROW.label("a b") + ending)
+    found = GroupOffset.parse(50, ROW.label("a;é") + ending)
 
-    assert found == GroupOffset(50, ROW, "a b")
+    assert found == GroupOffset(50, ROW, "a;é")
 
 
 @pytest.mark.parametrize(
     "metadata",
-    [None, "", "kgo-0b6f", "walferry a 1 1 x b", f"walferry a {'9' * 19} 1 1 b"],
+    [None, "", "kgo-0b6f", "walferry a 1 1 x b;", f"walferry a {'9' * 19} 1 1 b;"],
 )
 def test_other_metadata_is_no_label(metadata):
     assert GroupOffset.parse(7, metadata) == GroupOffset(7)

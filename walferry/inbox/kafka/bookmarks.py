@@ -11,14 +11,16 @@ bookmark *adopts* the group's offset.
 
 import re
 from typing import Final, NamedTuple, Self
+from urllib.parse import quote, unquote
 
 from walferry.inbox.loss import Loss, worst
 
 REWIND: Final = "rewind"
 ACCEPT: Final = "accept"
-# confluent-kafka writes a NUL behind the text, which only other clients return.
+# confluent-kafka takes metadata for a C string. It appends a NUL, and without one it
+# reads on into other memory. So a label marks its end, and ignores what follows.
 _LABEL: Final = re.compile(
-    r"walferry (\w+) (\d{1,18}) (\d{1,18}) (\d{1,19}) ([^\0]+)\0?", re.ASCII
+    r"walferry (\w+) (\d{1,18}) (\d{1,18}) (\d{1,19}) ([\w%.~-]+);", re.ASCII
 )
 
 
@@ -43,9 +45,8 @@ class Bookmark(NamedTuple):
 
     def label(self, inbox: str) -> str:
         """Return the metadata for a commit of its offset."""
-        return (
-            f"walferry {self.origin} {self.number} {self.since} {self.offset} {inbox}"
-        )
+        numbers = f"{self.number} {self.since} {self.offset}"
+        return f"walferry {self.origin} {numbers} {quote(inbox, safe='')};"
 
 
 class GroupOffset(NamedTuple):
@@ -66,10 +67,12 @@ class GroupOffset(NamedTuple):
 
     @classmethod
     def parse(cls, offset: int, metadata: str | None) -> Self:
-        if offset < 0 or not (found := _LABEL.fullmatch(metadata or "")):
+        if offset < 0 or not (found := _LABEL.match(metadata or "")):
             return cls(offset)
         origin, number, since, at, inbox = found.groups()
-        return cls(offset, Bookmark(origin, int(number), int(since), int(at)), inbox)
+        return cls(
+            offset, Bookmark(origin, int(number), int(since), int(at)), unquote(inbox)
+        )
 
 
 def continues(row: Bookmark | None, group: GroupOffset) -> bool:
