@@ -98,7 +98,7 @@ async def test_event_parked_by_an_operator_keeps_its_cause_and_releases_its_key(
     source = await source_of("18")
     await source.create_outbox()
     await topics.create(topic, configs={"max.message.bytes": "10000"})
-    settings = to_topic(source, kafka, topic)
+    settings = to_topic(source, kafka, topic, CDC_ON_REFUSED="stop")
     large = await source.insert_event(key="k", payload=LARGE)
     behind = await source.insert_event(key="k")
     _, _, err = await cdc("run", settings=settings)
@@ -175,7 +175,7 @@ async def test_printed_command_parks_the_rejected_event(
     source = await source_of("15", "wal2json")
     await source.create_outbox()
     await topics.create(topic, configs={"max.message.bytes": "10000"})
-    settings = to_topic(source, kafka, topic)
+    settings = to_topic(source, kafka, topic, CDC_ON_REFUSED="stop")
     large = await source.insert_event(key="k", payload=LARGE)
     behind = await source.insert_event(key="k")
     other = await source.insert_event(key="other")
@@ -208,6 +208,7 @@ async def test_oversized_event_arrives_once_the_printed_limits_are_set(
         source,
         CDC_KAFKA__BOOTSTRAP_SERVERS=kafka.bootstrap_servers,
         CDC_OUTBOX__TOPIC=topic,
+        CDC_ON_REFUSED="stop",
     )
     large = await source.insert_event(key="k", payload="x" * 1_200_000)
     behind = await source.insert_event(key="k")
