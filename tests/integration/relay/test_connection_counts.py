@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from cdc.demo.queues import create_queue, subscribe
-from cdc.local import LocalSns, LocalSqs
+from cdc.local import LocalRabbitmq, LocalSns, LocalSqs
 from cdc.local.aws import aws_environment
 from cdc.sinks.registry import BUILT_IN
 from tests.relays.harness import Relay
@@ -50,8 +50,8 @@ def combinations():
 
 @pytest.fixture
 def broker(sink, request):
-    """The shared server that the sink needs, if any."""
-    return request.getfixturevalue(sink) if sink in {"kafka", "rabbitmq"} else None
+    """The shared Kafka, if the sink needs it."""
+    return request.getfixturevalue("kafka") if sink == "kafka" else None
 
 
 @pytest.fixture
@@ -66,13 +66,15 @@ async def destination(sink, broker, topic, tmp_path, monkeypatch):
                 yield {
                     "CDC_KAFKA__BOOTSTRAP_SERVERS": broker.bootstrap_servers,
                     "CDC_KAFKA__STATE_TOPIC": f"{topic}-positions",
+                    "CDC_KAFKA__CREATE_TOPICS": "true",
                     "CDC_OUTBOX__TOPIC": topic,
                 }
             case "rabbitmq":
-                queues = await stack.enter_async_context(Queues(broker.url, topic))
+                url = stack.enter_context(LocalRabbitmq()).url
+                queues = await stack.enter_async_context(Queues(url, topic))
                 await queues.create_exchange()
                 await queues.create(topic)
-                yield {"CDC_RABBITMQ__URL": broker.url, "CDC_RABBITMQ__EXCHANGE": topic}
+                yield {"CDC_RABBITMQ__URL": url, "CDC_RABBITMQ__EXCHANGE": topic}
             case "redis":
                 yield {"CDC_REDIS__URL": stack.enter_context(redis_server()).url}
             case "http":
@@ -80,6 +82,8 @@ async def destination(sink, broker, topic, tmp_path, monkeypatch):
                 yield {"CDC_HTTP_SINK__URL": f"{receiver.url}/events"}
             case "sqs":
                 server = stack.enter_context(LocalSqs())
+                sqs = stack.enter_context(closing(server.client("sqs")))
+                create_queue(sqs, f"{topic}.fifo")
                 queue = {"CDC_SQS__QUEUE": f"{topic}.fifo"}
                 yield aws_environment(server.url) | queue
             case "sns":
@@ -106,9 +110,7 @@ async def test_leader_and_standby_hold_the_stated_connections(
     async with shop.process() as leader:
         await leader.streaming(60)
         alone = await eventually(held, 60)
-        assert await eventually(
-            lambda: leader.metric("walferry_events_published_total")
-        )
+        assert await leader.metric("walferry_events_published_total"), leader.stderr
         async with shop.process() as standby:
             await standby.standing_by(60)
             both = await eventually(held, 60)
