@@ -11,17 +11,12 @@ from cdc.errors import RequirementMissing
 from cdc.position.record.recovery import FIRST
 from cdc.position.rows_before_takeover import inherited_below
 from cdc.relay.leadership import begun_position
-from cdc.sources.polling.streaming.first_snapshot import refuse_earlier_setup
-from cdc.sources.polling.verification.state import open_connection
-from cdc.sources.slot.verification.first_snapshot import first_start
-from cdc.sources.slot.verification.ownership import require_own_slot
-from cdc.table.catalog.slot_use import read_slot_activity
-from cdc.table.catalog.source_config import NO_PLUGIN
+from cdc.sources.registry import setup_of
 from cdc.table.snapshot.condition import BadCondition
 from cdc.table.snapshot.old_poller import count_rows
 from cdc.table.snapshot.unknown_order import UnknownOrder, refuse_unknown_order
 from cdc.wiring import relay_of, sink_of
-from walferry_base.errors import PermissionDenied, WalferryError
+from walferry_base.errors import WalferryError
 from walferry_base.postgres import connect
 from walferry_base.text import counted
 lazy from cdc.check_result import CheckResult
@@ -48,7 +43,7 @@ async def preview_first_start(settings: Settings, *, is_new: bool) -> list[str]:
     except WalferryError:  # reported by the steps that follow
         is_ahead = is_new
     else:
-        await _refuse_earlier_setup(config, positions, position)
+        await _refuse_earlier_setup(settings, positions, position)
         is_ahead = _is_ahead(config, position)
     if is_ahead:
         return await _preview(config)
@@ -58,13 +53,14 @@ async def preview_first_start(settings: Settings, *, is_new: bool) -> list[str]:
 
 
 async def check_cutover(
-    config: RelayConfig, positions: PositionStore, position: Position | None
+    settings: Settings, positions: PositionStore, position: Position | None
 ) -> list[CheckResult]:
     """Check the rows before the first start, and the old poller after it."""
+    config = relay_of(settings)
     if not config.first_snapshot:
         return []
     try:
-        await _refuse_earlier_setup(config, positions, position)
+        await _refuse_earlier_setup(settings, positions, position)
     except WalferryError as exc:
         return [failure(_NAME, str(exc), exc.hint)]
     try:
@@ -94,24 +90,10 @@ async def _position(config: RelayConfig, positions: PositionStore) -> Position |
 
 
 async def _refuse_earlier_setup(
-    config: RelayConfig, positions: PositionStore, position: Position | None
+    settings: Settings, positions: PositionStore, position: Position | None
 ) -> None:
-    """Raise the error of a relay whose starting point predates the cutover."""
-    source = config.source
-    if not source.already_published:
-        return
-    async with open_connection(config) as connection, positions:
-        if source.plugin == NO_PLUGIN:
-            with suppress(PermissionDenied):  # another step prints the grant
-                await refuse_earlier_setup(connection, config, positions, position)
-        elif position is None:
-            slot = (await read_slot_activity(connection)).get(source.slot)
-            if slot is None or (slot.was_read and source.is_takeover):
-                return
-            if slot.was_read:
-                with suppress(RequirementMissing):  # there is no position store
-                    await require_own_slot(connection, config, positions, None)
-            raise first_start(config, is_there=True, was_read=slot.was_read)
+    if relay_of(settings).source.already_published:
+        await setup_of(settings).refuse_earlier_setup(positions, position)
 
 
 def _is_ahead(config: RelayConfig, position: Position | None) -> bool:

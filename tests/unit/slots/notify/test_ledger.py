@@ -176,7 +176,8 @@ def test_leader_resolves_nothing_on_old_evidence():
 
 
 def test_pager_is_swept_of_what_another_host_may_have_opened():
-    ledger, judged = new(is_pager=True), [A.key, notice("p", kind="parked").key]
+    cannot_page = notice("p", kind="child_tables")
+    ledger, judged = new(is_pager=True), [A.key, cannot_page.key]
 
     sent = [sends(ledger, s, judged=judged) for s in (0, 179, 180, HOUR, 5 * HOUR)]
 
