@@ -18,6 +18,7 @@ from typing import Final, NamedTuple
 from walferry.connections import Query
 from walferry.inbox import loss_markers
 from walferry.inbox.loss import Loss, worst
+from walferry.inbox.read_only import ReadOnlyLimit
 from walferry.inbox.server import Server, milliseconds
 from walferry.transactions import committed
 lazy from walferry.connections import Steps
@@ -78,6 +79,7 @@ class Continuity:
     def __init__(self, processor: Processor, bookkeeper: Bookkeeper | None) -> None:
         self._processor, self._store = processor, processor.store
         self._keeper = bookkeeper
+        self._read_only = ReadOnlyLimit(processor.database)
         self.server = processor.store.server or Server()
         self.loss: Loss | None = None
         self._commits: dict[str, _Commit] = {}
@@ -148,17 +150,19 @@ class Continuity:
             note = await committed(self._processor.database, steps)
         except Exception as error:  # noqa: BLE001 - raised again, unless it is transient
             await self._processor.tolerate(error)
-            return partial(self._note_bookmark_error, keeper, repr(error))
+            return partial(self._note_bookmark_error, keeper, error)
 
         def report() -> None:
+            self._read_only.note_success()
             self._bookmark_error = None
             note()
             self._note_loss(worst({self.loss, keeper.take_loss()}))
 
         return report
 
-    def _note_bookmark_error(self, keeper: Bookkeeper, error: str) -> None:
-        self._bookmark_error = error
+    def _note_bookmark_error(self, keeper: Bookkeeper, error: Exception) -> None:
+        self._read_only.note_error(error)
+        self._bookmark_error = repr(error)
         self._no_bookmarks_until = time.monotonic() + _LOOK_EVERY_S
         keeper.note_failure(self._no_bookmarks_until)
 
