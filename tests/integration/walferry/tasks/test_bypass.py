@@ -1,8 +1,10 @@
 """Inside ``tasks_in()``, a task cannot bypass an outbox that could store it."""
 
+import gc
 import socket
 import subprocess
 import sys
+from pathlib import Path
 
 import dramatiq
 import psycopg
@@ -142,6 +144,25 @@ def test_task_for_another_broker_is_sent(connection, topic):
         plain.send_task("reindex", connection=other.connection_for_write())
 
         assert queued(other) == 2
+
+
+def test_tasks_for_another_broker_leave_no_files_open(connection, topic):
+    """Each Redis transport has a poller, which only the garbage collector closes."""
+    with (
+        make_app("redis://127.0.0.1:1", amqp=OUTBOX),
+        make_app(f"memory://{topic}", topic) as other,
+        tasks_in(connection),
+    ):
+        other.send_task("reindex")
+        gc.disable()
+        try:
+            before = len(list(Path("/dev/fd").iterdir()))
+            for _ in range(20):
+                other.send_task("reindex")
+
+            assert len(list(Path("/dev/fd").iterdir())) <= before
+        finally:
+            gc.enable()
 
 
 def test_worker_without_the_outbox_still_retries(connection, topic):
