@@ -165,6 +165,13 @@ def test_tasks_for_another_broker_leave_no_files_open(connection, topic):
             gc.enable()
 
 
+def test_option_may_be_named_app(topic):
+    with make_app("memory://", topic) as plain:
+        plain.send_task("mail", app="billing")
+
+        assert queued(plain) == 1
+
+
 def test_worker_without_the_outbox_still_retries(connection, topic):
     with (
         make_app("memory://", amqp=OUTBOX),
