@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from functools import partial
 from math import inf
 from time import monotonic
-from typing import Final
+from typing import Final, Protocol
 
 from walferry.inbox.kafka import bookmark_rows
 from walferry.inbox.kafka.bookmark_rows import Key
@@ -21,15 +21,43 @@ from walferry.inbox.kafka.bookmarks import REWIND
 from walferry.inbox.kafka.comparing import Survey, compare
 from walferry.inbox.loss import Loss
 lazy from walferry.connections import Steps
-lazy from walferry.inbox.kafka.bookmarks import Bookmark
-lazy from walferry.inbox.kafka.client import Client, Commits
+lazy from walferry.inbox.kafka.bookmarks import Bookmark, GroupOffset
 lazy from walferry.inbox.kafka.comparing import Comparison
 lazy from walferry.inbox.kafka.jumps import Partition
 lazy from walferry.inbox.tables import Store
 lazy from walferry.inbox.workers import Report
 
+type Commits = dict[Partition, tuple[int, str]]
+"""Offsets with their metadata."""
+
 _RETRY_S: Final = 1.0
 _log: Final = logging.getLogger("walferry.inbox")
+
+
+class Member(Protocol):
+    """What a bookkeeper needs of its ``Client``, which describes each method."""
+
+    group: str
+
+    def assignment(self) -> set[Partition]: ...
+
+    def return_to(self, partition: Partition, offset: int) -> bool: ...
+
+    def note_answer(self) -> None: ...
+
+    async def note_progress(self) -> None: ...
+
+    async def partitions_of(self, topics: set[str]) -> set[Partition]: ...
+
+    async def group_offsets(
+        self, partitions: set[Partition]
+    ) -> dict[Partition, GroupOffset]: ...
+
+    async def first_offsets(
+        self, partitions: set[Partition]
+    ) -> dict[Partition, int]: ...
+
+    async def commit(self, offsets: Commits) -> bool: ...
 
 
 class Bookkeeper:
@@ -43,7 +71,7 @@ class Bookkeeper:
 
     """
 
-    def __init__(self, client: Client) -> None:
+    def __init__(self, client: Member) -> None:
         self._client = client
         self.has_bookmarks: bool | None = None
         self.blocking: set[Partition] = set()
