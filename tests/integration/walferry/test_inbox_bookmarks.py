@@ -326,6 +326,37 @@ async def test_second_service_is_refused_until_it_takes_the_group_over(
         await has_effects(other, "b1", "a2")
 
 
+@slow
+async def test_services_that_start_together_in_a_new_group_are_refused(shop):
+    inboxes = Inbox("billing"), Inbox("shipping")
+
+    def has_divided():
+        return all(
+            [source.state for source in inbox.status().sources] == ["consuming"]
+            for inbox in inboxes
+        )
+
+    async def run_both():
+        async with AsyncExitStack() as stack:
+            tasks = [
+                await stack.enter_async_context(
+                    running(inbox, shop.consumer(), shop.database.dsn)
+                )
+                for inbox in inboxes
+            ]
+
+            def has_stopped():
+                return any(task.done() for task in tasks)
+
+            await eventually(lambda: has_stopped() or has_divided(), 60)
+            await shop.send("a1", partition=0)
+            await shop.send("b1", partition=1)
+            await eventually(has_stopped, 30)
+
+    with pytest.raises(UsageError, match="its own group"):
+        await run_both()
+
+
 def record(connection, event):
     def insert():
         sql = "INSERT INTO effect (id) VALUES (CAST($1 AS text))"

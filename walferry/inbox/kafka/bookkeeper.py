@@ -31,6 +31,7 @@ type Commits = dict[Partition, tuple[int, str]]
 """Offsets with their metadata."""
 
 _RETRY_S: Final = 1.0
+_FIRST_LABELS_S: Final = 5.0
 _log: Final = logging.getLogger("walferry.inbox")
 
 
@@ -85,7 +86,8 @@ class Bookkeeper:
         self._uncommitted: dict[Partition, int] = {}  # the lowest that it has read
         self._rewinds: Commits = {}
         self._survey: Survey | None = None
-        self._survey_at = -inf
+        self._survey_at = self._first_labels_at = -inf
+        self._unlabelled: set[Partition] = set()  # of other members
         self._has_news = self._has_lost_ids = False
         self._loss: Loss | None = None
 
@@ -149,6 +151,8 @@ class Bookkeeper:
             await self.commit()
         if self._unverified - self._waiting and monotonic() >= self._survey_at:
             await self._ask_kafka()
+        elif self._unlabelled and monotonic() >= self._first_labels_at:
+            await self._ask_for_first_labels()
 
     async def commit(self) -> None:
         """Try to commit the offsets that are bookmarked."""
@@ -212,6 +216,18 @@ class Bookkeeper:
         self._survey = Survey(client.group, offsets, own) if own else None
         self._survey_at = inf if own else monotonic() + _RETRY_S
 
+    async def _ask_for_first_labels(self) -> None:
+        """Have other members' first labels compared, as they may be a second service's.
+
+        Services that start together in a new group find none at their assignment.
+        """
+        self._unlabelled -= self._client.assignment()
+        if self._unlabelled and not self._survey:
+            offsets = await self._client.group_offsets(self._unlabelled)
+            if found := {one: group for one, group in offsets.items() if group.label}:
+                self._survey = Survey(self._client.group, found, set())
+        self._first_labels_at = monotonic() + _FIRST_LABELS_S
+
     def _compare(
         self, store: Store, survey: Survey, *, has_lost_ids: bool
     ) -> Steps[Report]:
@@ -230,6 +246,8 @@ class Bookkeeper:
         unmarked = Loss.NO_BOOKMARK if self._has_lost_ids else None
         self._loss = found.loss if found else unmarked
         self.has_bookmarks, self._has_lost_ids = bool(found), False
+        self._unlabelled -= survey.offsets.keys()
+        self._unlabelled |= {one for one, at in survey.offsets.items() if not at.label}
         if survey is not self._survey:  # the assignment has changed
             return
         self._survey, self._survey_at = None, monotonic() + _RETRY_S * bool(self.error)
