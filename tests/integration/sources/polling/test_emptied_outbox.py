@@ -16,14 +16,21 @@ IN_SAVEPOINT = f"BEGIN; SAVEPOINT s; {EMIT}; ROLLBACK TO s; COMMIT"
 OTHER_ROLLBACK = "BEGIN; SELECT pg_current_xact_id(); ROLLBACK"
 TRUNCATE, DELETE, ANALYZE = "TRUNCATE outbox", "DELETE FROM outbox", "ANALYZE outbox"
 DELETE_NEWEST = f"{DELETE} WHERE seq > (SELECT max(seq) - 3 FROM outbox)"
+KEEP_NEWEST = f"""
+CREATE TEMP TABLE kept AS SELECT * FROM outbox ORDER BY seq DESC LIMIT 7;
+{TRUNCATE};
+INSERT INTO outbox OVERRIDING SYSTEM VALUE SELECT * FROM kept
+"""
 
 COMMON = {
     "truncate": ([EMIT, ROLLED_BACK, TRUNCATE], 10),
     "delete, analyze": ([EMIT, OTHER_ROLLBACK, DELETE, ANALYZE], 10),
     "truncate, analyze": ([EMIT, TRUNCATE, ANALYZE], 10),
     "rollback, delete, analyze": ([ROLLED_BACK, DELETE, ANALYZE], 0),
+    "truncate, put back": ([KEEP_NEWEST], 0),
 }
 FURTHER = {
+    "truncate, put some back": ([EMIT, KEEP_NEWEST], 3),
     "partial delete, analyze": ([EMIT, DELETE_NEWEST, ANALYZE], 3),
     "all polled, truncate": ([TRUNCATE, ANALYZE], 0),
     "rollback, truncate": ([ROLLED_BACK, TRUNCATE], 0),
