@@ -6,6 +6,7 @@ import signal
 from contextlib import AsyncExitStack
 
 import pytest
+from psycopg.conninfo import make_conninfo
 from redis.asyncio import Redis
 
 from tests.integration.relay.redis.conftest import status_when
@@ -331,6 +332,20 @@ async def test_deleted_stream_is_reported_even_after_a_replay_recreates_it(shop)
         status = await status_when(relay, reports_loss)
 
     assert shop.stream in str(status["problems"])
+
+
+async def test_replay_needs_no_access_to_the_position(shop, topic):
+    await shop.output("init", "--yes")
+    await shop.commit(3)
+    await shop.source.execute(
+        f"CREATE ROLE {topic} LOGIN; GRANT SELECT ON outbox TO {topic}"
+    )
+    shop.overrides["CDC_POSTGRES__DSN"] = make_conninfo(shop.source.dsn, user=topic)
+    try:
+        await shop.output("replay", "--since", "1970-01-01", "--yes")
+    finally:
+        await shop.source.execute(f"DROP OWNED BY {topic}; DROP ROLE {topic}")
+    assert await shop.numbers() == [0, 1, 2]
 
 
 async def test_redis_key_of_the_wrong_type_stops_the_batch_without_duplicates(shop):
