@@ -39,8 +39,11 @@ lazy from walferry_base.postgres import Connection, Target
 _LOCK_LIMIT_S: Final = 30.0
 """Long enough for a handler that is retrying one of the stored events."""
 
-_PENDING_S: Final = 15.0
-"""A running relay's stored position shows a published event a few seconds late."""
+_PENDING_S: Final = 30.0
+"""A running relay's stored position shows a published event a few seconds late.
+
+An idle server adds up to 15 s, because it is slow to flush the WAL of a rollback.
+"""
 
 _POLL_S: Final = 1.0
 _DISCARD_S: Final = 30.0
