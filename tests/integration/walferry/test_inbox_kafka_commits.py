@@ -107,6 +107,7 @@ class CountsResumes:
         self._consumer.pause(partitions)
 
     def resume(self, partitions):
+        self.is_paused = False
         self.resumes += 1
         self._consumer.resume(partitions)
 
@@ -130,8 +131,13 @@ async def test_slow_handlers_do_not_resume_fetching_for_each_event(
         return len(await shop.database.value(EFFECTS)) >= count
 
     async with shop.running(handler, consumer, concurrency=2):
+        # It may pause once before the first event, while it compares its bookmarks.
+        turns.release()
+        await eventually(lambda: has_applied(1), 60)
         await eventually(lambda: consumer.is_paused, 60)
-        for count in range(1, 11):
+        assert consumer.resumes <= 1
+        consumer.resumes = 0
+        for count in range(2, 12):
             turns.release()
             await eventually(lambda count=count: has_applied(count))
         resumes = consumer.resumes
