@@ -19,7 +19,8 @@ from psycopg_pool import ConnectionPool
 from bench.consumer_loops import Loop, connect
 from bench.usage import grown, usage_of
 from walferry import Inbox
-from walferry.inbox import pausing, tables
+from walferry.inbox import tables
+from walferry.inbox.operating import pausing
 from walferry.transactions import run_committed
 
 _HANDLER_S: Final = 0.05

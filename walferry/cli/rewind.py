@@ -6,10 +6,10 @@ lazy from argparse import ArgumentParser, Namespace
 from walferry.cli.arguments import agrees, has_terminal, printable
 from walferry.cli.database import known_consumers, query
 from walferry.errors import UsageError
-from walferry.inbox import loss_markers
-from walferry.inbox.kafka import bookmark_rows
-from walferry.inbox.kafka.bookmarks import ACCEPT, REWIND
-from walferry.inbox.loss import Loss
+from walferry.inbox.brokers.kafka import bookmark_rows
+from walferry.inbox.brokers.kafka.bookmarks import ACCEPT, REWIND
+from walferry.inbox.loop.loss import Loss
+from walferry.inbox.operating import loss_markers
 from walferry.inbox.tables import Store, in_schema
 lazy from walferry.cli.arguments import Commands
 

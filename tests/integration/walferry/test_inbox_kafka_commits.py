@@ -116,7 +116,9 @@ class CountsResumes:
 async def test_slow_handlers_do_not_resume_fetching_for_each_event(
     shop, topics, monkeypatch
 ):
-    monkeypatch.setattr("walferry.inbox.loop._POLL_S", 0.002)  # fills its places sooner
+    monkeypatch.setattr(
+        "walferry.inbox.loop.loop._POLL_S", 0.002
+    )  # fills its places sooner
     await topics.create(shop.topic, partitions=1)
     for number in range(1300):
         await send(shop.producer, shop.topic, f"a{number}")

@@ -5,7 +5,7 @@ import psycopg
 import pytest
 
 from tests.services.transactions import uri
-from walferry.inbox.transient import is_disconnect, is_transient
+from walferry.inbox.processing.transient import is_disconnect, is_transient
 
 pytestmark = pytest.mark.postgres
 

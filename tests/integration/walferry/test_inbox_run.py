@@ -337,7 +337,7 @@ async def test_outage_of_hours_does_not_end_the_consumer(shop, topics, monkeypat
     hours = []
     clock = SimpleNamespace(monotonic=lambda: time.monotonic() + 3600 * len(hours))
     for module in "loop", "applying", "upkeep", "continuity":
-        monkeypatch.setattr(f"walferry.inbox.{module}.time", clock)
+        monkeypatch.setattr(f"walferry.inbox.loop.{module}.time", clock)
 
     def handler(connection, event):
         hours.append(event)

@@ -21,7 +21,7 @@ from tests.servers.pgbouncer import pgbouncer
 from tests.services.transactions import result, uri
 from tests.waiting import eventually
 from walferry import Inbox, UsageError
-from walferry.inbox.transient import is_disconnect
+from walferry.inbox.processing.transient import is_disconnect
 
 # ruff: noqa: F811 - the fixtures
 pytestmark = pytest.mark.postgres
@@ -52,7 +52,7 @@ async def test_read_only_connection_is_replaced(database, any_db, monkeypatch):
 @pytest.mark.kafka
 @pytest.mark.parametrize("shop", ["confluent-kafka"], indirect=True)
 async def test_run_ends_if_a_bare_connection_stays_read_only(shop, topics, monkeypatch):
-    monkeypatch.setattr("walferry.inbox.read_only._READ_ONLY_S", 0.1)
+    monkeypatch.setattr("walferry.inbox.loop.read_only._READ_ONLY_S", 0.1)
     await topics.create(shop.topic)
     await shop.send("a1")
 

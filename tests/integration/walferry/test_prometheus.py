@@ -191,7 +191,7 @@ def test_wrong_argument_fails_at_once_and_not_at_each_scrape(registry):
 def test_inbox_needs_no_prometheus_client():
     program = (
         "import sys; sys.modules['prometheus_client'] = None;"
-        "import walferry.inbox.loop; walferry.Inbox('billing').status()"
+        "import walferry.inbox.loop.loop; walferry.Inbox('billing').status()"
     )
 
     assert subprocess.run([sys.executable, "-c", program], check=False).returncode == 0

@@ -6,7 +6,7 @@ from collections import deque
 from contextlib import suppress
 from dataclasses import replace
 
-from walferry.inbox.receiver import Receiver
+from walferry.inbox.brokers.receiver import Receiver
 from walferry.inbox.status import SourceStatus
 
 TOPIC = "orders"

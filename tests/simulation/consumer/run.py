@@ -11,7 +11,7 @@ from tests.simulation.clock import run_on_virtual_time
 from tests.simulation.consumer.broker import TOPIC, Broker
 from tests.simulation.consumer.database import Database, FakeContinuity, FakeProcessor
 from walferry import Inbox, Message, TransientError
-from walferry.inbox.loop import Loop, Options
+from walferry.inbox.loop.loop import Loop, Options
 
 STALLED = "new-0"
 _LIMIT_S = 3000

@@ -2,8 +2,8 @@
 
 import pytest
 
-from walferry.inbox.backpressure import MAX_WAITING, PATIENCE_S, Backpressure
-from walferry.inbox.stored import time_to_park_s
+from walferry.inbox.loop.backpressure import MAX_WAITING, PATIENCE_S, Backpressure
+from walferry.inbox.stored.queries import time_to_park_s
 
 
 def after(results, source_of=str):

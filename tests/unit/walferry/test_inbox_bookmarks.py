@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from walferry.inbox.kafka.bookmarks import (
+from walferry.inbox.brokers.kafka.bookmarks import (
     ACCEPT,
     REWIND,
     Bookmark,
@@ -13,7 +13,7 @@ from walferry.inbox.kafka.bookmarks import (
     for_owner,
     with_loss,
 )
-from walferry.inbox.loss import Loss, worst
+from walferry.inbox.loop.loss import Loss, worst
 
 ROW = Bookmark("ours", number=5, since=2, offset=50)
 NEW = "new"

@@ -1,6 +1,6 @@
 """One unanswered request does not make a Kafka consumer with partitions wait."""
 
-from walferry.inbox.kafka.contact import Contact
+from walferry.inbox.brokers.kafka.contact import Contact
 
 
 def test_contact_is_lost_at_the_second_silence_and_back_at_the_first_answer():

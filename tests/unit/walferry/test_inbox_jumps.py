@@ -1,6 +1,6 @@
 """No jump over offsets is forgotten before it has been checked."""
 
-from walferry.inbox.kafka.jumps import UNKNOWN, Jump, Jumps
+from walferry.inbox.brokers.kafka.jumps import UNKNOWN, Jump, Jumps
 
 ORDERS = "orders", 0
 

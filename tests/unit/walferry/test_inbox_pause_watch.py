@@ -1,6 +1,6 @@
 """When a loop looks for an operator's pause."""
 
-from walferry.inbox.pause_watch import PauseWatch
+from walferry.inbox.loop.pause_watch import PauseWatch
 
 
 def test_instances_do_not_all_resume_at_the_same_moment():

@@ -5,7 +5,7 @@ from datetime import timedelta
 import pytest
 
 from walferry import UsageError
-from walferry.inbox.pruning import duration
+from walferry.inbox.operating.pruning import duration
 
 
 @pytest.mark.parametrize(

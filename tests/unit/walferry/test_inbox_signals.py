@@ -5,7 +5,7 @@ from threading import Event
 
 import pytest
 
-from walferry.inbox.signals import set_by_signal
+from walferry.inbox.loop.signals import set_by_signal
 
 
 def test_first_signal_stops_all_consumers_and_the_second_interrupts():

@@ -26,7 +26,7 @@ print("started")
 context = MigrationContext.configure(sqlalchemy.create_engine("sqlite://").connect())
 compare_metadata(context, metadata)
 """
-RECEIVER = "from walferry.inbox.queues.redis import RedisReceiver as R; R(0, 's', 'g', is_async=False)"  # noqa: E501
+RECEIVER = "from walferry.inbox.brokers.queues.redis import RedisReceiver as R; R(0, 's', 'g', is_async=False)"  # noqa: E501
 
 
 @pytest.mark.parametrize(

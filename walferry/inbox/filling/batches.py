@@ -10,13 +10,13 @@ from typing import Any, Final
 
 from walferry.connections import Query, is_session, unproxied
 from walferry.errors import UsageError
-from walferry.inbox import guard
 from walferry.inbox.filling import unrecordable
 from walferry.inbox.filling.keys import KeyQueue, texts_of
 from walferry.inbox.filling.outbox_index import OutboxIndex, require_same_transaction
-from walferry.inbox.repeating import sleep
+from walferry.inbox.processing import guard
+from walferry.inbox.processing.repeating import sleep
+from walferry.inbox.processing.transient import is_disconnect, is_lock_conflict
 from walferry.inbox.tables import FORCE_DURABLE_COMMIT
-from walferry.inbox.transient import is_disconnect, is_lock_conflict
 from walferry.transactions import ask, is_async, is_open, is_pool, transaction
 lazy from walferry.connections import Steps
 lazy from walferry.inbox.filling.keys import Keys

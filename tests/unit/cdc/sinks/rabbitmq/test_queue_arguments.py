@@ -10,7 +10,7 @@ from cdc.sinks.rabbitmq.queue_arguments import (
     reorders_when_full,
     safe_arguments,
 )
-from walferry.inbox.queues.rabbitmq import _MANY_DELIVERIES
+from walferry.inbox.brokers.queues.rabbitmq import _MANY_DELIVERIES
 
 REFUSAL = "PRECONDITION_FAILED - inequivalent arg '{}' for queue 'q' in vhost '/': {}"
 

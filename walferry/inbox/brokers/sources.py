@@ -1,0 +1,99 @@
+"""The queues and streams that ``Inbox.run()`` reads, and the receiver for each.
+
+They only describe a queue, so several calls may share one. No client is imported until
+it is used.
+"""
+
+import inspect
+from dataclasses import dataclass, field
+from typing import Any
+lazy from os import PathLike
+
+from walferry.errors import UsageError
+from walferry.transactions import is_async
+lazy from walferry.inbox.brokers.receiver import Receiver
+
+
+@dataclass(frozen=True, slots=True)
+class RabbitQueue:
+    """An existing RabbitMQ queue, for :meth:`Inbox.run`.
+
+    It needs pika with a synchronous database, and aio-pika with an asynchronous one.
+    One instance consumes at a time, and the others stand by.
+
+    Attributes:
+        url: such as ``amqp://user:password@host/vhost``. For a cluster, separate its
+            hosts with commas.
+        queue: the queue's name.
+        cafile: a PEM file with the private CA to trust, for an ``amqps://`` URL.
+
+    """
+
+    url: str = field(repr=False)
+    queue: str
+    cafile: str | PathLike[str] | None = field(default=None, kw_only=True)
+
+
+@dataclass(frozen=True, slots=True)
+class RedisStream:
+    """A Redis stream, for :meth:`Inbox.run`.
+
+    Attributes:
+        redis: a ``redis.Redis`` with a synchronous database, or a
+            ``redis.asyncio.Redis`` with an asynchronous one.
+        stream: the stream's key.
+        group: the consumer group, by default the inbox's name. If it is missing, it is
+            created and starts at the stream's first entry.
+
+    """
+
+    redis: Any = field(repr=False)
+    stream: str
+    group: str | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class SqsQueue:
+    """An SQS queue, for :meth:`Inbox.run`. Only a FIFO queue keeps each key's order.
+
+    Attributes:
+        sqs: a client from ``boto3.client("sqs")``, with either kind of database.
+        queue_url: the queue's URL.
+
+    """
+
+    sqs: Any = field(repr=False)
+    queue_url: str
+
+
+def receiver_for(source: Any, database: Any, consumer: str) -> Receiver:
+    """Return the receiver for the first argument of ``run()``; it has done no I/O."""
+    awaits = is_async(database)
+    if isinstance(source, RabbitQueue):
+        from walferry.inbox.brokers.queues.rabbitmq import RabbitReceiver
+
+        return RabbitReceiver(source.url, source.queue, source.cafile, is_async=awaits)
+    if isinstance(source, RedisStream):
+        from walferry.inbox.brokers.queues.redis import RedisReceiver
+
+        group = source.group or consumer
+        return RedisReceiver(source.redis, source.stream, group, is_async=awaits)
+    if isinstance(source, SqsQueue):
+        from walferry.inbox.brokers.queues.sqs import SqsReceiver
+
+        return SqsReceiver(source.sqs, source.queue_url, is_async=awaits)
+    if awaits and hasattr(source, "getmany"):
+        from walferry.inbox.brokers.kafka.aio import Aiokafka
+
+        return Aiokafka(source)
+    is_confluent = hasattr(source, "consume") and hasattr(source, "list_topics")
+    if is_confluent and not (awaits or inspect.iscoroutinefunction(source.poll)):
+        from walferry.inbox.brokers.kafka.confluent import Confluent
+
+        return Confluent(source)
+    raise UsageError(
+        f"run() cannot use {type(source).__name__} with {type(database).__name__}: pass"
+        " confluent-kafka's Consumer with a synchronous database, an AIOKafkaConsumer"
+        " with an asynchronous one, or a RabbitQueue, RedisStream or SqsQueue from"
+        " walferry.inbox. For other clients, call process()"
+    )

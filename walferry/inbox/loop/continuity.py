@@ -1,0 +1,233 @@
+"""Keeps a loop from going on in a database that has lost some of its commits.
+
+The loop remembers the latest ids that it has applied or stored, and *looks* for them
+every two seconds. Those that the same server lacks were pruned or forgotten. Those that
+another server lacks are lost. Duplicates are not remembered, as ``fill()`` may have
+recorded them. On Kafka, the bookmarks then tell whether any of that was acknowledged.
+"""
+
+# ruff: noqa: S608 - statements are composed from constants
+
+import logging
+import time
+from collections.abc import Iterable
+from functools import partial
+from math import inf
+from typing import Final, NamedTuple
+
+from walferry.connections import Query
+from walferry.inbox.loop.loss import Loss, worst
+from walferry.inbox.loop.read_only import ReadOnlyLimit
+from walferry.inbox.loop.server import Server, milliseconds
+from walferry.inbox.operating import loss_markers
+from walferry.transactions import committed
+lazy from walferry.connections import Steps
+lazy from walferry.inbox.brokers.kafka.bookkeeper import Bookkeeper
+lazy from walferry.inbox.loop.workers import Report, Work
+lazy from walferry.inbox.processing.single import Processor, Result
+
+_LOOK_EVERY_S: Final = 2.0
+_REMEMBERED: Final = 32
+# Without bookmarks, only the instance whose commits are lost can tell. On a new server,
+# the others leave it the time of this many looks to say so.
+_LOOKS_TO_SETTLE: Final = 2
+_ANY_TIME_MS: Final = 2**62
+
+# An id with a later time was recorded anew, as by a fill after the loss.
+_LOOK: Final = f"""
+SELECT {{stamp}}, {loss_markers.MARKED}, ARRAY(
+    SELECT id FROM unnest(CAST($2 AS text[]), CAST($3 AS int8[])) AS given (id, time_ms)
+    WHERE (
+        SELECT {milliseconds("taken_at")} <= time_ms FROM {{taken}}
+        WHERE consumer = $1 AND event_id = id
+    ) IS NOT TRUE AND (
+        SELECT true FROM {{failed}} WHERE consumer = $1 AND event_id BETWEEN id AND id
+        ORDER BY event_id
+    ) IS NULL
+)
+"""
+# A standby refuses this. It may merely be behind, and must not count as the new server.
+_REQUIRE_PRIMARY: Final = "SELECT pg_catalog.pg_current_xact_id() IS NULL"
+_log: Final = logging.getLogger("walferry.inbox")
+
+
+class _Commit(NamedTuple):
+    """The last server known to have an id, and the latest time that it can have."""
+
+    server: str | None
+    time_ms: int
+
+
+class Look(NamedTuple):
+    """What a server has answered; ``lost`` is the part of ``missing`` that counts."""
+
+    server: str
+    loss: Loss | None = None
+    missing: frozenset[str] = frozenset()
+    lost: frozenset[str] = frozenset()
+
+
+class Continuity:
+    """Hands out the chores that check a loop's database, and takes in their results.
+
+    Attributes:
+        server: the one on which the loop may commit.
+        loss: what the consumer waits for, as far as this loop knows.
+
+    """
+
+    def __init__(self, processor: Processor, bookkeeper: Bookkeeper | None) -> None:
+        self._processor, self._store = processor, processor.store
+        self._keeper = bookkeeper
+        self._read_only = ReadOnlyLimit(processor.database)
+        self.server = processor.store.server or Server()
+        self.loss: Loss | None = None
+        self._commits: dict[str, _Commit] = {}
+        self._unsettled_looks = 0
+        self._look_at = self._no_bookmarks_until = -inf
+        self._look_error: str | None = None
+        self._bookmark_error: str | None = None
+
+    def allows_handlers(self) -> bool:
+        if self.server.is_in_doubt or self.loss or self._unsettled_looks:
+            return False
+        return not (self._keeper and self._keeper.blocking)
+
+    @property
+    def error(self) -> str | None:
+        """The loss, or else the transient error of a chore."""
+        if loss := self.loss:
+            return loss.explain(self._store.consumer)
+        of_broker = self._keeper.error if self._keeper else None
+        return self._look_error or self._bookmark_error or of_broker
+
+    @property
+    def outage(self) -> str | None:
+        """The same, if it keeps handlers from starting."""
+        return None if self.allows_handlers() else self.error
+
+    def note(self, server: str | None, results: Iterable[tuple[str, Result]]) -> None:
+        """Remember what a try has committed, which began with ``server`` checked."""
+        commits = self._commits
+        applied = _Commit(server, self.server.time_ms)
+        for event_id, result in results:
+            if result == "applied":
+                commits[event_id] = applied
+            elif result != "duplicate":  # any instance may apply it later
+                commits[event_id] = _Commit(server, _ANY_TIME_MS)
+        if len(commits) > 2 * _REMEMBERED:
+            self._commits = dict([*commits.items()][-_REMEMBERED:])
+        if server != self.server.name:
+            self.server.is_in_doubt = True
+
+    async def follow(self) -> None:
+        """Make the requests to the broker that come before or after a chore."""
+        if self._keeper and not self.server.is_in_doubt:
+            await self._keeper.follow()
+
+    def next_chore(self) -> float:
+        """Return when :meth:`chore` is due."""
+        if self.server.is_in_doubt:
+            return self._look_at if self._look_error else -inf
+        if self._keeper and self._keeper.has_chore():
+            return min(self._look_at, self._no_bookmarks_until)
+        return self._look_at
+
+    def chore(self) -> Work:
+        is_look = self.server.is_in_doubt or time.monotonic() >= self._look_at
+        if self._keeper and not is_look:
+            return self._bookmark(self._keeper, self._keeper.chore(self._store))
+        return self._look(self._commits.copy())
+
+    async def last_chore(self) -> Work | None:
+        """Return what must precede the last acknowledgement, if anything."""
+        if self._keeper and (steps := await self._keeper.last_chore(self._store)):
+            return self._bookmark(self._keeper, steps)
+        return None
+
+    async def _bookmark(self, keeper: Bookkeeper, steps: Steps[Report]) -> Report:
+        try:
+            note = await committed(self._processor.database, steps)
+        except Exception as error:  # noqa: BLE001 - raised again, unless it is transient
+            await self._processor.tolerate(error)
+            return partial(self._note_bookmark_error, keeper, error)
+
+        def report() -> None:
+            self._read_only.note_success()
+            self._bookmark_error = None
+            note()
+            self._note_loss(worst({self.loss, keeper.take_loss()}))
+
+        return report
+
+    def _note_bookmark_error(self, keeper: Bookkeeper, error: Exception) -> None:
+        self._read_only.note_error(error)
+        self._bookmark_error = repr(error)
+        self._no_bookmarks_until = time.monotonic() + _LOOK_EVERY_S
+        keeper.note_failure(self._no_bookmarks_until)
+
+    async def _look(self, commits: dict[str, _Commit]) -> Report:
+        try:
+            found = await self.ask(commits)
+        except Exception as error:  # noqa: BLE001 - raised again, unless it is transient
+            await self._processor.tolerate(error)
+            return partial(self._end_look, repr(error))
+        return partial(self._note_look, commits, found)
+
+    async def ask(self, commits: dict[str, _Commit]) -> Look:
+        """Look for these ids, and record a loss unless the bookmarks will decide."""
+        return await committed(self._processor.database, self._steps(commits))
+
+    def _steps(self, commits: dict[str, _Commit]) -> Steps[Look]:
+        store, times = self._store, [one.time_ms for one in commits.values()]
+        query = Query(store.sql(_LOOK), (store.consumer, [*commits], times))
+        [(server, _, losses, missing)] = yield query
+        lost = frozenset(one for one in missing if commits[one].server != server)
+        if lost and self._has_bookmarks():
+            yield Query(_REQUIRE_PRIMARY)
+        elif lost:
+            yield from loss_markers.record(store, Loss.NO_BOOKMARK)
+            losses = [Loss.NO_BOOKMARK]
+        return Look(server, worst(losses), frozenset(missing), lost)
+
+    def _note_look(self, asked: dict[str, _Commit], found: Look) -> None:
+        server = self.server
+        if found.lost:
+            text = "the database of consumer %r has lost its commits of %s"
+            _log.warning(text, self._store.consumer, sorted(found.lost))
+        self._unsettled_looks = max(self._unsettled_looks - 1, 0)
+        is_new = server.name not in {None, found.server}
+        if self._keeper and self._has_bookmarks() and (is_new or found.lost):
+            self._keeper.start_over(has_lost_ids=bool(found.lost))
+            self._no_bookmarks_until = -inf
+        elif is_new:
+            self._unsettled_looks = _LOOKS_TO_SETTLE
+        self._commits = {
+            event_id: one._replace(server=found.server) if event_id in asked else one
+            for event_id, one in self._commits.items()
+            if event_id not in found.missing
+        }
+        server.name = found.server
+        # A slow transaction may have committed on the old server in the meantime.
+        others = (one.server != found.server for one in self._commits.values())
+        server.is_in_doubt = any(others)
+        if time.monotonic() > self._no_bookmarks_until + _LOOK_EVERY_S:
+            self._bookmark_error = None  # no chore has been due since
+        self._note_loss(found.loss)
+        self._end_look(None)
+
+    def _end_look(self, error: str | None) -> None:
+        self._look_error, self._look_at = error, time.monotonic() + _LOOK_EVERY_S
+
+    def _note_loss(self, loss: Loss | None) -> None:
+        name = self._store.consumer
+        if loss and loss != self.loss:
+            _log.error("consumer %r waits: %s", name, loss.explain(name))
+        elif self.loss and not loss:
+            _log.warning("consumer %r goes on after the loss", name)
+            if self._keeper:
+                self._keeper.note_decision()
+        self.loss = loss
+
+    def _has_bookmarks(self) -> bool:
+        return bool(self._keeper and self._keeper.has_bookmarks)

@@ -1,0 +1,7 @@
+"""What an operator sees and changes in the inbox's tables.
+
+- ``overview.py`` describes each consumer, and ``stored_messages.py`` lists, retries and
+  discards its stored messages.
+- ``pausing.py`` stores a pause, and ``loss_markers.py`` a loss.
+- ``forgetting.py`` deletes chosen ids, and ``pruning.py`` old ones.
+"""

@@ -1,0 +1,10 @@
+"""Applies messages in a transaction, for ``process()`` and for the loop.
+
+- ``identifying.py`` identifies a message, ``deduplication.py`` tracks the ids, and
+  ``versions.py`` the versions of aggregates.
+- ``single.py`` tries a message once, and ``batches.py`` a batch, whose events
+  ``batch_boundary.py`` separates. ``repeating.py`` repeats them for ``process()``, with
+  the waits of ``backoff.py``.
+- ``handlers.py`` calls a handler, ``guard.py`` keeps it from ending the transaction,
+  and ``transient.py`` classifies its failure.
+"""
