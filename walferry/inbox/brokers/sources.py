@@ -5,17 +5,32 @@ it is used.
 """
 
 import inspect
+from abc import ABC, abstractmethod
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, override
 lazy from os import PathLike
 
 from walferry.errors import UsageError
 from walferry.transactions import is_async
+lazy from walferry.inbox.brokers.kafka.aio import Aiokafka
+lazy from walferry.inbox.brokers.kafka.confluent import Confluent
+lazy from walferry.inbox.brokers.queues.rabbitmq import RabbitReceiver
+lazy from walferry.inbox.brokers.queues.redis import RedisReceiver
+lazy from walferry.inbox.brokers.queues.sqs import SqsReceiver
 lazy from walferry.inbox.brokers.receiver import Receiver
 
 
+class Source(ABC):
+    """A queue or stream that ``Inbox.run()`` can read."""
+
+    __slots__ = ()
+
+    @abstractmethod
+    def receiver(self, consumer: str, *, is_async: bool) -> Receiver: ...
+
+
 @dataclass(frozen=True, slots=True)
-class RabbitQueue:
+class RabbitQueue(Source):
     """An existing RabbitMQ queue, for :meth:`Inbox.run`.
 
     It needs pika with a synchronous database, and aio-pika with an asynchronous one.
@@ -33,9 +48,13 @@ class RabbitQueue:
     queue: str
     cafile: str | PathLike[str] | None = field(default=None, kw_only=True)
 
+    @override
+    def receiver(self, consumer: str, *, is_async: bool) -> Receiver:
+        return RabbitReceiver(self.url, self.queue, self.cafile, is_async=is_async)
+
 
 @dataclass(frozen=True, slots=True)
-class RedisStream:
+class RedisStream(Source):
     """A Redis stream, for :meth:`Inbox.run`.
 
     Attributes:
@@ -51,9 +70,14 @@ class RedisStream:
     stream: str
     group: str | None = None
 
+    @override
+    def receiver(self, consumer: str, *, is_async: bool) -> Receiver:
+        group = self.group or consumer
+        return RedisReceiver(self.redis, self.stream, group, is_async=is_async)
+
 
 @dataclass(frozen=True, slots=True)
-class SqsQueue:
+class SqsQueue(Source):
     """An SQS queue, for :meth:`Inbox.run`. Only a FIFO queue keeps each key's order.
 
     Attributes:
@@ -65,31 +89,20 @@ class SqsQueue:
     sqs: Any = field(repr=False)
     queue_url: str
 
+    @override
+    def receiver(self, consumer: str, *, is_async: bool) -> Receiver:
+        return SqsReceiver(self.sqs, self.queue_url, is_async=is_async)
+
 
 def receiver_for(source: Any, database: Any, consumer: str) -> Receiver:
     """Return the receiver for the first argument of ``run()``; it has done no I/O."""
     awaits = is_async(database)
-    if isinstance(source, RabbitQueue):
-        from walferry.inbox.brokers.queues.rabbitmq import RabbitReceiver
-
-        return RabbitReceiver(source.url, source.queue, source.cafile, is_async=awaits)
-    if isinstance(source, RedisStream):
-        from walferry.inbox.brokers.queues.redis import RedisReceiver
-
-        group = source.group or consumer
-        return RedisReceiver(source.redis, source.stream, group, is_async=awaits)
-    if isinstance(source, SqsQueue):
-        from walferry.inbox.brokers.queues.sqs import SqsReceiver
-
-        return SqsReceiver(source.sqs, source.queue_url, is_async=awaits)
+    if isinstance(source, Source):
+        return source.receiver(consumer, is_async=awaits)
     if awaits and hasattr(source, "getmany"):
-        from walferry.inbox.brokers.kafka.aio import Aiokafka
-
         return Aiokafka(source)
     is_confluent = hasattr(source, "consume") and hasattr(source, "list_topics")
     if is_confluent and not (awaits or inspect.iscoroutinefunction(source.poll)):
-        from walferry.inbox.brokers.kafka.confluent import Confluent
-
         return Confluent(source)
     raise UsageError(
         f"run() cannot use {type(source).__name__} with {type(database).__name__}: pass"
