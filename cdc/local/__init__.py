@@ -8,6 +8,7 @@ their folders removed however the parent process exits. Start reading at
 from cdc.local.aws import LocalSns, LocalSqs
 from cdc.local.kafka import LocalKafka
 from cdc.local.kafka_jars import DEFAULT_KAFKA_VERSION
+from cdc.local.nats import LocalNats
 from cdc.local.ports import PortLease
 from cdc.local.postgres import LocalPostgres
 from cdc.local.rabbitmq import NEWEST_RABBITMQ, LocalRabbitmq
@@ -17,6 +18,7 @@ __all__ = [
     "DEFAULT_KAFKA_VERSION",
     "NEWEST_RABBITMQ",
     "LocalKafka",
+    "LocalNats",
     "LocalPostgres",
     "LocalRabbitmq",
     "LocalRedis",
