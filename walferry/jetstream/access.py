@@ -14,7 +14,7 @@ from walferry.jetstream.errors import MissingFile, UnusableFile
 type File = str | PathLike[str]
 
 _JWT: Final = re.compile(r"^\s*(eyJ[\w-]+\.[\w-]+\.[\w-]+)\s*$", re.MULTILINE)
-_SEED: Final = re.compile(r"^\s*(SU[A-Z2-7]{56})\s*$", re.MULTILINE)
+_SEED: Final = re.compile(r"^\s*(SU[A-D][A-Z2-7]{55})\s*$", re.MULTILINE)
 _TLS_OPTIONS: Final = ("cafile", "certfile", "keyfile", "tls_first")
 
 

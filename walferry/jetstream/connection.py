@@ -316,14 +316,22 @@ def _not_connected(error: Exception, shown: str, access: Access) -> NatsError:
             if error.verify_code in _WRONG_HOST
             else f"use tls://, and set its certificate authority in {cafile}",
         )
+    if isinstance(error, ssl.SSLError) and re.search("certificate|unknown ca", reason):
+        return TlsFailed(
+            f"{shown} rejected the client's certificate, or the lack of one: {reason}",
+            f"set one that it trusts in {access.option('certfile')}",
+        )
     if re.search("authorization violation|authentication (expired|revoked)", reason):
         return LoginFailed(
             f"{shown} rejected the login",
             f"check the password or token in {url}, or {access.option('creds_file')}",
         )
-    return Unavailable(
-        f"cannot connect to {shown}: {reason}", f"check {url}, and that the server runs"
-    )
+    remedy = f"check {url}, and that the server runs"
+    if access.address.is_tls and not isinstance(error, ConnectionRefusedError):
+        # A server that rejects a certificate may hang up before its alert is read.
+        options = map(access.option, ("certfile", "tls_first"))
+        remedy += f"; it may expect another {' or '.join(options)}"
+    return Unavailable(f"cannot connect to {shown}: {reason}", remedy)
 
 
 def _reason(error: Exception) -> str:

@@ -26,7 +26,7 @@ _OWN: Final = frozenset({_KEY, _ESCAPED, _NULL, _PACKED})
 _RESERVED: Final = _OWN | {"Status", "Description"}
 
 _IS_TOKEN: Final = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+").fullmatch
-_IS_PLAIN: Final = re.compile(rb"[!-~][ -~]*(?<! )").fullmatch
+_IS_TEXT: Final = re.compile(rb"[!-~][ -~]*(?<! )").fullmatch
 _FRAME_BYTES: Final = len("NATS/1.0\r\n\r\n")
 _LINE_BYTES: Final = len(": \r\n")
 
@@ -48,16 +48,16 @@ def encode(
     seen: set[str] = set()
     for name, value in headers:
         # Only the first of a name: the packed ones are read last, and must keep order.
-        if value and name not in seen and _IS_PLAIN(value) and _is_plain_name(name):
+        if value and name not in seen and _is_plain(value) and _is_plain_name(name):
             sent[name] = value.decode()
         else:
             packed.append((name, value))
         seen.add(name)
     if key is not None:
-        if _IS_PLAIN(key):
+        if _is_plain(key):
             sent[_KEY] = key.decode()
         else:
-            sent[_KEY], sent[_ESCAPED] = quote(key, ""), "key"
+            sent[_KEY], sent[_ESCAPED] = _escaped(key), "key"
     if is_null:
         sent[_NULL] = "true"
     if packed:
@@ -97,16 +97,28 @@ def size_of(sent: Mapping[str, str]) -> int:
     return _FRAME_BYTES + _LINE_BYTES * len(sent) + text
 
 
+def _is_plain(value: bytes) -> bool:
+    # The server finds its headers by a substring search, which gives up at a value that
+    # repeats the name. So a value could hide the header that fences an old leader.
+    return _IS_TEXT(value) is not None and b"Nats-" not in value
+
+
+def _escaped(part: bytes) -> str:
+    return quote(part, ":").replace("Nats-", "Nats%2D")
+
+
 @lru_cache(maxsize=256)
 def _is_plain_name(name: str) -> bool:
-    is_reserved = name in _RESERVED or name.lower().startswith("nats-")
+    is_reserved = (
+        name in _RESERVED or name.lower().startswith("nats-") or "Nats-" in name
+    )
     return not is_reserved and bool(_IS_TOKEN(name))
 
 
 def _parameter(header: Header) -> str:
     name, value = header
-    escaped = quote(name, "")
-    return escaped if value is None else f"{escaped}={quote(value, ':')}"
+    escaped = _escaped(name.encode())
+    return escaped if value is None else f"{escaped}={_escaped(value)}"
 
 
 def _header(parameter: str) -> Header:
