@@ -1,4 +1,4 @@
-"""A queue on RabbitMQ, Redis or SQS, and consumers that run in the test's process.
+"""A queue on each broker but Kafka, and consumers that run in the test's process.
 
 An event's key is its id without the trailing digits, as in ``kafka_consumers.py``.
 """
@@ -7,18 +7,56 @@ import asyncio
 import json
 import threading
 import warnings
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, contextmanager
 
 import pika
 import redis
 import redis.asyncio
 
+from tests.servers.nats import api
 from tests.services.kafka_consumers import apply, run_async, run_sync
-from walferry.inbox import RabbitQueue, RedisStream, SqsQueue
+from walferry.inbox import NatsStream, RabbitQueue, RedisStream, SqsQueue
+from walferry.jetstream.access import Access
+from walferry.jetstream.connection import Connection
+from walferry.jetstream.headers import encode
 
 
 def key_of(name):
     return name.rstrip("0123456789")
+
+
+class Nats:
+    """The subject ``name``, in a stream that also takes the subjects below it."""
+
+    def __init__(self, url, name, **config):
+        self.url, self.name, self.stream = url, name, name.replace(".", "_")
+        self.options = {"subject": name}
+        self.config = {"name": self.stream, "subjects": [name, f"{name}.>"], **config}
+        self.api("STREAM.CREATE", self.config)
+
+    def api(self, request, body=None, consumer=None):
+        parts = filter(None, [request, self.stream, consumer])
+        return api(self.url, ".".join(parts), body)
+
+    def send(self, *names, value=b"{}", subject=None):
+        async def publish():
+            async with await Connection.open(Access(self.url)) as connection:
+                for name in names:
+                    pairs = [("id", name.encode()), ("type", b"Placed")]
+                    headers = encode(key_of(name).encode(), pairs)
+                    await connection.ask(subject or self.name, value, headers)
+
+        with ThreadPoolExecutor(1) as thread:
+            thread.submit(asyncio.run, publish()).result()
+
+    def left(self):
+        [consumer] = self.api("CONSUMER.LIST")["consumers"]
+        return consumer["num_pending"] + consumer["num_ack_pending"]
+
+    @asynccontextmanager
+    async def source(self, *, is_async):  # noqa: ARG002 - the same for both
+        yield NatsStream(self.url, **self.options)
 
 
 class Rabbit:

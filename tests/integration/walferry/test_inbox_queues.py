@@ -1,4 +1,4 @@
-"""run() gives RabbitMQ, Redis and SQS what it gives Kafka.
+"""run() gives NATS, RabbitMQ, Redis and SQS what it gives Kafka.
 
 The seeded histories add kills and restarts.
 """
@@ -19,13 +19,14 @@ from psycopg_pool import ConnectionPool
 from cdc.local import LocalSqs
 from tests.servers.redis import redis_server
 from tests.services.kafka_consumers import EFFECTS, TABLES, apply
-from tests.services.queues import Rabbit, Redis, Sqs, consuming
+from tests.services.queues import Nats, Rabbit, Redis, Sqs, consuming
 from tests.waiting import eventually
 from walferry import Inbox, Message, TransientError, UsageError
 from walferry.inbox import RabbitQueue, RedisStream, SqsQueue
 
 pytestmark = pytest.mark.postgres
 MARKS = {
+    "nats": pytest.mark.nats,
     "rabbit": pytest.mark.rabbitmq,
     "redis": pytest.mark.redis,
     "sqs": pytest.mark.aws,
@@ -52,6 +53,8 @@ def sqs():
 
 @pytest.fixture
 def queue(request, topic, rabbitmq_version):  # noqa: ARG001 - for the fixture rabbitmq
+    if request.param == "nats":
+        return Nats(request.getfixturevalue("nats_server").url, topic)
     if request.param == "rabbit":
         return Rabbit(request.getfixturevalue("rabbitmq").url, topic)
     if request.param == "redis":

@@ -3,6 +3,6 @@
 - ``sources.py`` has the queues and streams that ``Inbox.run()`` accepts. Each creates
   its own receiver.
 - ``receiver.py`` is what the loop needs from a broker: to receive and acknowledge.
-  ``kafka/`` and ``queues/`` implement it.
+  ``kafka/``, ``nats/`` and ``queues/`` implement it.
 - ``aws.py`` decodes the messages of SQS and SNS.
 """

@@ -6,7 +6,8 @@ it is used.
 
 import inspect
 from abc import ABC, abstractmethod
-from dataclasses import dataclass, field
+from collections.abc import Sequence
+from dataclasses import KW_ONLY, dataclass, field
 from typing import Any, override
 lazy from os import PathLike
 
@@ -14,10 +15,13 @@ from walferry.errors import UsageError
 from walferry.transactions import is_async
 lazy from walferry.inbox.brokers.kafka.aio import Aiokafka
 lazy from walferry.inbox.brokers.kafka.confluent import Confluent
+lazy from walferry.inbox.brokers.nats.receiver import NatsReceiver
+lazy from walferry.inbox.brokers.nats.wanted import Wanted
 lazy from walferry.inbox.brokers.queues.rabbitmq import RabbitReceiver
 lazy from walferry.inbox.brokers.queues.redis import RedisReceiver
 lazy from walferry.inbox.brokers.queues.sqs import SqsReceiver
 lazy from walferry.inbox.brokers.receiver import Receiver
+lazy from walferry.jetstream.access import Access
 
 
 class Source(ABC):
@@ -27,6 +31,60 @@ class Source(ABC):
 
     @abstractmethod
     def receiver(self, consumer: str, *, is_async: bool) -> Receiver: ...
+
+
+@dataclass(frozen=True, slots=True)
+class NatsStream(Source):
+    """Subjects of a NATS JetStream stream, for :meth:`Inbox.run`.
+
+    It needs nats-py, with either kind of database. One instance consumes at a time, and
+    the others stand by.
+
+    Attributes:
+        url: such as ``nats://user:password@host:4222``, or ``tls://`` for TLS. For a
+            cluster, separate its servers with commas.
+        subject: one subject, or a list of them. They may have wildcards.
+        stream: the stream's name; by default, the one that takes the subject.
+        durable: the name of the durable consumer. By default it is the inbox's name,
+            with a suffix if that is taken for other subjects. If it is missing, it is
+            created and starts at the stream's oldest message.
+        creds_file: a user's JWT and seed, or only the seed of an NKey.
+        password_file: the password of the URL's user, or a token if the URL has none.
+        cafile: a PEM file with the private CA to trust.
+        certfile: the client's certificate, for mutual TLS.
+        keyfile: its private key, if that is not in ``certfile``.
+        key_password: the password of that key.
+        tls_first: whether the server has ``handshake_first`` set.
+
+    """
+
+    url: str = field(repr=False)
+    subject: str | Sequence[str] = "outbox.event.>"
+    _: KW_ONLY
+    stream: str | None = None
+    durable: str | None = None
+    creds_file: str | PathLike[str] | None = None
+    password_file: str | PathLike[str] | None = None
+    cafile: str | PathLike[str] | None = None
+    certfile: str | PathLike[str] | None = None
+    keyfile: str | PathLike[str] | None = None
+    key_password: str = field(default="", repr=False)
+    tls_first: bool = False
+
+    @override
+    def receiver(self, consumer: str, *, is_async: bool) -> Receiver:
+        access = Access(
+            self.url,
+            creds_file=self.creds_file,
+            password_file=self.password_file,
+            cafile=self.cafile,
+            certfile=self.certfile,
+            keyfile=self.keyfile,
+            key_password=self.key_password,
+            tls_first=self.tls_first,
+        )
+        wanted = Wanted.checked(consumer, self.subject, self.stream, self.durable)
+        return NatsReceiver(access, wanted, is_async=is_async)
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,6 +165,6 @@ def receiver_for(source: Any, database: Any, consumer: str) -> Receiver:
     raise UsageError(
         f"run() cannot use {type(source).__name__} with {type(database).__name__}: pass"
         " confluent-kafka's Consumer with a synchronous database, an AIOKafkaConsumer"
-        " with an asynchronous one, or a RabbitQueue, RedisStream or SqsQueue from"
-        " walferry.inbox. For other clients, call process()"
+        " with an asynchronous one, or a NatsStream, RabbitQueue, RedisStream or"
+        " SqsQueue from walferry.inbox. For other clients, call process()"
     )

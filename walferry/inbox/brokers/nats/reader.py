@@ -1,0 +1,270 @@
+"""Pulls ahead of the loop, in a task that keeps the pin while a handler is slow.
+
+A run starts at the lower of two positions, because each can be too high. The ack floor
+follows sequences, which a stream reuses after it has lost its tail. The checkpoint
+follows an idle subject to the stream's end, which a replica may not have seen yet.
+"""
+
+import asyncio
+import logging
+from collections.abc import Sequence
+from contextlib import suppress
+from math import inf
+from time import monotonic
+from typing import Final, NamedTuple
+
+lazy from nats.aio.msg import Msg
+
+from walferry.errors import UsageError
+from walferry.inbox.brokers.nats.durable import Durable
+from walferry.inbox.brokers.nats.pulls import Pulls
+from walferry.inbox.brokers.nats.run import PULL_S, Broken, Run
+from walferry.inbox.brokers.queues.receiver import CLOSE_TIMEOUT_S, REQUEST_TIMEOUT_S
+from walferry.inbox.message import from_nats
+from walferry.jetstream.checkpoint import deleted_after, remedy
+from walferry.jetstream.connection import Connection
+from walferry.jetstream.delivery import Delivery
+from walferry.jetstream.errors import NatsError, ServerTooOld
+lazy from walferry.inbox.brokers.nats.durable import Extent
+lazy from walferry.inbox.brokers.nats.wanted import Wanted
+lazy from walferry.inbox.brokers.queues.receiver import Deliveries
+lazy from walferry.jetstream.access import Access
+
+_REQUEST_S: Final = 5.0
+_MIN_PULL: Final = 250
+_AFTER_BREAK_S: Final = 0.1
+# A takeover repeats the events since the checkpoint, as duplicates. But in a cluster,
+# storing it is a write to the metadata that all streams share.
+_STORE_EVERY_S: Final = 5.0
+_STORE_IDLE_EVERY_S: Final = 60.0
+_RELAY_MARKERS: Final = "walferry.leader."
+_SERVER_MARKER: Final = "Nats-Marker-Reason"  # left where a subject has expired
+_log: Final = logging.getLogger("walferry.inbox")
+
+
+class Receipt(NamedTuple):
+    """What acknowledges a message."""
+
+    run: Run
+    sequence: int
+    subject: str
+
+
+class Reader:
+    """Await its methods in one event loop; any thread may read its attributes.
+
+    Attributes:
+        run: the run of the latest messages; None while another instance is pinned.
+        failure: what has ended the task. Call :meth:`disconnect` to try again.
+
+    """
+
+    def __init__(self, access: Access, wanted: Wanted) -> None:
+        self._access, self._wanted = access, wanted
+        self._connection: Connection | None = None
+        self._durable: Durable | None = None  # set while the run is unbroken
+        self._task: asyncio.Task[None] | None = None
+        self._ready: Deliveries = []
+        self._count = _MIN_PULL
+        self._stored_at, self._stored_number = -inf, 0
+        self._has_begun = False
+        self.run: Run | None = None
+        self.failure: Exception | None = None
+
+    async def take(self, limit: int, timeout_s: float) -> tuple[Run | None, Deliveries]:
+        """Return the messages that have arrived, waiting only for the first."""
+        self._count = -(-_MIN_PULL // limit) * limit  # whole batches
+        if self._task is None:
+            self._has_news, self._has_room = asyncio.Event(), asyncio.Event()
+            self._task = asyncio.create_task(self._read_until_failure())
+            async with asyncio.timeout(REQUEST_TIMEOUT_S):
+                await self._has_news.wait()
+        elif not self._ready:
+            self._has_news.clear()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(timeout_s):
+                    await self._has_news.wait()
+        ready, self._ready = self._ready, []
+        self._has_room.set()
+        return self.run, ready
+
+    async def acknowledge(self, receipts: Sequence[Receipt]) -> None:
+        """Raise nothing: a lost acknowledgement costs only a duplicate."""
+        own = [one for one in receipts if one.run is self.run]
+        for one in own:
+            one.run.finish(one.sequence)
+        await self._send_acks(own)
+
+    async def _send_acks(self, receipts: Sequence[Receipt]) -> None:
+        # After a break, the same sequence may be another message.
+        if self._connection and self._durable:
+            with suppress(NatsError):
+                for one in receipts:
+                    await self._connection.publish(one.subject)
+
+    async def leave(self) -> None:
+        """Store the checkpoint, let the next instance take over, and disconnect."""
+        await self._end_task()
+        if (durable := self._durable) and (run := self.run):
+            with suppress(NatsError, Broken, TimeoutError):
+                async with asyncio.timeout(CLOSE_TIMEOUT_S):
+                    await self._hand_over(durable, run)
+        await self.disconnect()
+
+    async def disconnect(self) -> None:
+        await self._end_task()
+        connection, self._connection = self._connection, None
+        self._durable, self._ready, self.failure = None, [], None
+        if connection:
+            await connection.close()
+
+    async def _end_task(self) -> None:
+        task, self._task = self._task, None
+        if task:
+            task.cancel()
+            await asyncio.wait([task])
+
+    async def _read_until_failure(self) -> None:
+        try:
+            self._connection = connection = await Connection.open(
+                self._access, name=self._wanted.inbox, timeout_s=_REQUEST_S
+            )
+            self._has_begun = True
+            while True:
+                with suppress(Broken):
+                    await self._read(connection)
+                self._durable = None
+                await asyncio.sleep(_AFTER_BREAK_S)
+        except NatsError as error:
+            text = "; ".join(filter(None, [str(error), error.remedy]))
+            is_final = isinstance(error, ServerTooOld) and not self._has_begun
+            self.failure = UsageError(text) if is_final else NatsError(text)
+            self._durable = None
+        except Exception as error:  # noqa: BLE001 - the receiver raises it
+            self.failure = error
+        self._has_news.set()
+
+    async def _read(self, connection: Connection) -> None:
+        durable = await Durable.find(connection, self._wanted)
+        if durable.pin not in {None, self.run and self.run.pin}:
+            await self._stand_by(durable)
+        run = await self._take_over(durable)
+        async with Pulls(connection, durable.path) as pulls:
+            self.run, self._durable, self._ready = run, durable, []
+            self._has_news.set()
+            check_at = monotonic() + PULL_S
+            while True:
+                await pulls.send(run.pin, await self._room(run))
+                while pulls.is_open:
+                    await self._accept(durable, run, await pulls.replies())
+                if monotonic() >= check_at:
+                    check_at = monotonic() + PULL_S
+                    await self._check(durable, run)
+
+    async def _stand_by(self, durable: Durable) -> None:
+        self.run, self._ready = None, []
+        self._has_news.set()
+        while durable.pin:
+            await asyncio.sleep(PULL_S / 2)
+            await durable.refresh()
+
+    async def _take_over(self, durable: Durable) -> Run:
+        extent = await durable.extent()
+        if (stored := durable.checkpoint) is None:  # someone else has created it
+            await durable.store(stored := extent.end)
+        claimed = max(stored, self.run.finished) if self.run else stored
+        checkpoint = await durable.surviving(claimed, extent)
+        _require_none(deleted_after(checkpoint.sequence, extent.first), durable)
+        start = min(durable.ack_floor, checkpoint.sequence)
+        if checkpoint != claimed:
+            text = "stream %r has lost messages; reading it again after sequence %d"
+            _log.warning(text, durable.stream, start)
+        elif not durable.deliveries:  # an operator may have reset it to skip events
+            start = durable.ack_floor
+        await durable.reset(start)
+        return Run(durable.pin, start, checkpoint)
+
+    async def _room(self, run: Run) -> int:
+        """Return how many messages to pull, in time to keep the pin."""
+        if len(self._ready) >= self._count:
+            run.note_behind()
+            self._has_room.clear()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(PULL_S):
+                    await self._has_room.wait()
+        return 0 if len(self._ready) >= self._count else self._count
+
+    async def _accept(self, durable: Durable, run: Run, replies: list[Msg]) -> None:
+        now, extent, unwanted = monotonic(), None, []
+        for reply in replies:
+            delivery, headers = Delivery.of(reply.reply), reply.headers or {}
+            receipt = Receipt(run, delivery.sequence, reply.reply)
+            run.require_next(delivery, headers.get("Nats-Pin-Id"))
+            if run.is_in_doubt(delivery.sequence, now):
+                extent = extent or await durable.extent()
+                _require_none(run.deleted(extent.first), durable)
+            if not run.add(delivery, now):
+                if run.is_finished(delivery.sequence):  # its acknowledgement was lost
+                    await self._send_acks([receipt])
+            elif reply.subject.startswith(_RELAY_MARKERS) or _SERVER_MARKER in headers:
+                unwanted.append(receipt)
+            else:
+                self._ready.append((from_nats(reply, delivery.sequence), receipt))
+        await self.acknowledge(unwanted)
+        if self._ready:
+            self._has_news.set()
+
+    async def _check(self, durable: Durable, run: Run) -> None:
+        """Between two pulls, notice a break or a loss that no delivery has shown."""
+        extent = await _survey(durable, run)
+        if durable.deliveries != run.number:
+            raise Broken
+        _require_none(_follow(durable, run, extent), durable)
+        stored = (durable.checkpoint or run.checkpoint).sequence
+        is_busy = run.number != self._stored_number
+        every_s = _STORE_EVERY_S if is_busy else _STORE_IDLE_EVERY_S
+        # Sooner if it is too high, or nearer to retention than to the consumer.
+        is_apt = 0 <= run.finished.sequence - stored <= stored - extent.first
+        if not is_apt or monotonic() >= self._stored_at + every_s:
+            await self._store(durable, run, extent)
+
+    async def _store(self, durable: Durable, run: Run, extent: Extent) -> None:
+        run.checkpoint = run.next_checkpoint(extent.first)
+        if run.checkpoint != durable.checkpoint:
+            await durable.store(run.checkpoint)
+            self._stored_at, self._stored_number = monotonic(), run.number
+
+    async def _hand_over(self, durable: Durable, run: Run) -> None:
+        extent = await _survey(durable, run)
+        if durable.deliveries == run.number and self.failure is None:
+            _follow(durable, run, extent)
+        await self._store(durable, run, extent)
+        if durable.pin:
+            await durable.unpin()
+
+
+async def _survey(durable: Durable, run: Run) -> Extent:
+    # In this order, a consumer without a backlog has had everything in the extent.
+    extent = await durable.extent()
+    await durable.refresh()
+    if durable.pin != run.pin:
+        raise Broken
+    return extent
+
+
+def _follow(durable: Durable, run: Run, extent: Extent) -> range:
+    """Move an idle run to the stream's end, or return what it has lost."""
+    if run.is_in_doubt(extent.first, now := monotonic()):
+        return run.deleted(extent.first)
+    if not durable.has_backlog:
+        run.note_idle(extent.end, now)
+    return range(0)
+
+
+def _require_none(deleted: range, durable: Durable) -> None:
+    if deleted:
+        raise UsageError(
+            f"NATS has deleted the sequences {deleted[0]} to {deleted[-1]} of stream"
+            f" {durable.stream!r} before consumer {durable.name!r} had passed them, so"
+            f" events may be missing. {remedy(durable.stream, durable.name)}"
+        )
