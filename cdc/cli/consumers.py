@@ -65,7 +65,7 @@ def consumers(
     ] = None,
     as_json: Json = False,
 ) -> None:
-    """Show each Kafka or Redis consumer group's unread events.
+    """Show each Kafka, NATS or Redis consumer group's unread events.
 
     Read-only; it asks the broker, so it sees consumers in any language, alive or dead.
     """

@@ -19,6 +19,7 @@ _ADDRESSES_AND_COMMANDS = frozenset(
         "CDC_POSTGRES__DSN",
         "CDC_POSTGRES__PASSWORD_COMMAND",
         "CDC_HTTP_SINK__URL",
+        "CDC_NATS__URL",
         "CDC_RABBITMQ__URL",
         "CDC_REDIS__URL",
     }

@@ -5,4 +5,4 @@ type: application
 version: 0.12.0
 # For podFailurePolicy and unhealthyPodEvictionPolicy.
 kubeVersion: ">=1.27.0-0"
-keywords: [postgres, outbox, cdc, kafka, rabbitmq]
+keywords: [postgres, outbox, cdc, kafka, nats, rabbitmq]

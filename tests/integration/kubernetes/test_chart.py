@@ -246,6 +246,8 @@ def test_addresses_commands_and_paths_without_credentials_are_accepted():
         "CDC_HTTP_SINK__AUTHORIZATION_FILE": "/run/token",
         "CDC_POSTGRES__DSN": "postgresql://relay@db/shop?sslkey=/tls/key",
         "CDC_POSTGRES__PASSWORD_COMMAND": "fetch-password --secret=db",
+        "CDC_NATS__URL": "tls://relay@a:4222,tls://relay@b:4222",
+        "CDC_NATS__PASSWORD_FILE": "/run/password",
         "CDC_RABBITMQ__URL": "amqp://relay@rabbit/shop",
         "CDC_REDIS__URL": "redis://redis:6379/0",
     }
@@ -341,6 +343,10 @@ def test_relays_may_share_a_setting_that_does_not_collide(values):
                 "CDC_POSTGRES__DSN": "host=db sslpassword=hunter2",
                 "AWS_SECRET_ACCESS_KEY": "hunter2",
             }.items()
+        ),
+        *(
+            ({"settings": {"CDC_NATS__URL": url}}, "CDC_NATS__URL .*secretSettings")
+            for url in ("nats://a,nats://hunter2@b", "u:hunter2/@a")
         ),
         ({"init": {"settings": {"PGPASSWORD": "hunter2"}}}, "secretSettings"),
         ({"secretFiles": {"CDC_HTTP_SINK__AUTHORIZATION": SECRET}}, "secretSettings"),

@@ -11,6 +11,10 @@ The message names the variable and never quotes its value.
   {{- /* The variables of libpq, cloud SDKs and custom sinks have no types, only names. */ -}}
   {{- $suffix := ternary "PASSWORD$" "(PASSWORD|SECRET|SECRET_ACCESS_KEY|TOKEN)$" (hasPrefix "CDC_" $name) -}}
   {{- $isSecret := or (has $name $sensitive.always) (regexMatch $suffix $name) -}}
+  {{- /* In a NATS URL, a login without a password is a token, unless a file has the password. */ -}}
+  {{- if and (eq $name "CDC_NATS__URL") (contains "@" $text) -}}
+    {{- $isSecret = or (not (hasKey $env.settings "CDC_NATS__PASSWORD_FILE")) (regexMatch `:[^,]*@` (replace "://" "" $text)) -}}
+  {{- end -}}
   {{- if hasKey $env.secretFiles $name -}}
     {{- if or (has $name $sensitive.always) (has $name $sensitive.withCredentials) -}}
       {{- fail (printf "%s takes a value, not the path of a file; move it from `secretFiles` to `secretSettings`" $name) -}}
