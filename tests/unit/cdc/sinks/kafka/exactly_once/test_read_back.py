@@ -6,8 +6,9 @@ from hypothesis import strategies as st
 from cdc.outbox import Event
 from cdc.sinks.kafka.client.batches import RecordBatch
 from cdc.sinks.kafka.client.fetched import batches_in
-from cdc.sinks.kafka.exactly_once.published_events import PublishedEvents
+from cdc.sinks.kafka.partitioner import partition_of
 from cdc.sinks.kafka.stores.published_offsets import transaction_of
+from cdc.sinks.published_events import PublishedEvents
 
 AT = b"2026-01-31T12:00:00.123456Z"
 
@@ -139,7 +140,7 @@ def test_expired_event_is_resent_with_its_successors() -> None:
 def test_later_record_in_another_partition_is_no_evidence_of_compaction() -> None:
     published = after_removal(event(3, 0), is_compacted=True)
 
-    assert published.must_send(event(2, 0)._replace(partition_key=1), partitions=2)
+    assert published.must_send(event(2, 0)._replace(partition_key=1), 2, partition_of)
 
 
 def test_compaction_is_judged_in_the_partition_of_the_configured_partitioner() -> None:

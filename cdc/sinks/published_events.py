@@ -1,18 +1,18 @@
-"""Remembers which events are already in Kafka, so that they are not sent again.
+"""Remembers which events are already in a log, so that they are not sent again.
 
-They are found by the *read-back*: at startup the relay reads the records that its
-earlier runs wrote after the stored offsets.
+The log is a Kafka topic or a JetStream stream. The events are found by the *read-back*:
+at startup the relay reads the records that its earlier runs wrote after the stored
+offsets. This module does no I/O.
 """
 
 import hashlib
 import zlib
 from array import array
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Final, Protocol
 
 from cdc.outbox.event import position_of
-from cdc.sinks.kafka.partitioner import Partitioner, partition_of
-from cdc.sinks.kafka.stores.published_offsets import TRANSACTION, transaction_of
+from cdc.outbox.event_position import TRANSACTION_LENGTH
 lazy from cdc.outbox import Event
 
 _UUID_LENGTH: Final = 36
@@ -25,9 +25,9 @@ stored position from advancing.
 
 
 class PublishedEvents:
-    """Remembers which events are already in Kafka, so that they are not sent again.
+    """Remembers which events are already in the log, so that they are not sent again.
 
-    The relay fills this object by reading its own records back from Kafka. Events are
+    The relay fills this object by reading its own records back. Events are
     grouped by Postgres transaction, for at most ``limit`` transactions. A restore can
     reuse a transaction's LSN, so commit times are compared too.
 
@@ -38,11 +38,11 @@ class PublishedEvents:
 
     Attributes:
         last: the prefix of the ``cdc.position`` header that identifies the latest
-            transaction found in Kafka.
+            transaction found in the log.
         forgotten: the earliest transaction that was dropped because of ``limit``, or
             empty. This transaction and all later ones are resent, to preserve order.
-        incomplete: the topics from which Kafka removed records before the relay could
-            read them back.
+        incomplete: the topics from which the broker removed records before the relay
+            could read them back.
         compacted: the topics in ``incomplete`` that lost records to compaction.
 
     """
@@ -62,7 +62,7 @@ class PublishedEvents:
         return bool(self._transactions)
 
     def add(self, record: Published, topic: str = "", partition: int = 0) -> None:
-        """Remember a record found in Kafka, so that its event is not sent again.
+        """Remember a record that was found, so that its event is not sent again.
 
         A record without a ``cdc.position`` header, such as a replayed one, is ignored.
         """
@@ -75,10 +75,10 @@ class PublishedEvents:
             if len(marks) <= number:
                 marks.frombytes(bytes((number + 1 - len(marks)) * marks.itemsize))
             marks[number] = mark
-            self.last = max(self.last, transaction[:TRANSACTION])
+            self.last = max(self.last, transaction[:TRANSACTION_LENGTH])
             if topic in self.compacted and record.key is not None:
                 self._last_committed = max(
-                    self._last_committed, transaction[TRANSACTION:]
+                    self._last_committed, transaction[TRANSACTION_LENGTH:]
                 )
                 self._add_newest(_stream_of(topic, partition, record.key), record)
 
@@ -89,7 +89,7 @@ class PublishedEvents:
     def add_late(self, events: Iterable[Event]) -> None:
         """Note that ``events`` were set aside (parked) and are now being retried.
 
-        :meth:`must_send` skips an event on a compacted topic if Kafka holds a later
+        :meth:`must_send` skips an event on a compacted topic if the log holds a later
         event with the same key. Parked events are exempt from that rule, because later
         events may have overtaken them.
         """
@@ -97,11 +97,14 @@ class PublishedEvents:
             self._late.update(position_of(event.headers) for event in events)
 
     def must_send(
-        self, event: Event, partitions: int = 1, partitioner: Partitioner = partition_of
+        self,
+        event: Event,
+        partitions: int = 1,
+        partitioner: Callable[[bytes | int, int], int] = lambda _key, _count: 0,
     ) -> bool:
         """Return whether to send an event. Call this once per event, in order.
 
-        Normally an event is sent unless it was found in Kafka. However, Kafka may have
+        Normally an event is sent unless it was found. However, the broker may have
         removed an event that was delivered. Resending only that event would make an old
         value the newest value of its key. Two rules prevent this:
 
@@ -124,7 +127,7 @@ class PublishedEvents:
             return True
         if self.has(event) or self._is_replaced(stream, event):
             return False
-        if transaction_of(event.headers) <= self.last:
+        if position_of(event.headers)[:TRANSACTION_LENGTH].encode() <= self.last:
             self._resent.add(stream)
         return True
 
@@ -132,7 +135,7 @@ class PublishedEvents:
         headers = dict(event.headers)
         position, committed = headers.get("cdc.position"), headers.get("cdc.committed")
         # Compare commit times too. After a database restore, a new event can have a
-        # lower position than the records in Kafka, but not an earlier commit time.
+        # lower position than the records in the log, but not an earlier commit time.
         return (
             position is not None
             and position < self._newest.get(stream, b"")
@@ -140,7 +143,7 @@ class PublishedEvents:
         )
 
     def has(self, event: Published) -> bool:
-        """Return whether an event is known to be in Kafka already."""
+        """Return whether an event is known to be in the log already."""
         transaction, number, mark = _place(event)
         if self.forgotten and transaction >= self.forgotten:
             return False
@@ -155,9 +158,9 @@ class PublishedEvents:
 
 
 class Published(Protocol):
-    """Either an event to be sent or a record that was read from Kafka.
+    """Either an event to be sent or a record that was read back.
 
-    The relay compares these fields to tell whether Kafka already has an event.
+    The relay compares these fields to tell whether the log already has an event.
     """
 
     @property
@@ -171,7 +174,7 @@ class Published(Protocol):
 
 
 def _place(event: Published) -> tuple[bytes, int, int]:
-    """Return the three values by which an event is recognized in Kafka.
+    """Return the three values by which an event is recognized in the log.
 
     - The position and commit time of the event's Postgres transaction, as bytes.
     - The event's index within that transaction.
@@ -183,13 +186,13 @@ def _place(event: Published) -> tuple[bytes, int, int]:
     position = known.get("cdc.position")
     if position is None:
         return b"", 0, 0
-    number = int(position[TRANSACTION + 1 :], 16)
+    number = int(position[TRANSACTION_LENGTH + 1 :], 16)
     committed = known.get("cdc.committed") or b""
     event_id = known.get("id") or b""
     mark = zlib.crc32(event_id)
     if len(event_id) != _UUID_LENGTH:  # another table may use the same id
         mark = zlib.crc32(event.value or b"", zlib.crc32(event.key or b"", mark))
-    return position[:TRANSACTION] + committed, number, mark or 1
+    return position[:TRANSACTION_LENGTH] + committed, number, mark or 1
 
 
 def _stream_of(topic: str, partition: int, key: bytes) -> bytes:
