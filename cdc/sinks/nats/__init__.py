@@ -1,0 +1,11 @@
+"""The NATS JetStream sink, which stores each event once, without a time window.
+
+Start at ``sink``. A leader's session begins with the ``takeover``, which fences earlier
+sessions and reads back what they stored. ``publisher`` then sends the rest. Where to
+read back, and what the stream must still hold, is the ``watermark``, which
+``positions`` stores in Postgres.
+
+``stream`` reads the stream, for the takeover and for ``reader``. ``setup`` creates and
+checks it, by the rules in ``config``. ``message`` and ``subjects`` encode an event, and
+``failures`` translates errors. ``access`` connects, through :mod:`walferry.jetstream`.
+"""

@@ -1,0 +1,225 @@
+"""Appends events to the stream in order, for the lifetime of one connection.
+
+One request is in flight at a time, because a replicated stream rejects a second one
+with the same fence. The events that arrive meanwhile make up the next, as an atomic
+batch. Any error ends the session: only the next takeover can tell what was stored.
+"""
+
+import asyncio
+import secrets
+from collections import deque
+from collections.abc import Callable, Sequence
+from itertools import islice
+from typing import Final, NoReturn
+
+from cdc.errors import RecordRefused, SinkUncertain
+from cdc.outbox.event_position import POSITION, TRANSACTION_LENGTH
+from cdc.sinks.nats.config import limit_of, require_ready
+from cdc.sinks.nats.failures import BATCH_TOO_LONG, OTHER_MARKER, translated
+from cdc.sinks.nats.message import TAG, Encoder, Outgoing
+from cdc.sinks.nats.takeover import Takeover, sequence_in
+from walferry.jetstream.errors import ApiError
+lazy from cdc.outbox import Event
+lazy from cdc.sinks.nats.stream import Stream
+
+_BATCH_EVENTS: Final = 1000
+"""The server's default limit for an atomic batch."""
+
+_BATCH_BYTES: Final = 2 << 20
+_SHARE_OF_STREAM: Final = 10
+"""A batch is rejected unless all of it fits, so it is at most a tenth of a stream."""
+
+_SMALLEST_BATCH: Final = 10
+"""Without replicas, the server stages each atomic batch in files, which takes about
+8 ms. Fewer events than this are quicker one by one.
+"""
+
+
+class Publisher:
+    """Queues events, and sends them while :meth:`run` runs.
+
+    Args:
+        takeover: None unless this is the leader. Other sessions, such as those of
+            ``cdc replay``, neither fence nor are fenced.
+        tag: the relay's tag.
+        before_send: raises if another relay may have taken over.
+        on_stored: is given the events of each acknowledged request.
+
+    """
+
+    def __init__(
+        self,
+        stream: Stream,
+        takeover: Takeover | None,
+        tag: str,
+        *,
+        before_send: Callable[[], None],
+        on_stored: Callable[[Sequence[Outgoing]], None],
+    ) -> None:
+        self._stream = stream
+        self._takeover = takeover
+        self._tag = tag
+        self._before_send = before_send
+        self._on_stored = on_stored
+        self._encoder = Encoder(stream.config, stream.connection.max_payload)
+        self._batch_events = _BATCH_EVENTS
+        self._queue: deque[Outgoing] = deque()  # with the request in flight
+        self._queued = self._stored = 0
+        self._deliveries: deque[tuple[int, asyncio.Future[None]]] = deque()
+        self._has_work, self._has_room = asyncio.Event(), asyncio.Event()
+        self._failure: Exception | None = None
+
+    async def submit(self, events: Sequence[Event]) -> asyncio.Future[None]:
+        """Queue events, once there is room; the result is done when they are stored.
+
+        If one is rejected, those before it are stored, and RecordRefused is raised.
+        """
+        # Encoded events take more memory than the relay's window counts.
+        while len(self._queue) >= 2 * _BATCH_EVENTS and self._failure is None:
+            self._has_room.clear()
+            await self._has_room.wait()
+        messages, rejections = self._encode(events)
+        if rejections:
+            await self.refresh()  # the stream may have been changed to take them
+            messages, rejections = self._encode(events)
+        if self._failure is not None:
+            raise self._failure
+        delivery = asyncio.get_running_loop().create_future()
+        self._queue += messages
+        self._queued += len(messages)
+        self._deliveries.append((self._queued, delivery))
+        self._has_work.set()
+        if rejections:
+            await delivery
+            rejections[0].others = rejections[1:]
+            raise rejections[0]
+        return delivery
+
+    async def run(self) -> NoReturn:
+        """Send what is queued, until an error ends the session."""
+        while True:
+            await self._has_work.wait()
+            self._has_work.clear()
+            self._settle()
+            while self._queue:
+                with translated(self._stream.name, is_sending=True):
+                    await self._send_next()
+                self._settle()
+
+    def fail(self, error: Exception) -> None:
+        """Fail all open deliveries, and all later calls of :meth:`submit`."""
+        self._failure = self._failure or error
+        self._has_room.set()
+        for _, delivery in self._deliveries:
+            if not delivery.done():
+                delivery.set_exception(self._failure)
+                delivery.exception()  # nobody may be left to await it
+
+    async def refresh(self) -> None:
+        """Follow changes to the stream, and raise if the session cannot continue."""
+        stream, created = self._stream, self._stream.created
+        progress = self._takeover.progress if self._takeover else None
+        reached = progress.reached if progress else 0
+        with translated(stream.name):
+            await stream.refresh()
+        if stream.created != created or stream.state["last_seq"] < reached:
+            raise self._replaced()
+        require_ready(stream.config)
+        self._encoder = Encoder(stream.config, stream.connection.max_payload)
+        if progress and not self._queue:  # then the rest is from other publishers
+            progress.reached = max(progress.reached, stream.state["last_seq"])
+
+    def _encode(
+        self, events: Sequence[Event]
+    ) -> tuple[list[Outgoing], list[RecordRefused]]:
+        """Return the messages up to the first rejected event, and all rejections."""
+        messages, rejections, encode = [], [], self._encoder.encode
+        for event in events:
+            try:
+                message = encode(event)
+            except RecordRefused as exc:
+                rejections.append(exc)
+            else:
+                if not rejections:
+                    messages.append(message)
+        return messages, rejections
+
+    async def _send_next(self) -> None:
+        """Send the first events of the queue, and remove them if they are stored."""
+        part, takeover = self._next_part(), self._takeover
+        self._before_send()
+        try:
+            last = await self._send(part)
+        except ApiError as exc:  # the server has stored none of them
+            if exc.code == BATCH_TOO_LONG:
+                self._batch_events = len(part) // 2 or 1
+                return
+            self._before_send()
+            if exc.code == OTHER_MARKER and takeover and await takeover.fence.renew():
+                return
+            raise
+        if takeover is not None:
+            first = last - len(part) + 1
+            if first <= takeover.progress.reached:
+                raise self._replaced()
+            takeover.progress.acknowledged(
+                {
+                    it.event.topic: (at, it.event.event_id)
+                    for at, it in enumerate(part, first)
+                },
+                _newest_position(part)[:TRANSACTION_LENGTH],
+            )
+        for _ in part:
+            self._queue.popleft()
+        self._stored += len(part)
+        self._on_stored(part)
+
+    def _next_part(self) -> list[Outgoing]:
+        config = self._stream.config
+        count = min(self._batch_events, limit_of(config, "max_msgs") / _SHARE_OF_STREAM)
+        room = min(_BATCH_BYTES, limit_of(config, "max_bytes") / _SHARE_OF_STREAM)
+        part: list[Outgoing] = []
+        for message in islice(self._queue, int(count)):
+            if (room := room - message.size_bytes) < 0:
+                break
+            part.append(message)
+        smallest = _SMALLEST_BATCH if config["num_replicas"] == 1 else 1
+        return part if len(part) >= smallest else [self._queue[0]]
+
+    async def _send(self, part: Sequence[Outgoing]) -> int:
+        """Store events, all or none, and return the sequence of the last."""
+        connection, takeover = self._stream.connection, self._takeover
+        expected = {"Nats-Expected-Stream": self._stream.name}
+        own = {TAG: self._tag} if takeover else {}
+        control = own | (takeover.fence.headers if takeover else expected)
+        if len(part) > 1:
+            own["Nats-Batch-Id"] = control["Nats-Batch-Id"] = secrets.token_hex(8)
+            for number, (event, headers, _) in enumerate(part[:-1], 1):
+                control["Nats-Batch-Sequence"] = str(number)
+                await connection.publish(
+                    event.topic, event.value or b"", control | headers
+                )
+                control = own
+            control |= {"Nats-Batch-Sequence": str(len(part)), "Nats-Batch-Commit": "1"}
+        event, headers, _ = part[-1]
+        answer = await connection.ask(
+            event.topic, event.value or b"", control | headers
+        )
+        return sequence_in(answer, self._stream)
+
+    def _settle(self) -> None:
+        while self._deliveries and self._deliveries[0][0] <= self._stored:
+            _, delivery = self._deliveries.popleft()
+            if not delivery.done():
+                delivery.set_result(None)
+        self._has_room.set()
+
+    def _replaced(self) -> SinkUncertain:
+        return SinkUncertain(
+            f"stream {self._stream.name} was recreated, or has lost its end",
+            hint="the relay reconnects, and reports any events that are gone",
+        )
+
+
+def _newest_position(part: Sequence[Outgoing]) -> str:
+    return max(one.headers.get(POSITION, "") for one in part)
