@@ -31,7 +31,7 @@ async def read_backlogs(
     # like one that a consumer still needs.
     first = (await connection.api(f"STREAM.INFO.{stream}"))["state"]["first_seq"]
     found = []
-    async for page in _pages(connection, stream):
+    async for page in consumer_pages(connection, stream):
         found += [
             Backlog(name, "", reason="it has no leader")
             for name in page.get("missing", ())
@@ -44,12 +44,20 @@ async def read_backlogs(
     return found
 
 
-async def _pages(connection: Connection, stream: str) -> AsyncIterator[dict[str, Any]]:
+async def consumer_pages(
+    connection: Connection, stream: str
+) -> AsyncIterator[dict[str, Any]]:
+    """Yield the answers of ``CONSUMER.LIST``."""
     offset, total = 0, 1
     while offset < total:
         page = await connection.api(f"CONSUMER.LIST.{stream}", {"offset": offset})
         yield page
         offset, total = offset + page["limit"], page["total"]
+
+
+def filters_of(config: dict[str, Any]) -> list[str]:
+    """Return the subjects that a consumer's configuration selects."""
+    return config.get("filter_subjects") or [config.get("filter_subject", ">")]
 
 
 class _Consumer:
@@ -62,9 +70,7 @@ class _Consumer:
         config, name = info["config"], info["name"]
         inbox = config.get("metadata", {}).get("walferry.inbox", name)
         self._group = name if name in groups else inbox
-        self._filters: list[str] = config.get("filter_subjects") or [
-            config.get("filter_subject", ">")
-        ]
+        self._filters = filters_of(config)
         self._floor: int = info["ack_floor"]["stream_seq"]
         self._unread: int = info["num_pending"] + info["num_ack_pending"]
 
