@@ -7,6 +7,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 from cdc.local import LocalNats
+from tests.servers.certificates import make_certificate
 from walferry.jetstream.access import Access
 from walferry.jetstream.connection import Connection
 from walferry.jetstream.errors import ApiError, NatsError
@@ -23,6 +24,16 @@ def api(url, name, body=None, *, timeout_s=10, **access):
 
     with ThreadPoolExecutor(1) as thread:
         return thread.submit(asyncio.run, call()).result()
+
+
+def tls_config(folder, extra=""):
+    """Create ca.crt and a server's certificate, and return the server's TLS block."""
+    make_certificate(folder, "ca")
+    make_certificate(folder, "server", issuer="ca")
+    return (
+        f'tls {{ cert_file: "{folder}/server.crt", key_file: "{folder}/server.key"\n'
+        f'ca_file: "{folder}/ca.crt"\n{extra} }}'
+    )
 
 
 def _until(what, attempt):

@@ -10,6 +10,7 @@ from tests.services.broker_examples import broker_example
 @pytest.mark.parametrize(
     ("page", "name"),
     [
+        ("docs/nats.md", "from_nats"),
         ("docs/rabbitmq.md", "from_rabbitmq"),
         ("docs/redis.md", "from_redis"),
         ("docs/sqs.md", "from_sqs"),

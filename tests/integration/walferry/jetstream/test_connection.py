@@ -11,6 +11,7 @@ import pytest
 
 from cdc.local import PortLease
 from tests.servers.certificates import make_certificate
+from tests.servers.nats import tls_config
 from tests.servers.nats_accounts import Operator, key_pair
 from walferry.jetstream import errors, headers
 from walferry.jetstream.access import Access
@@ -81,15 +82,6 @@ async def test_seed_of_an_nkey_logs_in(private_nats, tmp_path):
 
     assert await works(
         private_nats(f"authorization {{ {users} }}").url, creds_file=file
-    )
-
-
-def tls_config(folder, extra=""):
-    make_certificate(folder, "ca")
-    make_certificate(folder, "server", issuer="ca")
-    return (
-        f'tls {{ cert_file: "{folder}/server.crt", key_file: "{folder}/server.key"\n'
-        f'ca_file: "{folder}/ca.crt"\n{extra} }}'
     )
 
 
