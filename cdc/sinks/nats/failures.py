@@ -34,7 +34,7 @@ _REMEDIES: Final = {
 class StreamMissing(RequirementMissing):
     """The stream does not exist."""
 
-    hint = "create it with `cdc init`, or correct CDC_NATS__STREAM"
+    hint = "correct CDC_NATS__STREAM, or create the stream: cdc init"
 
 
 @contextmanager

@@ -18,6 +18,7 @@ from cdc.sinks.nats.config import limit_of, require_ready
 from cdc.sinks.nats.failures import BATCH_TOO_LONG, OTHER_MARKER, translated
 from cdc.sinks.nats.message import TAG, Encoder, Outgoing
 from cdc.sinks.nats.takeover import Takeover, sequence_in
+from cdc.sinks.nats.watermark import Progress, checksum_of
 from walferry.jetstream.errors import ApiError
 lazy from cdc.outbox import Event
 lazy from cdc.sinks.nats.stream import Stream
@@ -127,7 +128,7 @@ class Publisher:
         require_ready(stream.config)
         self._encoder = Encoder(stream.config, stream.connection.max_payload)
         if progress and not self._queue:  # then the rest is from other publishers
-            progress.reached = max(progress.reached, stream.state["last_seq"])
+            progress.skip_to(stream.state["last_seq"])
 
     def _encode(
         self, events: Sequence[Event]
@@ -146,6 +147,8 @@ class Publisher:
 
     async def _send_next(self) -> None:
         """Send the first events of the queue, and remove them if they are stored."""
+        if self._failure is not None:
+            raise self._failure
         part, takeover = self._next_part(), self._takeover
         self._before_send()
         try:
@@ -159,20 +162,23 @@ class Publisher:
                 return
             raise
         if takeover is not None:
-            first = last - len(part) + 1
-            if first <= takeover.progress.reached:
-                raise self._replaced()
-            takeover.progress.acknowledged(
-                {
-                    it.event.topic: (at, it.event.event_id)
-                    for at, it in enumerate(part, first)
-                },
-                _newest_position(part)[:TRANSACTION_LENGTH],
-            )
+            self._note(takeover.progress, part, last)
         for _ in part:
             self._queue.popleft()
         self._stored += len(part)
         self._on_stored(part)
+
+    def _note(self, progress: Progress, part: Sequence[Outgoing], last: int) -> None:
+        first = last - len(part) + 1
+        if first <= progress.reached:
+            raise self._replaced()
+        places = {one.event.topic: at for at, one in enumerate(part)}
+        newest = {
+            topic: (first + at, checksum_of(part[at].event.headers))
+            for topic, at in places.items()
+        }
+        position = max([one.headers.get(POSITION, "") for one in part])
+        progress.acknowledged(newest, position[:TRANSACTION_LENGTH])
 
     def _next_part(self) -> list[Outgoing]:
         config = self._stream.config
@@ -219,7 +225,3 @@ class Publisher:
             f"stream {self._stream.name} was recreated, or has lost its end",
             hint="the relay reconnects, and reports any events that are gone",
         )
-
-
-def _newest_position(part: Sequence[Outgoing]) -> str:
-    return max(one.headers.get(POSITION, "") for one in part)

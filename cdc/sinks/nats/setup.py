@@ -6,7 +6,13 @@ from typing import Final
 
 from cdc.check_result import failure, ok, warning
 from cdc.errors import RequirementMissing
-from cdc.sinks.nats.config import adopted, new_config, require_ready, require_safe
+from cdc.sinks.nats.config import (
+    adopted,
+    limit_of,
+    new_config,
+    require_ready,
+    require_safe,
+)
 from cdc.sinks.nats.failures import NOT_CLUSTERED, OTHER_MARKER, StreamMissing
 from cdc.sinks.nats.subjects import is_covered, marker_subject
 from walferry.jetstream.errors import ApiError
@@ -14,6 +20,8 @@ lazy from cdc.check_result import CheckResult
 lazy from cdc.sinks.nats.stream import Stream
 
 _REPLICAS: Final = 3
+_USAGE: Final = {"max_msgs": "messages", "max_bytes": "bytes"}
+_NEARLY_FULL: Final = 0.9
 _SUBJECTS_OVERLAP: Final = 10065
 _NO_SEQUENCE: Final = str(2**62)
 
@@ -87,6 +95,11 @@ async def check_stream(
     if replicas < _REPLICAS and stream.is_clustered:
         detail = f"{name} has fewer than three replicas, so one server can lose events"
         found.append(warning("nats.replicas", detail, "set its num_replicas to 3"))
+    for limit, used in _USAGE.items():
+        is_full = stream.state[used] >= _NEARLY_FULL * limit_of(stream.config, limit)
+        if is_full and stream.config["discard"] == "new":
+            detail = f"{name} is near its {limit}, at which delivery stops"
+            found.append(warning("nats.space", detail, "raise it, or lower max_age"))
     for topic in topics:
         if not is_covered(topic, stream.config["subjects"]):
             detail = f"{name} lacks the subject {topic}, so its events are rejected"

@@ -26,7 +26,7 @@ from cdc.sinks.nats.setup import check_stream, make_stream
 from cdc.sinks.nats.stream import Stream, connect
 from cdc.sinks.nats.subjects import filter_of
 from cdc.sinks.nats.takeover import Takeover, take_over
-from cdc.sinks.published_events import PublishedEvents
+from cdc.sinks.published_events import MAX_TRANSACTIONS, PublishedEvents
 from cdc.sinks.stores.parking_table import TableParking
 from cdc.sinks.stores.source_table import setup_sql_of
 lazy from cdc.check_result import CheckResult
@@ -200,6 +200,13 @@ class NatsSink(Sink):
             takeover.progress,
             takeover.published,
         )
+        if takeover.published.forgotten:
+            _log.warning(
+                "start_at_least_once",
+                reason=f"the stream has more than {MAX_TRANSACTIONS} transactions beyond"
+                " the stored position: the later ones are resent",
+                remedy="`cdc audit` shows any duplicates",
+            )
         await self._report_lost(takeover.lost)
         return takeover
 

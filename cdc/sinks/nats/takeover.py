@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from cdc.outbox.event_position import TRANSACTION_LENGTH
 from cdc.sinks.nats.subjects import is_covered, marker_subject
-from cdc.sinks.nats.watermark import Progress, Watermark
+from cdc.sinks.nats.watermark import Progress, Watermark, checksum_of
 from cdc.sinks.published_events import PublishedEvents
 from walferry.jetstream.errors import Unavailable
 lazy from cdc.sinks.nats.stream import Stream
@@ -111,15 +111,15 @@ async def _lost_subjects(stream: Stream, known: Watermark, marker: int) -> list[
     """
     lost = []
     by_age = sorted(known.newest.items(), key=lambda item: item[1], reverse=True)
-    for subject, (sequence, event_id) in by_age:
-        if sequence < marker and await _is_intact(stream, known, sequence, event_id):
+    for subject, (sequence, checksum) in by_age:
+        if sequence < marker and await _is_intact(stream, known, sequence, checksum):
             break
         lost.append(subject)
     return lost
 
 
 async def _is_intact(
-    stream: Stream, known: Watermark, sequence: int, event_id: str
+    stream: Stream, known: Watermark, sequence: int, checksum: int
 ) -> bool:
     """Return whether an event is at its sequence, or retention has deleted it."""
     # Unlike a request for that message, which a deposed leader may answer, a consumer
@@ -128,7 +128,7 @@ async def _is_intact(
         while not (found := await anext(chunks)):
             pass
     if found[0].sequence == sequence:
-        return found[0].record.event_id == event_id
+        return checksum_of(found[0].record.headers) == checksum
     await stream.refresh()
     return stream.created == known.created and sequence < stream.state["first_seq"]
 

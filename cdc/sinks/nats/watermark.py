@@ -1,14 +1,21 @@
 """What the relay stores about its stream, with each position. Does no I/O."""
 
-from collections.abc import Mapping
+import zlib
+from collections import deque
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Final
 
 _MAX_SUBJECTS: Final = 50
 """Subjects come from rows, and the stored position has to stay small."""
 
-type Newest = Mapping[str, tuple[int, str]]
-"""The sequence and the id of the last acknowledged event, by subject."""
+type Newest = Mapping[str, tuple[int, int]]
+"""The sequence and the checksum of the last acknowledged event, by subject."""
+
+
+def checksum_of(headers: Iterable[tuple[str, bytes | None]]) -> int:
+    """Return a checksum of an event's id, which can be of any length."""
+    return zlib.crc32(dict(headers).get("id") or b"")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -35,11 +42,7 @@ class Watermark:
 class Progress:
     """Follows a session's acknowledgements, to advance its watermark.
 
-    The stream is usually ahead of the position, so ``start`` advances with a delay. A
-    *sample* notes the stream's sequence and the newest transaction at one moment. That
-    sequence becomes the start once the position has passed that transaction.
-
-    A transaction is the common prefix of its events' ``cdc.position`` headers.
+    A *transaction* is the common prefix of its events' ``cdc.position`` headers.
 
     Args:
         watermark: that of the takeover.
@@ -47,7 +50,6 @@ class Progress:
         transaction: the newest one that the takeover found in the stream.
 
     Attributes:
-        reached: every event of the relay up to this sequence is accounted for.
         position: the transaction at the position that was stored last.
 
     """
@@ -55,8 +57,8 @@ class Progress:
     def __init__(self, watermark: Watermark, marker: int, transaction: str) -> None:
         self._watermark = watermark
         self._newest = dict(watermark.newest)
-        self.reached, self._transaction = marker, transaction
-        self._sample = marker, transaction
+        # Each sequence becomes the start once the position has passed its transaction.
+        self._starts = deque([(transaction, marker)])
         self.position = ""
 
     @property
@@ -64,20 +66,29 @@ class Progress:
         """The watermark to store now."""
         return replace(self._watermark, newest=dict(self._newest))
 
+    @property
+    def reached(self) -> int:
+        """The sequence up to which all of the relay's events are accounted for."""
+        return self._starts[-1][1]
+
     def acknowledged(self, newest: Newest, transaction: str) -> None:
         """Note a request's last event on each subject, and its newest transaction."""
         self._newest |= newest
         if len(self._newest) > _MAX_SUBJECTS:
             by_age = sorted(self._newest.items(), key=lambda item: item[1])
             self._newest = dict(by_age[-_MAX_SUBJECTS:])
-        self.reached = max(newest.values())[0]
-        self._transaction = max(self._transaction, transaction)
+        if transaction > self._starts[-1][0]:
+            self._starts.append((transaction, self.reached))
+        self.skip_to(max(newest.values())[0])
+
+    def skip_to(self, sequence: int) -> None:
+        """Note that the relay has no event up to a sequence but the acknowledged."""
+        self._starts[-1] = self._starts[-1][0], max(sequence, self.reached)
 
     def advance(self, position: str) -> None:
         """Move the start as far as a position allows, given as a transaction."""
-        self.position, now = position, (self.reached, self._transaction)
-        for sequence, transaction in (now, self._sample):
-            if transaction < position:
-                self._watermark = replace(self._watermark, start=sequence)
-                self._sample = now
-                return
+        self.position, starts = position, self._starts
+        while len(starts) > 1 and starts[1][0] < position:
+            starts.popleft()
+        if starts[0][0] < position:
+            self._watermark = replace(self._watermark, start=starts[0][1])
