@@ -7,5 +7,6 @@ read back, and what the stream must still hold, is the ``watermark``, which
 
 ``stream`` reads the stream, for the takeover and for ``reader``. ``setup`` creates and
 checks it, by the rules in ``config``. ``message`` and ``subjects`` encode an event, and
-``failures`` translates errors. ``access`` connects, through :mod:`walferry.jetstream`.
+``failures`` translates errors. ``access`` connects, through :mod:`walferry.jetstream`,
+and ``backlogs`` is for ``cdc consumers``.
 """

@@ -1,13 +1,15 @@
 """Reads the stream back, for recovery, audit and trace."""
 
 import math
-from collections.abc import AsyncGenerator, Iterator, Mapping
+from collections.abc import AsyncGenerator, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, aclosing, contextmanager, suppress
 from datetime import UTC, datetime
 from itertools import groupby
 from operator import attrgetter
 from typing import Final, Self
 
+from cdc.sinks.backlogs import Backlog, BacklogReader, RelayTopics
+from cdc.sinks.nats.backlogs import consumer_pages, filters_of, read_backlogs
 from cdc.sinks.nats.config import NS_PER_MS, limit_of
 from cdc.sinks.nats.failures import StreamMissing, translated
 from cdc.sinks.nats.stream import Stream, connect
@@ -19,7 +21,7 @@ _FEW_TOPICS: Final = 20
 """Each topic needs a consumer, so more than this are read in one pass."""
 
 
-class StreamReader(RecordReader):
+class StreamReader(RecordReader, BacklogReader):
     """Presents each subject as a topic with one partition.
 
     A record's offset is its sequence in the stream, and its timestamp is the time at
@@ -142,21 +144,24 @@ class StreamReader(RecordReader):
 
     async def group_offsets(self, topic: str) -> Mapping[str, Mapping[int, int]]:
         """Return the first sequence that each durable consumer has not acknowledged."""
-        offsets, seen = {}, 0
+        stream, offsets = self._stream, {}
         with self._asking():
-            while True:
-                page = await self._stream.api("CONSUMER.LIST", {"offset": seen})
-                for one in page["consumers"]:
+            await stream.refresh()
+            async for page in consumer_pages(stream.connection, stream.name):
+                for one in page["consumers"] or ():
                     config = one["config"]
-                    filters = config.get("filter_subjects") or [
-                        config.get("filter_subject") or EVERYTHING
-                    ]
-                    if "durable_name" in config and is_covered(topic, filters):
+                    if "durable_name" in config and is_covered(
+                        topic, filters_of(config)
+                    ):
                         offsets[one["name"]] = {0: one["ack_floor"]["stream_seq"] + 1}
-                seen += len(page["consumers"])
-                if not page["consumers"] or seen >= page["total"]:
-                    break
         return offsets
+
+    async def backlogs(
+        self, topics: RelayTopics, groups: Sequence[str]
+    ) -> list[Backlog]:
+        stream = self._stream
+        with translated(stream.name):
+            return await read_backlogs(stream.connection, stream.name, topics, groups)
 
     async def _first(self, subject: str, since_ms: int) -> int | None:
         since = datetime.fromtimestamp(max(since_ms, 0) / 1000, UTC)

@@ -15,6 +15,7 @@ from cdc.sinks.nats.config import NS_PER_MS, Config
 from cdc.sinks.nats.failures import NO_MESSAGE, NO_STREAM, StreamMissing, translated
 from cdc.sinks.nats.message import Stored, stored_of
 from cdc.sinks.nats.subjects import marker_subject
+from walferry.jetstream.delivery import Delivery
 from walferry.jetstream.errors import ApiError, NatsError, NoAnswer, Unavailable
 lazy from cdc.sinks.nats.settings import NatsSettings
 lazy from walferry.jetstream.connection import Connection
@@ -25,7 +26,6 @@ _IDLE_NS: Final = 300_000 * NS_PER_MS
 """After this long, the server deletes a consumer that a killed reader left behind."""
 
 _PAUSE_S: Final = 0.02
-_SHORT_REPLY_TOKENS: Final = 9
 
 
 @asynccontextmanager
@@ -196,10 +196,7 @@ class _Consumer:
         await self._connection.api(f"CONSUMER.DELETE.{self._path}")
 
     def _decode(self, message: Msg) -> Stored:
-        # $JS.ACK.[domain.account.]stream.consumer.deliveries.sequence.number.time...
-        tokens = message.reply.split(".")
-        at = 5 if len(tokens) == _SHORT_REPLY_TOKENS else 7
-        sequence, number, time_ns = map(int, tokens[at : at + 3])
+        sequence, number, time_ns, _ = Delivery.of(message.reply)
         self._delivered += 1
         if number != self._delivered:
             raise Unavailable(f"a message of stream {self._stream.name} went astray")

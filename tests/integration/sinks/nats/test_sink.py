@@ -247,10 +247,10 @@ async def test_rejected_events_are_named_and_their_predecessors_stored(outbox):
 async def test_largest_accepted_event_fits_and_is_read_back(outbox):
     async with outbox.sink() as first:
         await first.check([])
-        events = outbox.events(12, size=first.max_event_bytes - 110)
+        events = outbox.events(12, size=first.max_event_bytes - 112)
         await send(first, events)
         with pytest.raises(RecordTooLarge, match="with its headers"):
-            await send(first, outbox.events(1, size=first.max_event_bytes - 90))
+            await send(first, outbox.events(1, size=first.max_event_bytes - 111))
 
     async with outbox.sink(first) as second:
         assert all(map(second.has, events))
