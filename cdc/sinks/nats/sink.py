@@ -203,8 +203,8 @@ class NatsSink(Sink):
         if takeover.published.forgotten:
             _log.warning(
                 "start_at_least_once",
-                reason=f"the stream has more than {MAX_TRANSACTIONS} transactions beyond"
-                " the stored position: the later ones are resent",
+                reason=f"the stream has more than {MAX_TRANSACTIONS} transactions"
+                " beyond the stored position: the later ones are resent",
                 remedy="`cdc audit` shows any duplicates",
             )
         await self._report_lost(takeover.lost)

@@ -81,10 +81,12 @@ async def has_lost_topic(relay):
 
 @on_both_sources
 async def test_kill_within_a_large_transaction_repeats_nothing(shop):
-    ids = await shop.commit(8000)
-    async with shop.process(CDC_WINDOW__BYTES="100000") as relay:
+    await change(shop.url, max_msgs=1500)  # so that the transaction cannot finish
+    ids = await shop.commit(3000)
+    async with shop.process() as relay:
         await eventually(lambda: _has_more_than(shop.url, 500), 60)
         await relay.kill()
+    await change(shop.url, max_msgs=-1)
 
     await deliver(shop, ids)
 
