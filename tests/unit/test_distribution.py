@@ -19,7 +19,7 @@ def test_every_import_of_the_commands_is_a_declared_dependency():
     extras = PROJECT["project"]["optional-dependencies"]
     declared = {
         canonicalize_name(Requirement(line).name)
-        for extra in ("relay", "http", "rabbitmq", "redis", "sqs", "demo-kafka")
+        for extra in ("relay", "http", "nats", "rabbitmq", "redis", "sqs", "demo-kafka")
         for line in extras[extra]
     }
     ours = "cdc", "slots", "walferry_base"

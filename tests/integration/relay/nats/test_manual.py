@@ -26,7 +26,11 @@ DURABILITY, USERS = blocks(PAGE, "text")
 PASSWORD = "s3cr3t/@,%"  # noqa: S105
 PASSWORDS = f'RELAY_PASSWORD: "{PASSWORD}"\nBILLING_PASSWORD: "{PASSWORD}"\n'
 ESCAPED = quote(PASSWORD, "")
-SUBJECTS = [re.findall(r'"(.*)"', user) for user in USERS.split("{ user: ")[1:]]
+# These only save a wait: the server ends an idle reader or pin by itself.
+OPTIONAL = r"\$JS.API.CONSUMER.(?:DELETE|UNPIN)"
+SUBJECTS = [
+    re.findall(rf'"(?!{OPTIONAL})(.*)"', user) for user in USERS.split("{ user: ")[1:]
+]
 
 
 @dataclass(kw_only=True)
@@ -147,9 +151,6 @@ async def test_consumer_names_a_missing_permission(shop_with, subject):
         await relay.streaming()
         await shop.place_order(7)
         async with shop.consumer() as consumer, asyncio.timeout(60):
-            if "UNPIN" in subject:
-                await eventually(lambda: shop.has_billed([7]), 60)
-                consumer.terminate()
             while b"permission" not in (line := await consumer.stderr.readline()):
                 assert line
 
