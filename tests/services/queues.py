@@ -168,7 +168,7 @@ class Sqs:
 @asynccontextmanager
 async def consuming(inbox, queue, dsn, handler=apply, *, is_async, **options):
     """Consume during the block, and then stop gracefully."""
-    stop = options["stop"] = threading.Event()
+    stop = options.setdefault("stop", threading.Event())
     async with queue.source(is_async=is_async) as source:
         arguments = inbox, source, dsn, handler
         task = asyncio.create_task(

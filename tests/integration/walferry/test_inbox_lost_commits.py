@@ -58,6 +58,7 @@ async def lose_a2(shop, queue, *, value=b"{}", then="SELECT"):
     [
         pytest.param("redis", False, {}, marks=MARKS["redis"]),
         pytest.param("redis", True, {"batch_size": 9}, marks=[MARKS["redis"], slow]),
+        pytest.param("nats", False, {}, marks=[MARKS["nats"], slow]),
         pytest.param("rabbit", True, {"concurrency": 2}, marks=[MARKS["rabbit"], slow]),
         pytest.param("sqs", False, {"concurrency": 2}, marks=[MARKS["sqs"], slow]),
     ],

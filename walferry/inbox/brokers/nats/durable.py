@@ -1,6 +1,7 @@
 """Finds or creates the durable consumer, and makes the API's requests about it."""
 
 import logging
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final, NamedTuple, Self
 
@@ -8,7 +9,7 @@ from walferry.errors import UsageError
 from walferry.inbox.brokers.nats.run import Broken
 from walferry.inbox.brokers.nats.wanted import GROUP
 from walferry.jetstream.checkpoint import Checkpoint
-from walferry.jetstream.errors import ApiError, Unavailable
+from walferry.jetstream.errors import ApiError, PermissionDenied, Unavailable
 lazy from walferry.inbox.brokers.nats.wanted import Wanted
 lazy from walferry.jetstream.connection import Connection
 
@@ -147,10 +148,12 @@ async def _find_consumer(
     """Give each call of ``run()`` its own, and the first one the inbox's name."""
     stream_name, name = stream["config"]["name"], wanted.name
     info = await _consumer_info(connection, stream_name, name)
-    if not wanted.durable and (info is None or wanted.is_unrelated(info["config"])):
-        second = await _consumer_info(connection, stream_name, wanted.second_name)
-        if info or second:
-            name, info = wanted.second_name, second
+    if not wanted.durable and info is None:  # the first one may have been retired
+        with suppress(PermissionDenied):
+            info = await _consumer_info(connection, stream_name, wanted.second_name)
+    elif not wanted.durable and info and wanted.is_unrelated(info["config"]):
+        name = wanted.second_name
+        info = await _consumer_info(connection, stream_name, name)
     if info:
         return info
     metadata = wanted.metadata | Extent.of(stream).end.as_metadata()

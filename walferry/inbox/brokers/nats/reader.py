@@ -216,8 +216,8 @@ class Reader:
 
     async def _check(self, durable: Durable, run: Run) -> None:
         """Between two pulls, notice a break or a loss that no delivery has shown."""
-        extent = await _survey(durable, run)
-        if durable.deliveries != run.number:
+        extent = await _survey(durable)
+        if not _is_unbroken(durable, run):
             raise Broken
         _require_none(_follow(durable, run, extent), durable)
         stored = (durable.checkpoint or run.checkpoint).sequence
@@ -235,21 +235,25 @@ class Reader:
             self._stored_at, self._stored_number = monotonic(), run.number
 
     async def _hand_over(self, durable: Durable, run: Run) -> None:
-        extent = await _survey(durable, run)
-        if durable.deliveries == run.number and self.failure is None:
+        extent = await _survey(durable)
+        if _is_unbroken(durable, run) and self.failure is None:
             _follow(durable, run, extent)
-        await self._store(durable, run, extent)
-        if durable.pin:
+        is_own = durable.pin == run.pin
+        if is_own or run.finished > (durable.checkpoint or run.checkpoint):
+            await self._store(durable, run, extent)
+        if is_own and run.pin:
             await durable.unpin()
 
 
-async def _survey(durable: Durable, run: Run) -> Extent:
+async def _survey(durable: Durable) -> Extent:
     # In this order, a consumer without a backlog has had everything in the extent.
     extent = await durable.extent()
     await durable.refresh()
-    if durable.pin != run.pin:
-        raise Broken
     return extent
+
+
+def _is_unbroken(durable: Durable, run: Run) -> bool:
+    return (durable.pin, durable.deliveries) == (run.pin, run.number)
 
 
 def _follow(durable: Durable, run: Run, extent: Extent) -> range:
