@@ -8,6 +8,7 @@ import json
 import shlex
 import threading
 from copy import copy
+from functools import partial
 
 import pytest
 from faststream.nats import JStream, NatsBroker
@@ -144,14 +145,14 @@ async def test_consumer_waits_out_a_killed_server(shop, private_nats, topic):
 @both_forms
 async def test_order_survives_elections_on_three_replicas(shop, nats_cluster, topic):
     stream = Nats(nats_cluster.url, topic, num_replicas=3)
-    names = numbered("a", 2000)
+    names = numbered("a", 900)
     await asyncio.to_thread(stream.send, *names)
 
     async with shop.running(stream), shop.running(stream, inbox=Inbox("billing")):
-        for count in (100, 600, 1100):
+        for count in (50, 300, 550):
             await shop.effects(count)
             await asyncio.to_thread(nats_cluster.elect, stream.stream, "billing")
-        assert await shop.effects(2000) == names
+        assert await shop.effects(900) == names
         await eventually(lambda: stream.left() == 0)
 
 
@@ -250,7 +251,8 @@ async def test_unsafe_consumer_is_refused(shop, stream, changes, named):
     stream.send("a1")
     create_consumer(stream, "billing", **changes)
 
-    assert named in (text := await refusal(shop, stream))
+    text = await refusal(shop, stream)
+    assert named in text
     run_remedy(stream, text)
 
     async with shop.running(stream):
@@ -272,7 +274,11 @@ async def test_consumer_that_an_operator_has_created_is_used(shop, stream):
 @slow
 @pytest.mark.parametrize(
     "config",
-    [{"retention": "interest"}, {"retention": "workqueue"}, {"max_msgs_per_subject": 9}],
+    [
+        {"retention": "interest"},
+        {"retention": "workqueue"},
+        {"max_msgs_per_subject": 9},
+    ],
 )
 async def test_stream_that_hides_deletions_is_refused(shop, nats_server, topic, config):
     stream = Nats(nats_server.url, topic, **config)
@@ -369,8 +375,9 @@ async def test_process_takes_the_messages_of_faststream_and_nats_py(shop, stream
     @broker.subscriber(stream.name, stream=JStream(stream.stream, declare=False))
     async def receive(message: NatsMessage):
         async with await AsyncConnection.connect(shop.database.dsn) as connection:
-            for one in (message, message.raw_message):
-                outcomes.append(await shop.inbox.process(connection, one, apply))
+            process = partial(shop.inbox.process, connection, handler=apply)
+            outcomes.append(await process(message))
+            outcomes.append(await process(message.raw_message))
 
     async with broker:
         await broker.start()

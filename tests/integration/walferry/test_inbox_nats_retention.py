@@ -53,7 +53,8 @@ async def test_deleted_backlog_stops_every_start_until_the_remedy(shop, stream, 
     delete(stream, 1)
 
     await refusal(shop, stream)
-    assert "sequences 2 to 3" in (text := await refusal(shop, stream))
+    text = await refusal(shop, stream)
+    assert "sequences 2 to 3" in text
     run_remedy(stream, text)
 
     async with shop.running(stream):
@@ -69,8 +70,9 @@ async def test_deleted_events_that_were_delivered_but_not_applied_count(shop, st
     assert "sequences 2 to 2" in await refusal(shop, stream)
 
 
-@async_is_slow
-@pytest.mark.parametrize("left", [10, pytest.param(0, marks=slow)])
+@slow
+@both_forms
+@pytest.mark.parametrize("left", [10, 0])
 async def test_overtaken_consumer_applies_what_it_has_and_stops(
     shop, stream, gate, left
 ):
