@@ -11,7 +11,7 @@ import random
 import re
 import ssl
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager, suppress
 from typing import Any, Final, Self
 
@@ -147,6 +147,16 @@ class Connection:
             await self._client.publish(subject, payload, reply, headers)
         except client_errors.Error as exc:
             raise self._lost(exc) from None
+
+    async def publish_frames(self, frames: bytes, subjects: Iterable[str]) -> None:
+        """Queue messages in their wire format; the next request sends them.
+
+        That spares nats-py's work on each header. ``subjects`` are those of the
+        messages, for naming a denied one.
+        """
+        self.check()
+        self._recent_subjects.extend(subjects)
+        await self._client._send_command(frames)  # noqa: SLF001
 
     async def subscribe(
         self, subject: str, callback: Callable[[Msg], Awaitable[None]] | None = None
