@@ -5,6 +5,8 @@ import threading
 from collections.abc import Coroutine
 from typing import Any
 
+from walferry.inbox.brokers.queues.receiver import CLOSE_TIMEOUT_S
+
 
 class Background:
     """The thread runs until :meth:`close`."""
@@ -25,7 +27,7 @@ class Background:
 
     def close(self) -> None:
         self._loop.call_soon_threadsafe(self._loop.stop)
-        self._thread.join()
+        self._thread.join(CLOSE_TIMEOUT_S)  # a name lookup cannot be cancelled
 
     def _run(self) -> None:
         with self._runner:

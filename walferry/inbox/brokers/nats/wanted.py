@@ -13,8 +13,8 @@ from walferry.jetstream.names import check_filter, check_name
 GROUP: Final = "main"
 _OWNER: Final = "walferry.inbox"
 _PIN_TIMEOUT_S: Final = 5
-# A takeover resets the consumer, so nothing depends on a redelivery.
-_ACK_WAIT_S: Final = 3600
+# A takeover resets the consumer, so a redelivery only repairs a lost acknowledgement.
+_ACK_WAIT_S: Final = 60
 _MAX_PREFIX: Final = 64
 _PULL_LIMITS: Final = ("max_batch", "max_bytes", "max_expires")
 
