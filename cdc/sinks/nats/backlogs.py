@@ -71,7 +71,12 @@ class _Consumer:
         inbox = config.get("metadata", {}).get("walferry.inbox", name)
         self._group = name if name in groups else inbox
         self._filters = filters_of(config)
-        self._floor: int = info["ack_floor"]["stream_seq"]
+        # With replicas, the ack floor is 0 until the first acknowledgement, even if the
+        # consumer has skipped the stream's history. That history is not its backlog.
+        floor = "ack_floor" if info["num_ack_pending"] else "delivered"
+        self._floor: int = info[floor]["stream_seq"]
+        has_skipped = not self._floor and config["deliver_policy"] != "all"
+        self._since_ms = _ms(info["created"]) if has_skipped else 0
         self._unread: int = info["num_pending"] + info["num_ack_pending"]
 
     def is_wanted(self, topics: RelayTopics, groups: Sequence[str]) -> bool:
@@ -130,6 +135,10 @@ class _Consumer:
                 if error.code != _NO_MESSAGE:
                     raise
             else:
-                time_s = datetime.fromisoformat(message["time"]).timestamp()
-                found.append(_Message(message["seq"], int(time_s * 1000)))
+                time_ms = max(_ms(message["time"]), self._since_ms)
+                found.append(_Message(message["seq"], time_ms))
         return min(found, default=None)
+
+
+def _ms(time: str) -> int:
+    return int(datetime.fromisoformat(time).timestamp() * 1000)

@@ -1,6 +1,7 @@
 """What ``cdc consumers`` learns about the consumers of a stream."""
 
 import asyncio
+from contextlib import suppress
 from datetime import datetime
 
 import pytest
@@ -11,6 +12,7 @@ from tests.waiting import eventually
 from walferry.jetstream.access import Access
 from walferry.jetstream.checkpoint import Checkpoint
 from walferry.jetstream.connection import Connection
+from walferry.jetstream.errors import NatsError
 
 pytestmark = pytest.mark.nats
 
@@ -152,3 +154,37 @@ async def test_deleted_events_are_reported_but_an_idle_subject_is_not(stream):
         return True
 
     await eventually(is_reported, 10)
+
+
+@pytest.mark.slow
+async def test_cluster_reports_a_late_start_and_a_consumer_without_leader(nats_cluster):
+    async with await Connection.open(Access(nats_cluster.url)) as connection:
+        stream = Stream(connection, "s")
+        config = {"name": "s", "subjects": ["s.>"], "num_replicas": 3}
+        await stream.api("STREAM.CREATE", config)
+        await stream.send("order", "order")
+        await stream.add("late", "order", deliver_policy="new")
+        await stream.add("single", "order", num_replicas=1)
+        await stream.send("order")
+        time_ms = await stream.time_ms(3)
+
+        async def is_counted():
+            late = (await stream.backlogs("late"))["late", "order"]
+            assert (late.unread, late.oldest_ms) == (1, time_ms)
+            return True
+
+        await eventually(is_counted)
+        await stream.take("late", acknowledge=False)
+        (late,) = (await stream.backlogs("late")).values()
+        assert await stream.time_ms(2) <= late.oldest_ms <= time_ms
+        assert late.oldest_ms > await stream.time_ms(1)
+    nats_cluster.kill(await asyncio.to_thread(nats_cluster.leader, "s", "single"))
+
+    async def is_unknown():
+        with suppress(NatsError):  # during elections
+            async with await Connection.open(Access(nats_cluster.url)) as connection:
+                found = await Stream(connection, "s").unread()
+            return found == {("late", "order"): 1, ("single", ""): None}
+        return False
+
+    await eventually(is_unknown, 90)
