@@ -81,16 +81,6 @@ def decode(received: Mapping[str, str] | None, payload: bytes) -> Decoded:
     return Decoded(key, None if _NULL in received else payload, headers)
 
 
-def parse(block: bytes) -> dict[str, str]:
-    """Parse the headers in their wire format, as ``STREAM.MSG.GET`` returns them."""
-    lines = (line.partition(b":") for line in block.split(b"\r\n")[1:])
-    return {
-        name.decode(errors="replace"): value.strip().decode(errors="replace")
-        for name, colon, value in lines
-        if colon
-    }
-
-
 def size_of(sent: Mapping[str, str]) -> int:
     """Return how many bytes ASCII headers add to a message's size."""
     text = sum(map(len, sent)) + sum(map(len, sent.values()))

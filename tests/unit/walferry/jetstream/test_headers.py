@@ -3,8 +3,9 @@
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from nats.aio.client import Client
 
-from walferry.jetstream.headers import decode, encode, parse, size_of
+from walferry.jetstream.headers import decode, encode, size_of
 
 TRICKY = [
     "id",
@@ -38,7 +39,7 @@ def test_every_event_keeps_its_bytes(key, value, headers):
     sent = encode(key, headers, is_null=value is None)
     block = block_of(sent)
 
-    found = decode(parse(block), value or b"")
+    found = decode(Client._parse_header_lines(block), value or b"")
 
     assert (found.key, found.value) == (key, value)
     assert by_name(found.headers) == by_name(headers)
