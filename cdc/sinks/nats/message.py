@@ -3,7 +3,8 @@
 :mod:`walferry.jetstream.headers` encodes the key and the headers.
 """
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from functools import lru_cache
 from typing import Final, NamedTuple
 
 from cdc.errors import RecordRefused, RecordTooLarge
@@ -17,18 +18,23 @@ lazy from cdc.outbox import Event
 TAG: Final = "cdc.relay"
 """The header by which a relay tells its own events from those of other publishers."""
 
-_MAX_HEADER_BYTES: Final = 65_535
+_MAX_HEADER_BYTES: Final = 65_000
+"""The server allows 65,535, which includes the publisher's own."""
+
 _CONTROL_BYTES: Final = 256
 """Room for the tag and the publisher's ``Nats-`` headers, besides the stream's name."""
 
 _MAX_KNOWN_SUBJECTS: Final = 4096
+_VISIBLE: Final = bytes(range(ord("!"), ord("~") + 1))
+_FIRST_LINE: Final = b"NATS/1.0\r\n"
+_ENVELOPE_BYTES: Final = len(_FIRST_LINE + b"\r\n")
 
 
 class Outgoing(NamedTuple):
-    """An event that is ready to be sent."""
+    """An event that is ready to be sent; ``lines`` are its encoded headers."""
 
     event: Event
-    headers: dict[str, str]
+    lines: bytes
     size_bytes: int
 
 
@@ -74,15 +80,17 @@ class Encoder:
         """Return an event's message, or raise RecordRefused."""
         if event.topic not in self._known:
             self._require_subject(event)
-        sent = headers.encode(event.key, event.headers, is_null=event.value is None)
-        header_bytes = headers.size_of(sent)
+        lines = header_lines(event)
+        header_bytes = len(lines) + _ENVELOPE_BYTES
         size = header_bytes + len(event.value or b"")
-        if too_long := _too_long(header_bytes):
-            raise _too_large(event, too_long, "shorten its key or its headers", 0)
+        if header_bytes > _MAX_HEADER_BYTES:
+            raise _too_large(
+                event, header_problem(event), "shorten its key or its headers", 0
+            )
         if size > self.max_bytes:
             found = f"{size} bytes with its headers, and {self.max_bytes} are allowed"
             raise _too_large(event, found, self._remedy, self.max_bytes)
-        return Outgoing(event, sent, size)
+        return Outgoing(event, lines, size)
 
     def _require_subject(self, event: Event) -> None:
         if not is_covered(event.topic, self._filters):
@@ -97,9 +105,49 @@ class Encoder:
             self._known.add(event.topic)
 
 
+def headers_of(event: Event) -> dict[str, str]:
+    """Return an event's NATS headers."""
+    return headers.encode(event.key, event.headers, is_null=event.value is None)
+
+
+def header_lines(event: Event) -> bytes:
+    """Return :func:`headers_of` in the wire format, at a fraction of its cost.
+
+    Nearly all events have the same header names, and values that need no escaping.
+    """
+    if event.headers and event.value is not None:
+        names, values = zip(*event.headers, strict=True)
+        if event.key is not None:
+            values += (event.key,)
+        if all(values) and (template := _template(names, event.key is not None)):
+            text = b"".join(values)
+            if not text.translate(None, _VISIBLE) and b"Nats-" not in text:
+                return template % values
+    return _lines(headers_of(event))
+
+
+def batch_frames(
+    messages: Sequence[Outgoing], shared: Mapping[str, str], first: int
+) -> bytes:
+    """Return the commands that publish messages of an atomic batch.
+
+    Each gets the headers ``shared``, and its number in the batch, from ``first`` on.
+    """
+    start = _FIRST_LINE + _lines(shared) + b"Nats-Batch-Sequence: "
+    parts: list[bytes] = []
+    for number, (event, lines, _) in enumerate(messages, first):
+        block, payload = b"%b%d\r\n%b\r\n" % (start, number, lines), event.value or b""
+        sizes = event.topic.encode(), len(block), len(block) + len(payload)
+        parts += b"HPUB %b %d %d\r\n" % sizes, block, payload, b"\r\n"
+    return b"".join(parts)
+
+
 def header_problem(event: Event) -> str:
     """Return why no stream would take an event's headers; empty if they fit."""
-    return _too_long(headers.size_of(headers.encode(event.key, event.headers)))
+    size = len(header_lines(event)) + _ENVELOPE_BYTES
+    if size <= _MAX_HEADER_BYTES:
+        return ""
+    return f"{size} bytes of headers, and {_MAX_HEADER_BYTES} are allowed"
 
 
 def stored_of(
@@ -119,11 +167,17 @@ def stored_of(
     )
 
 
-def _too_long(header_bytes: int) -> str:
-    limit = _MAX_HEADER_BYTES - 2 * _CONTROL_BYTES
-    if header_bytes <= limit:
-        return ""
-    return f"{header_bytes} bytes of headers, and {limit} are allowed"
+@lru_cache(maxsize=256)
+def _template(names: tuple[str, ...], has_key: bool) -> bytes:  # noqa: FBT001
+    """Return the lines with a ``%b`` for each value; empty if a name needs escaping."""
+    sent = headers.encode(b"v" if has_key else None, [(name, b"v") for name in names])
+    if [*sent.values()] != ["v"] * (len(names) + has_key):
+        return b""
+    return _lines({name.replace("%", "%%"): "%b" for name in sent})
+
+
+def _lines(sent: Mapping[str, str]) -> bytes:
+    return "".join([f"{name}: {value}\r\n" for name, value in sent.items()]).encode()
 
 
 def _too_large(event: Event, found: str, remedy: str, limit: int) -> RecordTooLarge:

@@ -13,10 +13,10 @@ from itertools import islice
 from typing import Final, NoReturn
 
 from cdc.errors import RecordRefused, SinkUncertain
-from cdc.outbox.event_position import POSITION, TRANSACTION_LENGTH
+from cdc.outbox.event_position import TRANSACTION_LENGTH, position_of
 from cdc.sinks.nats.config import limit_of, require_ready
 from cdc.sinks.nats.failures import BATCH_TOO_LONG, OTHER_MARKER, translated
-from cdc.sinks.nats.message import TAG, Encoder, Outgoing
+from cdc.sinks.nats.message import TAG, Encoder, Outgoing, batch_frames, headers_of
 from cdc.sinks.nats.takeover import Takeover, sequence_in
 from cdc.sinks.nats.watermark import Progress, checksum_of
 from walferry.jetstream.errors import ApiError
@@ -66,6 +66,7 @@ class Publisher:
         self._batch_events = _BATCH_EVENTS
         self._queue: deque[Outgoing] = deque()  # with the request in flight
         self._queued = self._stored = 0
+        self._position = ""  # of the newest event that was queued
         self._deliveries: deque[tuple[int, asyncio.Future[None]]] = deque()
         self._has_work, self._has_room = asyncio.Event(), asyncio.Event()
         self._failure: Exception | None = None
@@ -86,6 +87,9 @@ class Publisher:
         if self._failure is not None:
             raise self._failure
         delivery = asyncio.get_running_loop().create_future()
+        if messages:
+            position = position_of(messages[-1].event.headers)
+            self._position = max(self._position, position)
         self._queue += messages
         self._queued += len(messages)
         self._deliveries.append((self._queued, delivery))
@@ -177,8 +181,7 @@ class Publisher:
             topic: (first + at, checksum_of(part[at].event.headers))
             for topic, at in places.items()
         }
-        position = max([one.headers.get(POSITION, "") for one in part])
-        progress.acknowledged(newest, position[:TRANSACTION_LENGTH])
+        progress.acknowledged(newest, self._position[:TRANSACTION_LENGTH])
 
     def _next_part(self) -> list[Outgoing]:
         config = self._stream.config
@@ -195,21 +198,27 @@ class Publisher:
     async def _send(self, part: Sequence[Outgoing]) -> int:
         """Store events, all or none, and return the sequence of the last."""
         connection, takeover = self._stream.connection, self._takeover
+        shared = {TAG: self._tag} if takeover else {}
         expected = {"Nats-Expected-Stream": self._stream.name}
-        own = {TAG: self._tag} if takeover else {}
-        control = own | (takeover.fence.headers if takeover else expected)
+        control = shared | (takeover.fence.headers if takeover else expected)
         if len(part) > 1:
-            own["Nats-Batch-Id"] = control["Nats-Batch-Id"] = secrets.token_hex(8)
-            for number, (event, headers, _) in enumerate(part[:-1], 1):
-                control["Nats-Batch-Sequence"] = str(number)
-                await connection.publish(
-                    event.topic, event.value or b"", control | headers
-                )
-                control = own
-            control |= {"Nats-Batch-Sequence": str(len(part)), "Nats-Batch-Commit": "1"}
-        event, headers, _ = part[-1]
+            shared["Nats-Batch-Id"] = secrets.token_hex(8)
+            first = part[0].event
+            opening = control | shared | {"Nats-Batch-Sequence": "1"}
+            await connection.publish(
+                first.topic, first.value or b"", opening | headers_of(first)
+            )
+            subjects = {one.event.topic for one in part}
+            await connection.publish_frames(
+                batch_frames(part[1:-1], shared, 2), subjects
+            )
+            control = shared | {
+                "Nats-Batch-Sequence": str(len(part)),
+                "Nats-Batch-Commit": "1",
+            }
+        last = part[-1].event
         answer = await connection.ask(
-            event.topic, event.value or b"", control | headers
+            last.topic, last.value or b"", control | headers_of(last)
         )
         return sequence_in(answer, self._stream)
 

@@ -72,7 +72,10 @@ class Progress:
         return self._starts[-1][1]
 
     def acknowledged(self, newest: Newest, transaction: str) -> None:
-        """Note a request's last event on each subject, and its newest transaction."""
+        """Note a request's last event on each subject, and a transaction.
+
+        None of the request's events may belong to a later one.
+        """
         self._newest |= newest
         if len(self._newest) > _MAX_SUBJECTS:
             by_age = sorted(self._newest.items(), key=lambda item: item[1])

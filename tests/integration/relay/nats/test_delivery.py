@@ -18,6 +18,7 @@ pytestmark = [pytest.mark.nats, pytest.mark.postgres]
 slow = pytest.mark.slow
 UNHEALTHY, FINDINGS = 8, 7
 SUBJECT = "outbox.event.order"
+LOST = f"topic {SUBJECT} was found deleted"
 
 
 @pytest.fixture
@@ -75,7 +76,7 @@ async def deliver(shop, ids, count=5):
 
 
 async def has_lost_topic(relay):
-    assert "topic_lost" in json.dumps((await relay.status())["alarms"])
+    assert LOST in str((await relay.status())["problems"])
     return True
 
 
@@ -123,7 +124,7 @@ async def test_standby_and_cluster_go_through_faults(shop_on, nats_cluster, sour
         await shop.delivers(ids)
 
     await report(shop, "audit")
-    assert "topic_lost" not in (await shop.cdc("status", "--json"))[1]
+    assert LOST not in (await shop.cdc("status"))[1]
 
 
 async def test_rolled_back_stream_is_reported_and_repaired(shop, server, tmp_path):
@@ -140,7 +141,7 @@ async def test_rolled_back_stream_is_reported_and_repaired(shop, server, tmp_pat
     async with shop.process() as relay:
         await relay.streaming()
         await has_lost_topic(relay)
-        assert SUBJECT in await shop.output("status", code=UNHEALTHY)
+        assert LOST in await shop.output("status", code=UNHEALTHY)
 
         async def misses_five():
             audit = await report(shop, "audit", code=FINDINGS)
@@ -169,7 +170,7 @@ async def test_deleted_stream_raises_the_alarm_until_it_is_accepted(shop):
         await shop.delivers(await shop.commit(5))
         await asyncio.to_thread(api, shop.url, "STREAM.DELETE.outbox")
         await eventually(lambda: has_lost_topic(relay), 60)
-        assert "topic_lost" in json.dumps(await report(shop, "status", code=UNHEALTHY))
+        assert LOST in str(await report(shop, "status", code=UNHEALTHY))
 
         waiting = await shop.commit(5)
         await shop.init()
@@ -273,7 +274,7 @@ async def test_relays_of_the_same_name_share_a_stream(shop_on, server):
         await second.streaming()
         for _ in range(5):
             for shop, own in zip(shops, ids, strict=True):
-                own += await shop.commit(20)
+                own.extend(await shop.commit(20))
         await eventually(lambda: _has_more_than(server.url, 201))
 
     assert await markers(server.url) == 2
