@@ -30,9 +30,9 @@ _BATCH_BYTES: Final = 2 << 20
 _SHARE_OF_STREAM: Final = 10
 """A batch is rejected unless all of it fits, so it is at most a tenth of a stream."""
 
-_SMALLEST_BATCH: Final = 10
+_SMALLEST_BATCH: Final = 20
 """Without replicas, the server stages each atomic batch in files, which takes about
-8 ms. Fewer events than this are quicker one by one.
+8 ms. A single request takes 0.4 ms, so fewer events than this are quicker one by one.
 """
 
 
