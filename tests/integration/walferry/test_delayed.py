@@ -271,7 +271,7 @@ unittest.TestSuite([Ambiguous()]).debug()
 
 async def test_sql_in_the_manual_works(shop):
     page = (ROOT / "docs" / "delayed.md").read_text()
-    example, retry = re.findall(r"(?s)```sql\n(.*?)```", page)
+    _grants, example, _reschedule, retry = re.findall(r"(?s)```sql\n(.*?)```", page)
     move = (ROOT / "examples" / "move_delayed.sql").read_text()
     schedule, delete = example.split("\n\n")
 
