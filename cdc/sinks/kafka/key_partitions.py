@@ -4,6 +4,9 @@ Hashing by a higher count moves most keys, so that a key's new events can overta
 that wait in its old partition. The relay therefore keeps the count that it first used,
 until ``CDC_KAFKA__KEY_PARTITIONS`` names the count that the topic now has. Any other
 value is ignored, so that a typo or an outdated setting moves no key.
+
+A compacted topic's keys must stay for good, or their outdated values would remain in
+the old partitions. An operator can do nothing about that, so it raises no alarm.
 """
 
 from collections.abc import Callable, Mapping
@@ -39,6 +42,7 @@ class KeyPartitions:
         self._accepted = accepted
         self._stored = stored
         self._in_kafka: dict[str, KeyCount] = {}
+        self._is_compacted: dict[tuple[str, KeyCount], bool] = {}
 
     def __contains__(self, topic: str) -> bool:
         return topic in self._stored()
@@ -64,13 +68,24 @@ class KeyPartitions:
         self._stored().pop(topic, None)
         self._in_kafka.pop(topic, None)
 
+    def awaiting_policy(self) -> list[str]:
+        """Return the grown topics that :meth:`set_compacted` has not yet been told of.
+
+        They raise no alarm until then.
+        """
+        return [one[0] for one in self._grown() if one not in self._is_compacted]
+
+    def set_compacted(self, topic: str, *, is_compacted: bool) -> None:
+        """Note a grown topic's policy, until it grows again or is recreated."""
+        self._is_compacted[topic, self._in_kafka[topic]] = is_compacted
+
     def alarm(self) -> Finding | None:
-        """Return the alarm for topics that have more partitions than their keys use."""
+        """Return the alarm for topics whose keys could use more partitions."""
         stored = self._stored()
         grown = {
-            topic: partitions
-            for topic, (_, partitions) in sorted(self._in_kafka.items())
-            if topic in stored and stored[topic].partitions < partitions
+            topic: count.partitions
+            for topic, count in self._grown()
+            if self._is_compacted.get((topic, count)) is False
         }
         if not grown:
             return None
@@ -85,11 +100,20 @@ class KeyPartitions:
             Kind.PARTITIONS_ADDED,
             Level.WARNING,
             f"{text}, so that they keep their order",
-            "to use all, unless the topic is compacted: restart its consumers; stop the"
-            " relays and its other producers, which must all switch together; wait"
-            " until `cdc consumers --max-age 0s` passes; start the relays with"
+            "if the topic is compacted, allow DescribeConfigs on it and restart the"
+            " relays. Otherwise, to use all: restart its consumers; stop the relays and"
+            " its other producers, which must all switch together; wait until"
+            " `cdc consumers --max-age 0s` passes; start the relays with"
             f" CDC_KAFKA__KEY_PARTITIONS={value}",
         )
+
+    def _grown(self) -> list[tuple[str, KeyCount]]:
+        stored = self._stored()
+        return [
+            (topic, count)
+            for topic, count in sorted(self._in_kafka.items())
+            if topic in stored and stored[topic].partitions < count.partitions
+        ]
 
 
 def _raise_to(counts: dict[str, KeyCount], topic: str, new: KeyCount) -> None:

@@ -101,6 +101,35 @@ async def test_keys_move_only_with_the_alarms_setting(
 
 
 @pytest.mark.slow
+async def test_alarm_leaves_out_a_compacted_topic(database, kafka, topics, topic):
+    shop = await Shop(source=database).begin(
+        kafka, topics, topic, CDC_ALARMS__INTERVAL_S="1"
+    )
+    await topics.configure(topic, cleanup_policy="compact")
+    # The alarm for a second topic shows that the relay has looked at both.
+    plain = f"{topic}.plain"
+    await topics.create(plain, partitions=2)
+    await shop.emit()
+    async with shop.process(CDC_OUTBOX__TOPIC=plain) as process:
+        await topics.read(plain, len(KEYS), 60)
+        assert await process.stop() == 0
+    await topics.grow(plain, 3)
+
+    async def settings():
+        _, out, _ = await shop.cdc("status", "--json")
+        return set(re.findall(r"CDC_KAFKA__KEY_PARTITIONS=([^\"\s]+)", out))
+
+    async with shop.process() as process:
+        assert await eventually(settings, 60) == {f"{plain}:3"}
+        assert await process.stop() == 0
+    async with shop.process(CDC_KAFKA__KEY_PARTITIONS=f"{plain}:3") as process:
+        await shop.emit()
+        await topics.read(topic, 2 * len(KEYS), 60)
+        await process.shows("walferry_healthy", 1)
+    await shop.assert_hashed_by(2, 2)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("delivery", ["exactly_once", "at_least_once"])
 async def test_recovery_keeps_the_count(database, kafka, topics, topic, delivery):
     shop = await Shop(source=database).begin(

@@ -15,6 +15,12 @@ def keys_of(stored, setting=""):
     return KeyPartitions(accepted, lambda: stored)
 
 
+def alarm_of(keys, compacted=()):
+    for name in keys.awaiting_policy():
+        keys.set_compacted(name, is_compacted=name in compacted)
+    return keys.alarm()
+
+
 @pytest.mark.parametrize(
     ("setting", "topic_id", "partitions", "used", "stored"),
     [
@@ -36,7 +42,7 @@ def test_count(setting, topic_id, partitions, used, stored):
 
     assert keys.keep("t", topic_id, partitions) == used
     assert counts == {"t": (topic_id or "a", stored)}
-    assert (keys.alarm() is not None) == (stored < partitions)
+    assert (alarm_of(keys) is not None) == (stored < partitions)
 
 
 def test_deleted_topic_is_forgotten():
@@ -46,7 +52,7 @@ def test_deleted_topic_is_forgotten():
     keys.forget("t")
 
     assert "t" not in keys
-    assert keys.alarm() is None
+    assert alarm_of(keys) is None
     assert keys.keep("t", "", 6) == 6
 
 
@@ -57,9 +63,21 @@ def test_the_alarms_setting_keeps_other_entries_and_ends_it():
         keys = keys_of(dict(counts), setting)
         for name, partitions in zip("abc", (3, 4, 5), strict=True):
             keys.keep(name, "", partitions)
-        return keys.alarm()
+        return alarm_of(keys)
 
     assert alarm_with(alarm_with("a:3,b:40").remedy.rpartition("=")[2]) is None
+
+
+def test_compacted_topic_never_raises_the_alarm_or_appears_in_its_remedy():
+    keys = keys_of({name: KeyCount("", 2) for name in "ab"})
+    keys.keep("a", "", 6)
+    assert keys.alarm() is None
+    assert alarm_of(keys, compacted="a") is None
+
+    keys.keep("b", "", 6)
+
+    assert keys.awaiting_policy() == ["b"]
+    assert alarm_of(keys).remedy.endswith("=b:6")
 
 
 def test_counts_are_stored_and_may_be_absent():
