@@ -27,7 +27,7 @@ async def test_backlog_and_stored_event_come_first(service, topics, topic):
     database, old, new = relay.source, f"{topic}.order", f"{topic}-shop.order"
     steps = section("docs/kafka.md", "Renaming topics")
     steps = steps.replace("billing", topic).replace("=shop", f"={topic}-shop")
-    ((unread, stored),) = re.findall(r"(?m)^ +cdc (.*) && (.*)", steps)
+    ((unread, stored),) = re.findall(r"(?m)^ +cdc (.*) &&\s+(.*)", steps)
     renamed = dict(re.findall(r"(?m)^ +(CDC_\w+)=(.*)", steps))
     program = first_consumer().replace("billing", topic)
     program = program.replace('["outbox.event.order"]', repr([old, new]))
