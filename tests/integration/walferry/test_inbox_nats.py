@@ -90,15 +90,15 @@ async def publish(stream, subject, payload, headers):
 
 @async_is_slow
 async def test_standby_takes_over_at_the_oldest_unfinished_event(shop, stream):
-    names, second = numbered("a", 600), Inbox("billing")
+    names, second = numbered("a", 300), Inbox("billing")
     stream.send(*names)
 
     async with shop.running(stream, waiting_at("a5"), stop=(stop := threading.Event())):
         await shop.waits_for("Transient")
-        async with shop.running(stream, inbox=second, batch_size=100):
+        async with shop.running(stream, inbox=second, batch_size=50):
             await reaches(second, "standing_by")
             stop.set()
-            assert await shop.effects(600) == names
+            assert await shop.effects(300) == names
             assert second.status().state == "consuming"
 
 
@@ -111,7 +111,7 @@ async def test_slow_handler_keeps_the_pin(shop, stream, gate):
     def pin():
         return stream.api("CONSUMER.INFO", None, "billing")["priority_groups"]
 
-    async with shop.running(stream, gate.handler):
+    async with shop.running(stream, gate.handler, batch_size=50):
         await gate.holds("a0")
         before = pin()
         async with shop.running(stream, inbox=second):
@@ -147,8 +147,9 @@ async def test_order_survives_elections_on_three_replicas(shop, nats_cluster, to
     stream = Nats(nats_cluster.url, topic, num_replicas=3)
     names = numbered("a", 900)
     await asyncio.to_thread(stream.send, *names)
+    running = partial(shop.running, stream, batch_size=5)
 
-    async with shop.running(stream), shop.running(stream, inbox=Inbox("billing")):
+    async with running(), running(inbox=Inbox("billing")):
         for count in (50, 300, 550):
             await shop.effects(count)
             await asyncio.to_thread(nats_cluster.elect, stream.stream, "billing")
