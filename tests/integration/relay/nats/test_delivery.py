@@ -248,9 +248,20 @@ async def test_rows_cannot_name_a_reserved_subject(shop_on, server):
 
     async with shop.process() as relay:
         for subject in bad:
-            await shop.commit(about=subject)
+            await shop.source.insert_event(subject, key=subject)
         await shop.delivers(await shop.commit(about="shop.order"))
         await relay.shows("walferry_parked_events", len(bad))
+
+
+@slow
+async def test_delayed_event_is_delivered_when_due(shop_on, server):
+    shop = await shop_on(server.url, CDC_OUTBOX__DELAYED="true")
+    async with shop.process():
+        event_id = await shop.source.value(
+            "INSERT INTO outbox_delayed (aggregatetype, aggregateid, type, due_at)"
+            " VALUES ('order', '1', 'Overdue', now()) RETURNING id::text"
+        )
+        await shop.delivers([event_id])
 
 
 @slow

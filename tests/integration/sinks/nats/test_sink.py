@@ -495,3 +495,30 @@ async def test_queue_is_bounded_while_the_server_is_silent(outbox, proxy):
         for outcome in (first, waiting):
             with pytest.raises((SinkUncertain, SinkUnavailable)):
                 await outcome
+
+
+@slow
+@pytest.mark.parametrize("servers", ["one", "three"])
+async def test_expiry_is_no_loss_after_restarts(unmade, private_nats, request, servers):
+    cluster = request.getfixturevalue("nats_cluster") if servers == "three" else None
+    server = cluster or private_nats()
+    outbox = replace(unmade, url=server.url)
+    await outbox.sink().make()
+    async with outbox.sink() as first:
+        await send(first, outbox.events(5))
+    await outbox.change(max_age=10**9, duplicate_window=10**9)
+
+    async def is_empty():
+        return not (await outbox.api("STREAM.INFO"))["state"]["messages"]
+
+    await eventually(is_empty)
+    for node in cluster.nodes if cluster else [server]:
+        await asyncio.to_thread(node.stop)
+        await asyncio.to_thread(node.start)
+    if cluster:
+        await asyncio.to_thread(cluster.heal)
+        await asyncio.to_thread(cluster.elect, outbox.name)
+    await outbox.change(max_age=0)
+
+    async with outbox.sink(first) as second:
+        assert not second.lost_topics
