@@ -27,8 +27,6 @@ _RESERVED: Final = _OWN | {"Status", "Description"}
 
 _IS_TOKEN: Final = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+").fullmatch
 _IS_TEXT: Final = re.compile(rb"[!-~][ -~]*(?<! )").fullmatch
-_FRAME_BYTES: Final = len("NATS/1.0\r\n\r\n")
-_LINE_BYTES: Final = len(": \r\n")
 
 
 class Decoded(NamedTuple):
@@ -79,12 +77,6 @@ def decode(received: Mapping[str, str] | None, payload: bytes) -> Decoded:
     if (text := received.get(_KEY)) is not None:
         key = unquote_to_bytes(text) if _ESCAPED in received else text.encode()
     return Decoded(key, None if _NULL in received else payload, headers)
-
-
-def size_of(sent: Mapping[str, str]) -> int:
-    """Return how many bytes ASCII headers add to a message's size."""
-    text = sum(map(len, sent)) + sum(map(len, sent.values()))
-    return _FRAME_BYTES + _LINE_BYTES * len(sent) + text
 
 
 def _is_plain(value: bytes) -> bool:

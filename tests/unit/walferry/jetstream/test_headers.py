@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from nats.aio.client import Client
 
-from walferry.jetstream.headers import decode, encode, size_of
+from walferry.jetstream.headers import decode, encode
 
 TRICKY = [
     "id",
@@ -43,7 +43,6 @@ def test_every_event_keeps_its_bytes(key, value, headers):
 
     assert (found.key, found.value) == (key, value)
     assert by_name(found.headers) == by_name(headers)
-    assert size_of(sent) == len(block)
     assert b"Nats-" not in block
     assert "Status" not in sent
 
