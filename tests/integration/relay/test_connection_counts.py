@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from cdc.demo.queues import create_queue, subscribe
-from cdc.local import LocalRabbitmq, LocalSns, LocalSqs
+from cdc.local import LocalNats, LocalRabbitmq, LocalSns, LocalSqs
 from cdc.local.aws import aws_environment
 from cdc.sinks.registry import BUILT_IN
 from tests.relays.harness import Relay
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.postgres
 PAGE = (Path(__file__).parents[3] / "docs" / "production.md").read_text("utf-8")
 SOURCES = ("slot", "polling")
 MARKS = {"kafka": "kafka", "rabbitmq": "rabbitmq", "redis": "redis"}
-MARKS |= {"sqs": "aws", "sns": "aws"}
+MARKS |= {"sqs": "aws", "sns": "aws", "nats": "nats"}
 
 # A connection that was opened just now may be a brief one, or the first of several.
 SETTLED = """
@@ -77,6 +77,8 @@ async def destination(sink, broker, topic, tmp_path, monkeypatch):
                 yield {"CDC_RABBITMQ__URL": url, "CDC_RABBITMQ__EXCHANGE": topic}
             case "redis":
                 yield {"CDC_REDIS__URL": stack.enter_context(redis_server()).url}
+            case "nats":
+                yield {"CDC_NATS__URL": stack.enter_context(LocalNats()).url}
             case "http":
                 receiver = await stack.enter_async_context(Receiver().listening())
                 yield {"CDC_HTTP_SINK__URL": f"{receiver.url}/events"}

@@ -17,7 +17,7 @@ MAY_NAME_A_SINK = ("demo/", "local/", "setup/debezium/", "sinks/registry.py")
 def test_loading_settings_imports_no_broker_client():
     program = (
         "import sys, cdc.settings;"
-        "clients = {'aiokafka', 'pamqp', 'aiohttp', 'redis', 'botocore'};"
+        "clients = {'aiokafka', 'pamqp', 'aiohttp', 'redis', 'nats', 'botocore'};"
         "print(*clients & sys.modules.keys())"
     )
 
