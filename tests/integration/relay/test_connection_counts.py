@@ -55,7 +55,7 @@ def broker(sink, request):
 
 
 @pytest.fixture
-async def destination(sink, broker, topic, tmp_path, monkeypatch):
+async def destination(sink, broker, topic, tmp_path, monkeypatch):  # noqa: C901
     """The settings of a sink that accepts events."""
     monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
     async with AsyncExitStack() as stack:
