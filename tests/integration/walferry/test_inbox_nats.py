@@ -334,6 +334,25 @@ async def test_operator_can_rewind_and_skip(shop, stream):
 
 
 @slow
+@pytest.mark.parametrize("replicas", [1, 3])
+async def test_skip_lasts_through_a_takeover_before_the_next_event_is_applied(
+    shop, nats_server, topic, request, replicas
+):
+    server = request.getfixturevalue("nats_cluster") if replicas > 1 else nats_server
+    stream = Nats(server.url, topic, num_replicas=replicas)
+    stream.send("a1")
+    async with shop.running(stream):
+        await shop.effects(1)
+    stream.send("a2", "a3")
+    stream.api("CONSUMER.RESET", {"seq": 3}, "billing")
+
+    async with shop.running(stream, waiting_at("a3")):
+        await shop.waits_for("Transient")
+    async with shop.running(stream):
+        assert await shop.effects(2) == ["a1", "a3"]
+
+
+@slow
 async def test_missing_permission_is_named(shop, private_nats, topic):
     allowed = [
         "$JS.API.STREAM.NAMES",

@@ -179,8 +179,12 @@ class Reader:
         if checkpoint != claimed:
             text = "stream %r has lost messages; reading it again after sequence %d"
             _log.warning(text, durable.stream, start)
-        elif not durable.deliveries:  # an operator may have reset it to skip events
+        elif not durable.deliveries and durable.ack_floor > start:
+            # An operator has reset it to skip events. That shows only until the next
+            # delivery, after which a takeover would go back to the old checkpoint.
             start = durable.ack_floor
+            checkpoint = min(extent.end._replace(sequence=start), extent.end)
+            await durable.store(checkpoint)
         await durable.reset(start)
         return Run(durable.pin, start, checkpoint)
 
