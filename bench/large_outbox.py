@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from statistics import median
 from typing import Final
 lazy from collections.abc import Mapping
+lazy from pathlib import Path
 
 from bench.events import Events
 from bench.figures import paired_ratio, spread
@@ -86,7 +87,9 @@ async def large_outbox(session: Session) -> None:
                 *(relay.publish(rows + _RECENT.count) for relay in relays)
             )
             for relay in relays:
-                for job, cost in (await relay.routine_jobs(since, runs)).items():
+                with fresh_folder() as folder:
+                    jobs = await relay.routine_jobs(since, runs, folder / "state")
+                for job, cost in jobs.items():
                     costs[f"{job}, {relay.kind}"].append(cost)
             costs[f"{_RESNAPSHOT}, slot"].append(await slot.resnapshot())
     _report(session, sizes, costs, runs)
@@ -201,9 +204,10 @@ class Relay:
                 await asyncio.to_thread(child.stop)
         return seconds
 
-    async def routine_jobs(self, since: str, runs: int) -> dict[str, Cost]:
+    async def routine_jobs(self, since: str, runs: int, state: Path) -> dict[str, Cost]:
         """Return the median cost of each job."""
-        rows = _RECENT.count
+        rows, incremental = _RECENT.count, ["audit", "--state", str(state)]
+        await self.command(*incremental, "--since", since)
         jobs = {
             "prune with nothing to delete": (["prune", "--yes"], {"deleted": 0}),
             "check": (["check"], {}),
@@ -211,6 +215,7 @@ class Relay:
                 ["audit", "--since", since],
                 {"verified": rows},
             ),
+            "incremental audit without new rows": (incremental, {"verified": 0}),
             "replay of 100 recent rows": (
                 ["replay", "--since", since, "--yes"],
                 {"published": rows},

@@ -7,7 +7,7 @@ import psycopg
 import pytest
 from aiokafka import AIOKafkaProducer
 
-from cdc.audit.state import audited_horizon, read_state
+from cdc.audit.state import read_state, unaudited_rows
 from cdc.outbox.event_position import EventPosition
 from cdc.parking.log import ParkedLog, event_in
 from cdc.parking.store import ParkingStore
@@ -215,9 +215,9 @@ async def test_audit_state_of_an_earlier_release_still_bounds_an_incremental_aud
 
     state = read_state(tmp_path / "polled.audit", position)
     config = relay_of(validated(project.settings))
-    horizon = await audited_horizon(config, position, state)
+    bounds = await unaudited_rows(config, position, state)
 
-    assert horizon == json.loads(files["polled.audit"])["horizon"]
+    assert bounds.horizon == json.loads(files["polled.audit"])["horizon"]
 
 
 @pytest.mark.usefixtures("polled")
