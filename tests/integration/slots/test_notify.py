@@ -4,6 +4,7 @@ import asyncio
 import base64
 import socket
 from datetime import datetime
+from pathlib import Path
 lazy from collections.abc import Iterator
 
 import pytest
@@ -240,3 +241,34 @@ def test_log_has_each_change(capsys: pytest.CaptureFixture[str]) -> None:
     said = "".join(capsys.readouterr())
     assert said.count("alarm_raised") == 2
     assert said.count("alarm_cleared") == 1
+
+
+async def test_many_alarms_do_not_each_read_all_files(receiver, monkeypatch):
+    notices, read, read_bytes = (
+        [notice(f"s{n}") for n in range(50)],
+        [],
+        Path.read_bytes,
+    )
+    monkeypatch.setattr(Path, "read_bytes", lambda p: read.append(p) or read_bytes(p))
+
+    async with Notifier(SecretStr(receiver.url), "watch") as webhook:
+        webhook.show(notices)
+        await eventually(lambda: len(receiver.bodies) == len(notices))
+        webhook.show([])
+        await eventually(lambda: len(receiver.bodies) == 2 * len(notices))
+
+    assert 0 < len(read) <= 5 * len(notices)
+
+
+async def test_alarm_that_ends_while_others_are_sent_is_left_out(receiver):
+    first, second, third = map(notice, ("first", "second", "third"))
+    receiver.gate.clear()
+
+    async with Notifier(SecretStr(receiver.url), "watch") as webhook:
+        webhook.show([first, second, third])
+        await asyncio.sleep(0)  # lets the first request begin
+        webhook.show([first, third])
+        receiver.gate.set()
+        await eventually(lambda: len(receiver.bodies) >= 2)
+
+    assert [body["slot_name"] for body in receiver.bodies] == ["first", "third"]
