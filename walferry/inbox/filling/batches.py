@@ -41,9 +41,11 @@ _REPORT_S: Final = 5.0
 _SEE_COMMITS: Final = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED"
 # The first lock waits for a vacuum or another fill, while the handlers go on.
 # Autovacuum gives way only after a second.
+# A plan that was cached while the projection was small would scan it for each batch.
 _LOCK: Final = f"""
 DO $walferry$ BEGIN
     PERFORM {FORCE_DURABLE_COMMIT};
+    DISCARD PLANS;
     SET LOCAL statement_timeout = '60s';
     SET LOCAL idle_in_transaction_session_timeout = '60s';
     SET LOCAL lock_timeout = '10s';

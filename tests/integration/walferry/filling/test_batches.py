@@ -26,6 +26,7 @@ SELECT pg_stat_get_xact_tuples_returned(oid) FROM pg_class
 WHERE oid = 'outbox'::regclass
     OR oid IN (SELECT indexrelid FROM pg_index WHERE indrelid = 'outbox'::regclass)
 """
+ITEMS_SCANNED = "SELECT pg_stat_get_xact_tuples_returned('item'::regclass)"
 
 
 def waits(connection):
@@ -303,3 +304,26 @@ async def test_partitioned_outbox_with_another_name(services):
     services.fill([1, 2], emit_more, table="public.Events", batch_size=1)
 
     assert services.recorded() == 40
+
+
+@pytest.mark.parametrize("version", with_oldest_and_newest("18"))
+async def test_plan_for_the_empty_projection_is_not_kept(services_of, version):
+    services, scanned = await services_of(version), []
+    services.stock(5000)
+    # Autovacuum would replace the plan, but only after a minute.
+    services.search.execute("ALTER TABLE item SET (autovacuum_enabled = false)")
+    services.search.execute("ANALYZE item")
+
+    def copy_and_count(search, shop, keys):
+        (before,) = search.execute(ITEMS_SCANNED).fetchone()
+        copy(search, shop, keys)
+        scanned.append(search.execute(ITEMS_SCANNED).fetchone()[0] - before)
+
+    with psycopg.connect(services.search_dsn) as search:
+        search.execute("SET plan_cache_mode = force_generic_plan")
+        search.prepare_threshold = 0
+        search.commit()
+        services.fill(range(1, 5001), copy_and_count, search=search, batch_size=500)
+
+    assert scanned[-1] == 0
+    services.assert_equal()
