@@ -12,12 +12,12 @@ class ParkingState:
 
     Attributes:
         has_parked: whether the store held any parked event.
-        held_event: the ``cdc.position`` of one event in the store. If the store later
+        parked_event: the ``cdc.position`` of one event in the store. If the store later
             has no trace of this event, the store's contents were lost.
-        held_xid: a lower bound on the xids of all parked and skipped events.
+        parked_xid: a lower bound on the xids of all parked and skipped events.
 
     """
 
     has_parked: bool = False
-    held_event: str = ""
-    held_xid: int = 0
+    parked_event: str = ""
+    parked_xid: int = 0

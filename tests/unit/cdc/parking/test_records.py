@@ -190,11 +190,11 @@ async def test_row_with_an_edited_payload_matches_its_parked_event_in_a_single_t
     assert bool(outcomes.claim(row, "t", xid)) is is_same
 
 
-@pytest.mark.parametrize("held_event", ["", at(1)])
-async def test_emptied_parking_store_is_not_reported_as_lost(held_event):
+@pytest.mark.parametrize("parked_event", ["", at(1)])
+async def test_emptied_parking_store_is_not_reported_as_lost(parked_event):
     sink, position = (
         MemorySink(),
-        stored_position(has_parked=True, held_event=held_event),
+        stored_position(has_parked=True, parked_event=parked_event),
     )
     with pytest.raises(ParkingLost):
         await load_outcomes(sink, NAME, position)

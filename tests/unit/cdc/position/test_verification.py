@@ -31,7 +31,7 @@ from tests.unit.cdc.relay.parts import stored_position
 from walferry_base.lsn import Lsn
 lazy from cdc.position import Position
 
-ANCHOR = LastTransaction(Lsn(900), 77, 1_700_000_000_000_000, "e-1")
+LAST_TRANSACTION = LastTransaction(Lsn(900), 77, 1_700_000_000_000_000, "e-1")
 FINGERPRINT = {"publication walferry": "1:2", "table public.outbox": "3:4"}
 
 
@@ -39,7 +39,7 @@ def position(**changes: Any) -> Position:
     return stored_position(
         1000,
         **{
-            "last_transaction": ANCHOR,
+            "last_transaction": LAST_TRANSACTION,
             "fingerprint": FINGERPRINT,
             "stored_at_ms": 1_700_000_000_000,
         }
@@ -308,7 +308,7 @@ def test_mismatch_remedy_uses_the_last_acknowledged_position() -> None:
     assert (str(shown), shown.cause) == (str(found), found.cause)
     assert "cdc adopt --accept-gap 0/2000" in shown.commands
     without = SourceMismatch(
-        "another history", cause=MismatchCause.ANCHOR, position=position()
+        "another history", cause=MismatchCause.LAST_TRANSACTION, position=position()
     )
     assert without.at(position()).resumes_at is None
 

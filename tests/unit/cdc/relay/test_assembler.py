@@ -143,7 +143,7 @@ async def test_diverged_history_fails_before_the_first_event() -> None:
     with pytest.raises(SourceMismatch) as refused:
         await played.play(*transaction(3000, event(3), xid=9))
 
-    assert refused.value.cause is MismatchCause.ANCHOR
+    assert refused.value.cause is MismatchCause.LAST_TRANSACTION
     assert played.events() == []
     assert not played.subject.is_on_our_history
 
