@@ -5,13 +5,13 @@ suite runs one round of each fault; ``make faults`` runs many.
 """
 
 import asyncio
-import random
 import signal
 lazy from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 
 import pytest
 
 from tests.conftest import KAFKA_VERSION
+from tests.faults.killing import chances, kill_relays
 from tests.faults.once import (
     PARTITIONS,
     SENDS,
@@ -59,18 +59,12 @@ async def scene(
         yield fresh
 
 
-def chances(seed: int) -> random.Random:
-    return random.Random(seed)  # noqa: S311 - faults, not secrets
-
-
 async def killed_relays(scene: Scene, steps: Sequence[str], seed: int = 0) -> None:
     """Kill a relay at each step; its last request arrives, or is lost."""
     chance = chances(seed)
     for step in steps:
         if step == ANY_TIME:
-            relay = await scene.start()
-            await scene.load.grown_by(chance.randrange(2000))
-            await relay.kill()
+            await kill_relays([scene.start], scene.load, chance, events=range(2000))
         else:
             last_request = await scene.killed_at(step)
             if chance.random() < 0.5:

@@ -6,13 +6,14 @@ killed relay has had more acknowledged than it has stored.
 
 import asyncio
 import logging
-import random
+from contextlib import AsyncExitStack
 from typing import Any
 lazy from collections.abc import Awaitable, Callable
 lazy from pathlib import Path
 
 import pytest
 
+from tests.faults.killing import chances, kill_relays
 from tests.faults.load import Load
 from tests.relays.to_file import FileRelay
 from tests.waiting import eventually
@@ -123,24 +124,34 @@ async def test_crashes_of_the_server_under_load_raise_no_alarm(shop: FileRelay) 
 
 async def killed_relays(shop: FileRelay, rounds: int) -> None:
     """Kill a succession of relays under load."""
-    chance = random.Random(SEED)  # noqa: S311 - moments, not secrets
     load = Load(shop.source.dsn)
     repeats = 0
     before: list[str] = []
     stored = Lsn(0)
-    async with load.running():
-        for _ in range(rounds):
-            async with shop.process() as relay:
-                await relay.streaming()
-                await load.grown_by(chance.randint(100, 500))
-                await relay.kill()
-            repeats += repeats_behind(shop, before, stored)
-            before, stored = shop.ids(), shop.position().end_lsn
-        async with shop.process() as relay:
-            await relay.streaming()
-            await load.grown_by(100)
-            assert await relay.stop() == 0
+
+    async def start():
+        relay = await relays.enter_async_context(shop.process())
+        await relay.streaming()
+        return relay
+
+    def count_repeats():
+        nonlocal repeats, before, stored
         repeats += repeats_behind(shop, before, stored)
+        before, stored = shop.ids(), shop.position().end_lsn
+
+    async with load.running(), AsyncExitStack() as relays:
+        await kill_relays(
+            [start],
+            load,
+            chances(SEED),
+            events=range(100, 501),
+            rounds=rounds,
+            after_each=count_repeats,
+        )
+        relay = await start()
+        await load.grown_by(100)
+        assert await relay.stop() == 0
+        count_repeats()
     async with shop.process() as relay:
         await relay.streaming()
         await everything_arrives(shop, load)

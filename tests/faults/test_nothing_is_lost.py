@@ -6,13 +6,13 @@
 
 import asyncio
 import logging
-import random
 from contextlib import AsyncExitStack
 from typing import Any
 lazy from collections.abc import Awaitable, Callable
 
 import pytest
 
+from tests.faults.killing import chances, kill_relays
 from tests.faults.load import Load, outcome
 from tests.faults.stage import Stage
 from tests.servers.kafka import Topics
@@ -36,17 +36,17 @@ async def killed_relays(stage: Stage, rounds: int, *, repeats: int = 2000) -> No
 
     Each kill may cause up to ``repeats`` duplicates.
     """
-    chance = random.Random(SEED)  # noqa: S311 - moments, not secrets
     load = Load(stage.source.dsn)
     async with AsyncExitStack() as relays:
-        relay = await relays.enter_async_context(stage.process())
+
+        async def start():
+            return await relays.enter_async_context(stage.process())
+
         async with load.running():
-            for number in range(rounds):
-                if number % 3:
-                    await relay.streaming()
-                await load.grown_by(chance.randint(50, 900))
-                await relay.kill()
-                relay = await relays.enter_async_context(stage.process())
+            await kill_relays(
+                [start], load, chances(SEED), events=range(50, 901), rounds=rounds
+            )
+            relay = await start()
             await relay.streaming()
             await load.grown_by(400)
         found = await outcome(load, stage.topics, stage.topic)

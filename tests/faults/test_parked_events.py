@@ -1,7 +1,6 @@
 """Parked events survive a killed relay, and never overtake their predecessors."""
 
 import asyncio
-import random
 from collections import defaultdict
 from contextlib import AsyncExitStack
 lazy from collections.abc import Awaitable, Callable
@@ -9,6 +8,7 @@ lazy from pathlib import Path
 
 import pytest
 
+from tests.faults.killing import chances, kill_relays
 from tests.faults.load import Load, outcome
 from tests.relays.to_file import FileRelay
 from tests.waiting import eventually
@@ -45,23 +45,22 @@ async def whole_so_far(stage: Stage, load: Load) -> int:
 
 async def killed(stage: Stage, rounds: int) -> None:
     """Kill relays while they park events, and while they retry them."""
-    chance = random.Random(SEED)  # noqa: S311 - moments, not secrets
+    chance = chances(SEED)
     await stage.source.execute("ALTER TABLE outbox ALTER payload TYPE json")
     stage.overrides["CDC_ON_REFUSED"] = "park"
     load = LargeNowAndThen(stage.source.dsn)
     async with AsyncExitStack() as relays:
-        relay = await relays.enter_async_context(stage.process())
 
-        async def replace_relay() -> RelayProcess:
-            await relay.kill()
+        async def start() -> RelayProcess:
             return await relays.enter_async_context(stage.process())
 
         for number in range(rounds):
             await stage.topics.configure(stage.topic, max_message_bytes=LIMIT_BYTES)
             async with load.running():
-                for _ in range(2):
-                    await load.grown_by(chance.randint(300, 900))
-                    relay = await replace_relay()
+                await kill_relays(
+                    [start], load, chance, events=range(300, 901), rounds=2
+                )
+            relay = await start()
             await relay.streaming()
             await stage.caught_up(60.0)
             if not number:
@@ -71,9 +70,12 @@ async def killed(stage: Stage, rounds: int) -> None:
             async with load.running():
                 asking = asyncio.create_task(stage.succeeds("parked", "retry", "--all"))
                 await asyncio.sleep(chance.uniform(0.3, 1.8))  # any moment will do
-                relay = await replace_relay()
+                await relay.kill()
+                relay = await start()
                 await asking
+            await relay.kill()
 
+        relay = await start()
         await relay.streaming()
         await stage.caught_up(60.0)
         # For a few seconds after a rejection, large events are parked without an
@@ -107,7 +109,7 @@ async def test_rows_parked_in_a_file_survive_a_killed_relay_in_order(
     await source.execute("ALTER TABLE outbox ALTER payload TYPE json")
     shop = FileRelay(source=source, path=tmp_path / "events")
     load = SpacedNowAndThen(source.dsn)
-    chance = random.Random(SEED)  # noqa: S311 - moments, not secrets
+    chance = chances(SEED)
     async with load.running():
         for topic in ("{payload}", "{payload}", "events", "events"):
             async with shop.process(
