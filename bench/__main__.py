@@ -27,6 +27,7 @@ from bench.cost import cost
 from bench.cutover import cutover
 from bench.delayed import delayed
 from bench.distant import distant
+from bench.erase import erase
 from bench.everyday import everyday, everyday_debezium
 from bench.fill import fill
 from bench.fleet import fleet
@@ -75,6 +76,7 @@ SCENARIOS: Final[Mapping[str, Callable[[Session], Awaitable[None]]]] = {
     "concurrency": concurrency,
     "stored": stored,
     "fill": fill,
+    "erase": erase,
     "catch-up": catch_up,
     "latency": latency,
     **BATCH_JOBS,
