@@ -5,13 +5,8 @@ from typing import Annotated
 
 from pydantic import Field, SecretStr
 
-from cdc.setting_types.values import (
-    UNSET,
-    Group,
-    PartlySecret,
-    PositiveSeconds,
-    checked,
-)
+from cdc.setting_types.group import Group
+from cdc.setting_types.values import UNSET, PartlySecret, PositiveSeconds, checked
 from walferry.jetstream.address import Address, parse_url
 from walferry.jetstream.names import check_name
 from walferry_base.redaction import forms_of
