@@ -72,7 +72,9 @@ class Loop:
             pause_s, receiver.source_of, mixes_topics=receiver.mixes_topics
         )
         self._upkeep = Upkeep(
-            processor, stored, continuity, pruning, self._pressure, concurrency
+            *(processor, stored, continuity, pruning, self._pressure),
+            batch_size=batch_size,
+            concurrency=concurrency,
         )
         self._applier = Applier(
             processor,

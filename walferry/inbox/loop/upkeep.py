@@ -14,15 +14,15 @@ from typing import Final
 
 from walferry.inbox.loop.backpressure import PATIENCE_S
 from walferry.inbox.loop.pause_watch import PauseWatch
-from walferry.inbox.stored.retrying import DueMessages
+from walferry.inbox.stored.due import DueMessages
 from walferry.transactions import committed
 lazy from walferry.inbox.loop.backpressure import Backpressure
 lazy from walferry.inbox.loop.continuity import Continuity
 lazy from walferry.inbox.loop.workers import Report, Work
 lazy from walferry.inbox.operating.pruning import Pruning
 lazy from walferry.inbox.processing.single import Processor
+lazy from walferry.inbox.stored.due import Turn
 lazy from walferry.inbox.stored.queries import Scope, StoredMessages
-lazy from walferry.inbox.stored.retrying import Turn
 
 _SLICE_S: Final = 0.1
 _SHARE: Final = 1 / 3
@@ -49,18 +49,20 @@ class Upkeep:
 
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - the loop's parts and options
         self,
         processor: Processor,
         stored: StoredMessages,
         continuity: Continuity,
         pruning: Pruning | None,
         pressure: Backpressure,
+        *,
+        batch_size: int,
         concurrency: int,
     ) -> None:
         self._processor = processor
         self._stored = stored
-        self._due = DueMessages(processor, stored)
+        self._due = DueMessages(processor, stored, batch_size)
         self._pressure = pressure
         self._concurrency = concurrency
         self._pruning = pruning
@@ -227,7 +229,7 @@ class Upkeep:
         retried, ended = await self._due.retry(turn), time.monotonic()
 
         def report() -> None:
-            if message := self._due.note(turn, retried):
+            for message in self._due.note(retried):
                 self._pressure.note_retried(message.topic, ended)
             # A token bucket that holds one slice. Retries while idle cost nothing.
             unused_since = max(self._retries_rest_until, began - _SLICE_S / _SHARE)

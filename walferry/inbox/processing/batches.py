@@ -7,7 +7,7 @@ from typing import Final
 
 from walferry.inbox.processing import guard
 from walferry.inbox.processing.batch_boundary import Boundary, CommitHooks
-from walferry.inbox.processing.deduplication import take, taken_among
+from walferry.inbox.processing.deduplication import take_batch, taken_among
 from walferry.inbox.stored.failures import ParkedMessage
 from walferry.transactions import ask, is_open, transaction
 lazy from walferry.inbox.loop.batch_sizes import BatchSizes
@@ -23,7 +23,7 @@ def next_size(processor: Processor, sizes: BatchSizes) -> int:
 
 
 def batch_of(arrivals: Iterable[Arrival]) -> list[Arrival]:
-    """Return the messages up to the first that needs a transaction of its own."""
+    """Return the new messages up to the first that needs a transaction of its own."""
     return list(takewhile(_can_share, arrivals))
 
 
@@ -66,7 +66,7 @@ async def _apply(
     database, store = processor.database, processor.store
     async with transaction(database) as connection:
         boundary = await Boundary.begin(database, connection)
-        new = await ask(connection, take(store, batch))
+        new = await ask(connection, take_batch(store, batch))
         refused = {str(arrival.event_id) for arrival in batch} - new
         stored = refused - await ask(connection, taken_among(store, refused))
         await guard.forbid_commit(connection)

@@ -11,6 +11,7 @@ from walferry.inbox.stored.failures import (
     keys_of,
     park_behind,
     release,
+    release_all,
 )
 from walferry.inbox.tables import FORCE_DURABLE_COMMIT
 lazy from walferry.connections import Steps
@@ -94,6 +95,14 @@ def take_one(store: Store, arrival: Arrival) -> Steps[bool]:
         yield from require_server(store)
         return (yield from release(store, arrival))
     return bool((yield from take(store, [arrival])))
+
+
+def take_batch(store: Store, arrivals: Sequence[Arrival]) -> Steps[set[str]]:
+    """Like :func:`take`, for messages that are either all new or all stored."""
+    if isinstance(arrivals[0].message, ParkedMessage):
+        yield from require_server(store)
+        return (yield from release_all(store, arrivals))
+    return (yield from take(store, arrivals))
 
 
 def take(store: Store, arrivals: Sequence[Arrival]) -> Steps[set[str]]:

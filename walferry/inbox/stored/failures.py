@@ -10,6 +10,7 @@ To avoid deadlocks, whatever locks several stored rows does so by key, and then 
 # ruff: noqa: S608 - statements are composed from constants
 
 import time
+from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
 from math import inf
@@ -33,6 +34,18 @@ def is_event(parameter: str) -> str:
     """
     event_id = f"CAST({parameter} AS text)"
     return f"consumer = $1 AND event_id BETWEEN {event_id} AND {event_id}"
+
+
+def each_event(parameter: str, condition: str = "true", *, locks: bool = False) -> str:
+    """Return a FROM list with the rows of an array of ids, as ``f``, in that order.
+
+    With ``locks``, it leaves out the rows that another transaction has locked.
+    """
+    return f"""
+    unnest(CAST({parameter} AS text[])) WITH ORDINALITY AS given (id, place), LATERAL (
+        SELECT ctid, * FROM {{failed}} AS f WHERE {is_event("given.id")} AND {condition}
+        ORDER BY event_id LIMIT 1 {"FOR UPDATE SKIP LOCKED" if locks else ""}
+    ) AS f"""
 
 
 MESSAGE_COLUMNS: Final = (
@@ -165,26 +178,43 @@ _REPLACE_MARK: Final = f"""
 UPDATE {{failed}} AS f SET headers = {states.with_other_mark("f", "$3", "$4")}
 WHERE ctid = (SELECT ctid FROM {{failed}} WHERE {is_event("$2")} ORDER BY event_id)
 """
-_RELEASE: Final = f"""
-WITH released AS (
-    DELETE FROM {{failed}} AS f
-    WHERE ctid = (SELECT ctid FROM {{failed}} WHERE {is_event("$2")} ORDER BY event_id)
-    AND NOT EXISTS (
-        SELECT FROM unnest(CAST($3 AS text[])) AS given (key), LATERAL (
-            SELECT {states.is_retrying("earlier")} AS is_retrying
-            FROM {{failed}} AS earlier
-            WHERE earlier.consumer = $1 AND earlier.ordered_by = given.key
-                AND earlier.number < f.number AND {states.is_stored("earlier")}
-            ORDER BY earlier.number DESC LIMIT 1
-        ) AS previous
-        WHERE previous.is_retrying OR CAST($4 AS boolean)
-    )
-    RETURNING consumer, event_id
-)
-INSERT INTO {{taken}} (consumer, event_id) SELECT consumer, event_id FROM released
+# The message that the row f must wait for under the key `own.key`, if any.
+_AHEAD: Final = f"""
+SELECT event_id FROM (
+    SELECT earlier.event_id, {states.is_retrying("earlier")} AS is_retrying
+    FROM {{failed}} AS earlier
+    WHERE earlier.consumer = $1 AND earlier.ordered_by = own.key
+        AND earlier.number < f.number AND {states.is_stored("earlier")}
+    ORDER BY earlier.number DESC LIMIT 1
+) AS previous
+WHERE previous.is_retrying OR CAST($4 AS boolean)
+"""
+# Inserts in id order, like deduplication.py, or the two could deadlock.
+_MOVE_TO_INBOX: Final = """
+WITH released AS (DELETE FROM {{failed}} AS f WHERE {rows} RETURNING consumer, event_id)
+INSERT INTO {{taken}} (consumer, event_id)
+SELECT consumer, event_id FROM released ORDER BY event_id
 ON CONFLICT DO NOTHING
 RETURNING event_id
 """
+_RELEASE: Final = _MOVE_TO_INBOX.format(
+    rows=f"""
+    ctid = (SELECT ctid FROM {{failed}} WHERE {is_event("$2")} ORDER BY event_id)
+    AND NOT EXISTS (
+        SELECT FROM unnest(CAST($3 AS text[])) AS own (key), LATERAL ({_AHEAD}) AS ahead
+    )"""
+)
+# Takes pairs of id and key, as a message can have two keys.
+_LOCK_EACH: Final = f"""
+SELECT event_id, ({_AHEAD})
+FROM unnest(CAST($2 AS text[]), CAST($3 AS text[])) AS own (id, key), LATERAL (
+    SELECT event_id, number FROM {{failed}} WHERE {is_event("own.id")}
+    ORDER BY event_id LIMIT 1 FOR UPDATE SKIP LOCKED
+) AS f
+"""
+_RELEASE_EACH: Final = _MOVE_TO_INBOX.format(
+    rows=f"ctid = ANY (ARRAY(SELECT f.ctid FROM {each_event('$2')}))"
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -357,6 +387,30 @@ def release(store: Store, arrival: Arrival) -> Steps[bool]:
     yield from _lock_keys(store, [arrival])
     values = (store.consumer, arrival.event_id, keys_of([arrival]), store.by_key)
     return bool((yield Query(store.sql(_RELEASE), values)))
+
+
+def release_all(store: Store, arrivals: Sequence[Arrival]) -> Steps[set[str]]:
+    """Like :func:`release`, for a batch in order; return the ids to apply.
+
+    A message need not wait for one that is released before it in the batch.
+    """
+    # Wait only for each key's first row. Waiting for others after that could deadlock.
+    yield Query(store.sql(_LOCK_KEYS), (store.consumer, keys_of(arrivals)))
+    pairs = [
+        (arrival.event_id, key)
+        for arrival in arrivals
+        for key in ordering_keys(arrival.message) or [None]
+    ]
+    values = store.consumer, *map(list, zip(*pairs, strict=True)), store.by_key
+    ahead = defaultdict[str, set[str | None]](set)
+    for event_id, earlier in (yield Query(store.sql(_LOCK_EACH), values)):
+        ahead[event_id].add(earlier)
+    free: set[str | None] = {None}
+    for event_id, *_ in arrivals:
+        if event_id in ahead and ahead[event_id] <= free:
+            free.add(event_id)
+    rows = yield Query(store.sql(_RELEASE_EACH), (store.consumer, list(free - {None})))
+    return {event_id for (event_id,) in rows}
 
 
 def give_up(store: Store, arrival: Arrival) -> Steps[bool]:

@@ -8,8 +8,8 @@ does no database work.
 
 import json
 import logging
-from collections.abc import Collection
-from typing import Final, NamedTuple
+from collections.abc import Collection, Sequence
+from typing import Any, Final, NamedTuple
 
 from walferry.connections import Query
 from walferry.inbox.operating import pausing, stored_messages
@@ -37,6 +37,8 @@ _IS_RETRYING: Final = states.is_retrying("f")
 _UNFINISHED: Final = states.unfinished_tries("f")
 _MAX_UNFINISHED: Final = 3
 _IS_PARKED_ITSELF: Final = f"(attempts > 0 AND NOT {_IS_RETRYING})"
+# No handler has failed on it, or is known to have begun. Only such rows are batched.
+_IS_UNTRIED: Final = f"({_UNFINISHED} = 0 AND (attempts = 0 OR {states.is_held('f')}))"
 # The next try may kill the process again, so a restart does not shorten this pause. It
 # does end, because the deaths may have had another cause.
 _PAUSE_AFTER_DEATH_S: Final = f"""CASE
@@ -99,48 +101,82 @@ WHERE consumer = $1 AND {_stays_held(2)} AND {_is_in_scope(4)} ORDER BY 1 LIMIT 
 # The due messages that wait for no other. Those with attempts left go first. Those that
 # may kill the process get the key SUSPECTS.
 _LIST_DUE: Final = f"""
-SELECT event_id, CASE WHEN unfinished > 1 THEN '{SUSPECTS}' ELSE ordered_by END FROM (
-    SELECT event_id, ordered_by, attempts, failed_at, number,
-        {_UNFINISHED} AS unfinished,
+SELECT event_id, CASE WHEN {_UNFINISHED} > 1 THEN '{SUSPECTS}' ELSE ordered_by END,
+    {_IS_UNTRIED}
+FROM (
+    SELECT event_id, ordered_by, attempts, failed_at, number, error,
         {_IS_RETRYING} AS is_retrying,
         NOT {_stays_held(12)} AND {_IS_DUE} AND {_is_in_scope(7)} AS is_due,
         lag({_IS_RETRYING} OR CAST($5 AS boolean))
             OVER (PARTITION BY ordered_by ORDER BY number) AS is_behind
     FROM {{failed}} AS f WHERE consumer = $1 AND {states.is_stored("f")}
-) AS stored
+) AS f
 WHERE is_due AND (ordered_by IS NULL OR is_behind IS NOT TRUE)
 ORDER BY NOT is_retrying, is_retrying AND attempts = 0, failed_at, number LIMIT $6
 """
-_CLAIMED: Final = f"""number, {_IS_RETRYING},
-{_UNFINISHED} > {_MAX_UNFINISHED} AND NOT {_IS_PARKED_ITSELF},
+_ROW: Final = f"""number, {_IS_RETRYING},
+{_UNFINISHED} > {_MAX_UNFINISHED} AND NOT {_IS_PARKED_ITSELF}, {_IS_UNTRIED},
 {failures.MESSAGE_COLUMNS}"""
 # Restarting the pause keeps the other instances from using up another attempt. Losing
 # that in a crash of Postgres is harmless, so its commit need not wait for the disk.
-_CLAIM: Final = f"""
+_BEGIN_TRY: Final = f"""
 UPDATE {{failed}} AS f
 SET failed_at = pg_catalog.now(), error = {states.error_during_try("f")}
-WHERE ctid = (
-    SELECT ctid FROM {{failed}} AS f WHERE {failures.is_event("$5")} AND {_IS_DUE}
-    ORDER BY event_id FOR UPDATE SKIP LOCKED
-)
-RETURNING {_CLAIMED}, set_config('synchronous_commit', 'off', true)
 """
-_END_TRY: Final = f"""
-UPDATE {{failed}} AS f SET error = {states.error_after_try("f")}
+_NOT_DURABLY: Final = "set_config('synchronous_commit', 'off', true)"
+# An untried row may not be due only because a batch that failed has claimed it.
+_CLAIM: Final = f"""{_BEGIN_TRY}
 WHERE ctid = (
     SELECT ctid FROM {{failed}} AS f
-    WHERE {failures.is_event("$2")} AND {_UNFINISHED} > 0
+    WHERE {failures.is_event("$5")} AND ({_IS_DUE} OR {_IS_UNTRIED})
     ORDER BY event_id FOR UPDATE SKIP LOCKED
 )
-RETURNING set_config('synchronous_commit', 'off', true)
+RETURNING {_ROW}, {_NOT_DURABLY}
 """
+_CLAIM_UNTRIED: Final = f"""{_BEGIN_TRY}
+WHERE ctid = ANY (ARRAY(
+    SELECT f.ctid FROM {failures.each_event("$2", _IS_UNTRIED, locks=True)}
+))
+RETURNING event_id, {_NOT_DURABLY}
+"""
+_END_TRIES: Final = f"""
+UPDATE {{failed}} AS f SET error = {states.error_after_try("f")}
+WHERE ctid = ANY (ARRAY(
+    SELECT f.ctid FROM {failures.each_event("$2", f"{_UNFINISHED} > 0", locks=True)}
+))
+RETURNING {_NOT_DURABLY}
+"""
+_FIND_UNTRIED: Final = f"""
+SELECT {_ROW}, place - 1 FROM {failures.each_event("$2", _IS_UNTRIED)}
+"""
+
+
+def _next(key: str, number: str) -> str:
+    """Return a FROM clause with the row that has only waited behind the given one."""
+    return f"""(
+        SELECT * FROM {{failed}} AS f WHERE consumer = $1 AND ordered_by = {key}
+            AND number > {number} AND {states.is_stored("f")}
+        ORDER BY number LIMIT 1
+    ) AS f WHERE f.attempts = 0 AND {_is_in_scope(4)}"""
+
+
 # This counts no try. If that kills the process, the message is claimed after the start.
-_FIND_NEXT: Final = f"""
-SELECT {_CLAIMED}, NULL FROM (
-    SELECT * FROM {{failed}} AS f
-    WHERE consumer = $1 AND ordered_by = $2 AND number > $3 AND {states.is_stored("f")}
-    ORDER BY number LIMIT 1
-) AS f WHERE attempts = 0 AND {_is_in_scope(4)}
+_FIND_NEXT: Final = f"SELECT {_ROW}, NULL FROM {_next('$2', '$3')}"
+# Postgres runs only as much of the recursion as the limit needs. Given a range instead,
+# it may sort all of a key's rows for each batch.
+_FIND_FOLLOWERS: Final = f"""
+SELECT {_ROW}, place - 1
+FROM unnest(CAST($2 AS text[]), CAST($3 AS int8[]))
+    WITH ORDINALITY AS given (of_key, after, place),
+LATERAL (
+    WITH RECURSIVE chain AS (
+        SELECT * FROM {_next("given.of_key", "given.after")}
+        UNION ALL
+        SELECT f.* FROM (SELECT number FROM chain) AS last,
+            LATERAL {_next("given.of_key", "last.number")}
+    )
+    TABLE chain
+) AS f LIMIT $9
 """
 
 
@@ -182,16 +218,26 @@ class Scope(NamedTuple):
         )
 
 
+class Due(NamedTuple):
+    """A message that a scan has found, its ordering key, and if it may be batched."""
+
+    event_id: str
+    key: str | None
+    is_untried: bool = False
+
+
 class Row(NamedTuple):
     """A stored message, its place among the others, and if it has attempts left.
 
     With ``is_fatal``, so many tries have not ended that it must be parked instead.
+    With ``is_untried``, it has only waited, behind another message or for a handler.
     """
 
     number: int
     is_retrying: bool
     message: ParkedMessage
     is_fatal: bool = False
+    is_untried: bool = False
 
 
 class StoredMessages:
@@ -222,13 +268,13 @@ class StoredMessages:
         counting = stored_messages.count_waiting(self._processor.store, patience_s)
         return await committed(self._processor.database, counting)
 
-    async def list_due(self, limit: int) -> list[tuple[str, str | None]]:
-        """Return the due ids with their keys. This reads all stored messages."""
+    async def list_due(self, limit: int) -> list[Due]:
+        """Return the messages that are due. This reads all stored messages."""
         by_key, scope = self._processor.store.by_key, self._scope.parameters()
         held = handlers.held_types(self._processor.handler)
         rows = await self._run(_LIST_DUE, *self._due(), by_key, limit, *scope, *held)
         await self._report_held()
-        return [(event_id, key) for event_id, key in rows]
+        return [Due(*row) for row in rows]
 
     async def list_all(self) -> Rows:
         """Return each id, its key, and whether it would stay held; oldest first."""
@@ -248,9 +294,17 @@ class StoredMessages:
         """Return a message that is still due, unless another instance is trying it."""
         return _first(await self._run(_CLAIM, *self._due(), event_id))
 
-    async def end_try(self, event_id: str) -> None:
-        """Note that a claim has ended without applying its message or counting it."""
-        await self._run(_END_TRY, event_id)
+    async def claim_untried(self, ids: list[str]) -> set[str]:
+        """Claim the messages of a batch, except those that another instance has tried.
+
+        If the process dies, each has one unfinished try, and so is next tried alone.
+        """
+        return {event_id for event_id, _ in await self._run(_CLAIM_UNTRIED, ids)}
+
+    async def end_tries(self, ids: list[str]) -> None:
+        """Note that claims have ended without applying or counting their messages."""
+        if ids:
+            await self._run(_END_TRIES, ids)
 
     async def park_fatal(self, arrival: Arrival) -> None:
         processor, error = self._processor, states.unfinished_error(_MAX_UNFINISHED)
@@ -263,6 +317,18 @@ class StoredMessages:
         """Return the message that has waited behind this one."""
         place = applied.message.ordered_by, applied.number
         return _first(await self._run(_FIND_NEXT, *place, *self._scope.parameters()))
+
+    async def find_untried(self, ids: list[str]) -> list[tuple[int, Row]]:
+        """Return the messages that are still untried, each with its id's index."""
+        return _loaded(await self._run(_FIND_UNTRIED, ids))
+
+    async def find_followers(
+        self, applied: Sequence[Row], limit: int
+    ) -> list[tuple[int, Row]]:
+        """Return the messages that have waited behind these, each with that index."""
+        keys = [row.message.ordered_by for row in applied]
+        values = keys, [row.number for row in applied], *self._scope.parameters()
+        return _loaded(await self._run(_FIND_FOLLOWERS, *values, limit))
 
     async def count_failure(self, arrival: Arrival, error: Exception) -> None:
         """Count an error against a message, even a transient one."""
@@ -282,7 +348,13 @@ def _rows(query: Query) -> Steps[Rows]:
     return (yield query)
 
 
+def _loaded(rows: Rows) -> list[tuple[Any, Row]]:
+    """Return each row's last column, and the message before it."""
+    return [
+        (last, Row(number, is_retrying, failures.from_row(*rest), is_fatal, is_untried))
+        for number, is_retrying, is_fatal, is_untried, *rest, last in rows
+    ]
+
+
 def _first(rows: Rows) -> Row | None:
-    for number, is_retrying, is_fatal, *message, _ in rows:
-        return Row(number, is_retrying, failures.from_row(*message), is_fatal)
-    return None
+    return next((row for _, row in _loaded(rows)), None)
