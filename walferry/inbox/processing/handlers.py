@@ -12,6 +12,7 @@ import inspect
 from annotationlib import Format
 from collections.abc import Callable, Mapping
 from typing import Any, Final, NoReturn
+lazy from types import TracebackType
 
 from walferry.errors import PermanentError, UsageError
 from walferry.inbox.message import Message
@@ -130,6 +131,18 @@ async def call(
         raise
     if result is not None or is_async:
         _check_result(result, is_async=is_async)
+
+
+def own_traceback(error: Exception) -> TracebackType | None:
+    """Return an error's traceback from its handler on, or else all of it.
+
+    Our frames before that are always the same, and formatting each takes about as long
+    as a query.
+    """
+    entry = error.__traceback__
+    while entry and entry.tb_frame.f_code is not call.__code__:
+        entry = entry.tb_next
+    return (entry and entry.tb_next) or error.__traceback__
 
 
 def require_open(connection: Any) -> None:

@@ -246,7 +246,8 @@ class Processor:
     async def _count_failure(self, arrival: Arrival, error: Exception) -> Result:
         names = self.consumer, arrival.event_id
         if not (is_held := isinstance(error, handlers.Held)):
-            _log.warning("consumer %r failed on event %r", *names, exc_info=error)
+            details = type(error), error, handlers.own_traceback(error)
+            _log.warning("consumer %r failed on event %r", *names, exc_info=details)
             self.totals.count("failed")
         async with transaction(self.database) as connection:
             if await ask(connection, is_sqlite()):

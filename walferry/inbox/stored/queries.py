@@ -37,8 +37,9 @@ _IS_RETRYING: Final = states.is_retrying("f")
 _UNFINISHED: Final = states.unfinished_tries("f")
 _MAX_UNFINISHED: Final = 3
 _IS_PARKED_ITSELF: Final = f"(attempts > 0 AND NOT {_IS_RETRYING})"
-# No handler has failed on it, or is known to have begun. Only such rows are batched.
-_IS_UNTRIED: Final = f"({_UNFINISHED} = 0 AND (attempts = 0 OR {states.is_held('f')}))"
+# A held row has an attempt, but no handler has seen it.
+_HAS_NOT_FAILED: Final = f"(attempts = 0 OR {states.is_held('f')})"
+_IS_UNTRIED: Final = f"({_HAS_NOT_FAILED} AND {_UNFINISHED} = 0)"
 # The next try may kill the process again, so a restart does not shorten this pause. It
 # does end, because the deaths may have had another cause.
 _PAUSE_AFTER_DEATH_S: Final = f"""CASE
@@ -101,16 +102,17 @@ WHERE consumer = $1 AND {_stays_held(2)} AND {_is_in_scope(4)} ORDER BY 1 LIMIT 
 # The due messages that wait for no other. Those with attempts left go first. Those that
 # may kill the process get the key SUSPECTS.
 _LIST_DUE: Final = f"""
-SELECT event_id, CASE WHEN {_UNFINISHED} > 1 THEN '{SUSPECTS}' ELSE ordered_by END,
-    {_IS_UNTRIED}
+SELECT event_id, CASE WHEN unfinished > 1 THEN '{SUSPECTS}' ELSE ordered_by END,
+    has_not_failed AND unfinished = 0
 FROM (
-    SELECT event_id, ordered_by, attempts, failed_at, number, error,
+    SELECT event_id, ordered_by, attempts, failed_at, number,
+        {_UNFINISHED} AS unfinished, {_HAS_NOT_FAILED} AS has_not_failed,
         {_IS_RETRYING} AS is_retrying,
         NOT {_stays_held(12)} AND {_IS_DUE} AND {_is_in_scope(7)} AS is_due,
         lag({_IS_RETRYING} OR CAST($5 AS boolean))
             OVER (PARTITION BY ordered_by ORDER BY number) AS is_behind
     FROM {{failed}} AS f WHERE consumer = $1 AND {states.is_stored("f")}
-) AS f
+) AS stored
 WHERE is_due AND (ordered_by IS NULL OR is_behind IS NOT TRUE)
 ORDER BY NOT is_retrying, is_retrying AND attempts = 0, failed_at, number LIMIT $6
 """
