@@ -4,6 +4,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
+from itertools import count
 
 import psycopg
 import pytest
@@ -17,6 +18,7 @@ from hypothesis.stateful import (
     run_state_machine_as_test,
 )
 
+from tests.services.stored_batches import retry_in_batches
 from walferry import Inbox, Message
 
 pytestmark = pytest.mark.postgres
@@ -119,6 +121,27 @@ class Consumers(RuleBasedStateMachine):
         except psycopg.OperationalError:
             assert fault == "disconnect"
 
+    @rule(
+        key=keys, size=st.integers(2, 6), fault=faults, at=st.integers(0, 6), other=keys
+    )
+    def store_and_retry_in_batches(self, key, size, fault, at, other):
+        """The handler's call number ``at`` fails, while another consumer delivers."""
+        self.deliver(0, key, "raise", loses_ack=False)
+        self.deliver_batch(0, key, size)
+        self.observer.execute("UPDATE walferry_inbox_failed SET failed_at = 'epoch'")
+        calls = count()
+
+        def handler(connection, message):
+            handle(fault if next(calls) == at else None, connection, message)
+
+        with ThreadPoolExecutor() as threads:
+            rival = threads.submit(self.deliver, 1, other, None, loses_ack=False)
+            try:
+                retry_in_batches(self.inbox, self.connection(0), handler, size)
+            except psycopg.OperationalError:
+                assert fault == "disconnect"
+        rival.result()
+
     @rule()
     def drain(self):
         self.retry(0, None)
@@ -144,9 +167,9 @@ class Consumers(RuleBasedStateMachine):
         parked = [(m.ordered_by, m.json()) for m in self.inbox.parked(self.observer)]
         # A consumer that loses a race may park what the other one applies.
         known = applied + [one for one in parked if one not in applied]
-        for key, count in self.acknowledged.items():
+        for key, sent in self.acknowledged.items():
             numbers = [number for own, number in known if own == key]
-            assert numbers in ([*range(count)], [*range(count + 1)])
+            assert numbers in ([*range(sent)], [*range(sent + 1)])
 
 
 @pytest.mark.parametrize(
