@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer, TopicPartition
+from aiokafka.consumer.group_coordinator import GroupCoordinator
 
 from tests.integration.walferry.test_inbox_run import shop  # noqa: F401 - a fixture
 from tests.servers.kafka import run_as_printed
@@ -133,5 +134,27 @@ async def test_markers_in_many_partitions_share_their_requests(shop, topics):
                 await send(producer, shop.topic, name, partition=number)
             await shop.applies(*names)
         await eventually(has_passed_the_markers)
+
+    assert 0 < len(requests) < len(partitions) / 2
+
+
+@pytest.mark.parametrize("shop", ["aiokafka"], indirect=True)
+async def test_start_asks_for_the_offsets_of_many_partitions_together(
+    shop, topics, monkeypatch
+):
+    partitions, requests = range(20), []
+    fetch = GroupCoordinator.fetch_committed_offsets
+
+    async def counting(coordinator, asked):
+        requests.append(asked)
+        return await fetch(coordinator, asked)
+
+    await topics.create(shop.topic, partitions=len(partitions))
+    async with AIOKafkaProducer(bootstrap_servers=shop.servers) as producer:
+        await send(producer, shop.topic, "a0", partition=0)
+    monkeypatch.setattr(GroupCoordinator, "fetch_committed_offsets", counting)
+
+    async with shop.running():
+        await shop.applies("a0")
 
     assert 0 < len(requests) < len(partitions) / 2

@@ -22,6 +22,9 @@ lazy from walferry.inbox.brokers.kafka.bookmarks import GroupOffset
 REQUEST_TIMEOUT_S: Final = 5.0
 _COMMIT_EVERY_S: Final = 1.0
 _FIND_TOPICS_EVERY_S: Final = 3.0
+# Listing hundreds of partitions takes as long as applying an event. Spacing those calls
+# by their own duration keeps their share of the time constant.
+_ASSIGNMENT_SPACING: Final = 50
 _log: Final = logging.getLogger("walferry.inbox")
 
 
@@ -71,7 +74,7 @@ class Client(Receiver):
         self._contact = Contact(monotonic())
         self._jumps = Jumps()
         self._is_assigned: dict[str, bool] = {}  # for each topic that it has seen
-        self._commit_at = self._find_topics_at = monotonic()
+        self._commit_at = self._find_topics_at = self._drop_revoked_at = monotonic()
 
     @property
     def error(self) -> str | None:
@@ -109,7 +112,7 @@ class Client(Receiver):
         self.stop_fetching(self._paused)
         has_older = bool(self._unfinished)
         await self._poll(limit, timeout_s)
-        if has_older:
+        if has_older and monotonic() >= self._drop_revoked_at:
             self._drop_revoked()
 
     async def keep_alive(self, wait_s: float) -> None:
@@ -129,36 +132,34 @@ class Client(Receiver):
 
     async def _check_jumps(self) -> None:
         """Raise if the client has jumped over offsets that Kafka has deleted."""
-        for partition in self._jumps.unchecked.keys() - self.assignment():
-            self._jumps.forget(partition)
         if not (jumps := await self._doubtful_jumps()):
             return
         firsts = await self.first_offsets(set(jumps))
         self._jumps.postpone(jumps, monotonic())
-        for partition, first in firsts.items():
-            if first > (jump := jumps[partition]).start:
-                # Another member may have had the partition since our last record.
-                if (unread := await self.group_offset(partition)) is None:
-                    return
-                if deleted := range(max(unread, jump.start), min(first, jump.end)):
+        passed = {one for one, first in firsts.items() if first > jumps[one].start}
+        for partition in firsts.keys() - passed:
+            self._jumps.clear(partition, jumps[partition])
+        if passed and (own := passed & self.assignment()):
+            # Another member may have had the partition since our last record.
+            for partition, group in (await self.group_offsets(own)).items():
+                start, end = jump = jumps[partition]
+                first = firsts[partition]
+                if deleted := range(max(group.offset, start), min(first, end)):
                     raise _passed_by_retention(partition, deleted)
-            self._jumps.clear(partition, jump)
+                self._jumps.clear(partition, jump)
 
     async def _doubtful_jumps(self) -> dict[Partition, Jump]:
         """Clear the ordinary starts, and return the other jumps; none in an outage."""
         jumps = dict(self._jumps.unchecked)
-        for partition in [one for one in jumps if jumps[one].start == UNKNOWN]:
-            if (unread := await self.group_offset(partition)) is None:
-                self._jumps.postpone(jumps, monotonic())
-                return {}
-            if not 0 <= unread < jumps[partition].end:
+        starts = {one for one, jump in jumps.items() if jump.start == UNKNOWN}
+        groups = await self.group_offsets(starts) if starts else {}
+        for partition, group in groups.items():
+            if not 0 <= group.offset < jumps[partition].end:
                 self._jumps.clear(partition, jumps.pop(partition))
+        if starts - groups.keys():
+            self._jumps.postpone(jumps, monotonic())
+            return {}
         return jumps
-
-    async def group_offset(self, partition: Partition) -> int | None:
-        """Return the committed offset, negative without one; None without an answer."""
-        found = (await self.group_offsets({partition})).get(partition)
-        return None if found is None else found.offset
 
     def _note_finished(self, message: Message) -> None:
         """Do nothing: the next commit finds that the partition has advanced."""
@@ -171,6 +172,8 @@ class Client(Receiver):
 
     async def note_progress(self) -> None:
         self._note_positions()
+        for partition in self._jumps.unchecked.keys() - self.assignment():
+            self._jumps.forget(partition)
         await self._check_jumps()
         self.bookkeeper.note_finished(self.finished_offsets())
 
@@ -222,7 +225,9 @@ class Client(Receiver):
 
     def _drop_revoked(self) -> None:
         """Leave the records of revoked partitions to their new owner."""
-        assigned = self.assignment()
+        began, assigned = monotonic(), self.assignment()
+        rest_s = (monotonic() - began) * _ASSIGNMENT_SPACING
+        self._drop_revoked_at = began + min(rest_s, _COMMIT_EVERY_S)
         records = self._unfinished.values()
         self._revoke([one for one in records if partition_of(one) not in assigned])
 
