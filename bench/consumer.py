@@ -4,11 +4,13 @@ import asyncio
 import json
 from contextlib import closing
 from functools import partial
+from statistics import median
 from typing import Final, NamedTuple
 lazy from collections.abc import Callable
 
 import psycopg
 
+from bench.broker import PARTITIONS
 from bench.consumer_backlogs import (
     TOPIC,
     fill_kafka,
@@ -69,6 +71,7 @@ _TARGETS: Final = (
     ),
 )
 _GROWTH: Final = 4
+_TOPICS: Final = 100
 _PAUSED_GROWTH: Final = 20
 _PAUSED_METHOD: Final = (
     "Resident memory, from when the state is `paused`. Synchronous clients and psycopg;"
@@ -106,6 +109,7 @@ async def consumer(session: Session) -> None:
                 results[loop].append(await measure(loop, kafka, TOPIC, events[loop]))
             await fill_kafka(kafka, range(backlog, backlog * _GROWTH))
             longer = await measure(_BATCHES, kafka, TOPIC, backlog * _GROWTH)
+        wide = await _measure_many_partitions(session, postgres.dsn(), events[_SINGLY])
         for broker, (new_server, fill) in _QUEUES.items():
             with closing(new_server()) as server:
                 await asyncio.to_thread(server.start)
@@ -114,6 +118,18 @@ async def consumer(session: Session) -> None:
                     result = await measure(loop, server.url, queue, events[loop])
                     results[loop].append(result)
     _report(session.report, results, longer)
+    name = f"{_SINGLY}, {_TOPICS * PARTITIONS} partitions / {PARTITIONS}"
+    usual = median(one.rate for one in results[_SINGLY])
+    session.report.target(name, wide.rate / usual, least=0.8)
+
+
+async def _measure_many_partitions(session: Session, dsn: str, events: int) -> _Result:
+    """Spread the events over many topics, each of whose partitions has a bookmark."""
+    kafka, names = session.broker.address, [f"wide-{n}" for n in range(_TOPICS)]
+    async with session.broker.topics(names):
+        for first, name in enumerate(names):
+            await fill_kafka(kafka, range(first, events, _TOPICS), name)
+        return await _measure(dsn, _SINGLY, kafka, "^wide-.*", events)
 
 
 def _report(

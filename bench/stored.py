@@ -21,7 +21,8 @@ lazy from bench.session import Session
 
 _LIVE, _STORED = "Placed", "Refunded"
 _DEADLINE_S: Final = 1800.0
-_HEAD: Final = "stored", "batch_size", "drain s", "live/s", "alone", "ratio"
+_BATCH: Final = 500
+_HEAD: Final = "stored", "keys", "batch_size", "stored/s", "live/s", "alone", "ratio"
 _NOTE: Final = (
     "run() from Redis on psycopg, with fsync; the handler inserts one row. The stored"
     " events were held for want of a handler. Live events wait in the stream"
@@ -40,35 +41,44 @@ async def stored(session: Session) -> None:
     ):
         await asyncio.to_thread(postgres.start)
         await asyncio.to_thread(redis.start)
-        for count, batch_size in (
-            (events // 100, 1),
-            (events // 100, 10),
-            (events // 10, 1),
+        few, many, rates = events // 100, events // 10, []
+        for count, keys, size in (
+            (few, few, 1),
+            (few, few, _BATCH),
+            (few, 1, _BATCH),
+            (many, many, _BATCH),
         ):
             servers = postgres.dsn(), redis.url
-            figures = await asyncio.to_thread(_measure, *servers, count, batch_size)
-            seconds, live, alone = figures
+            figures = await asyncio.to_thread(_measure, *servers, count, keys, size)
+            rate, live, alone = figures
             cells = map(number, (*figures, live / alone))
-            table.add(f"{count:,}", str(batch_size), *cells)
-            report.keep("stored", {"events": count, "seconds": seconds, "live": live})
+            table.add(f"{count:,}", f"{keys:,}", str(size), *cells)
+            case = {"events": count, "keys": keys, "batch_size": size}
+            report.keep("stored", case | {"rate": rate, "live": live})
+            rates.append(rate)
+        singly, *in_batches = rates
+        gain = min(in_batches) / singly
+        report.target("stored events in batches / one at a time", gain, least=10)
         report.target("live rate while stored events drain", live / alone, least=0.5)
 
 
-def _measure(dsn: str, url: str, count: int, size: int) -> tuple[float, float, float]:
-    """Return the seconds to drain, and the live rate then and without stored events."""
+def _measure(
+    dsn: str, url: str, count: int, keys: int, size: int
+) -> tuple[float, float, float]:
+    """Return the stored events' rate, and the live rate then and without them."""
     with (
         ConnectionPool(dsn, min_size=2, open=False) as pool,
         Redis.from_url(url) as redis,
     ):
         consumer = _Consumer(pool, redis)
         both = {_LIVE: consumer.apply, _STORED: consumer.apply, "*": hold}
-        alone = max(count // 5, 100)
+        alone = max(count // (5 if size == 1 else 1), 100)
         consumer.send(_LIVE, alone)
         alone_s = consumer.run(both, size, lambda done: done[_LIVE] == alone)
-        consumer.send(_STORED, count)
+        consumer.send(_STORED, count, keys)
         consumer.send(_LIVE, 1)
         before = {_LIVE: consumer.apply, "*": hold}
-        consumer.run(before, 500, lambda done: done[_LIVE] == 1)
+        consumer.run(before, _BATCH, lambda done: done[_LIVE] == 1)
 
         def has_drained(done: Counter[str]) -> bool:
             if consumer.sent - consumer.applied - count + done[_STORED] < 5000:
@@ -77,7 +87,7 @@ def _measure(dsn: str, url: str, count: int, size: int) -> tuple[float, float, f
 
         consumer.send(_LIVE, 5000)
         seconds = consumer.run(both, size, has_drained)
-        return seconds, consumer.done[_LIVE] / seconds, alone / alone_s
+        return count / seconds, consumer.done[_LIVE] / seconds, alone / alone_s
 
 
 class _Consumer:
@@ -91,10 +101,12 @@ class _Consumer:
             connection.execute(Inbox.create_table())
             connection.execute("CREATE TABLE IF NOT EXISTS effect (id text)")
 
-    def send(self, kind: str, count: int) -> None:
-        for keys in batched(range(self.sent, self.sent + count), 5000, strict=False):
+    def send(self, kind: str, count: int, keys: int = 0) -> None:
+        """Append events, each with a key of its own unless ``keys`` limits them."""
+        for numbers in batched(range(self.sent, self.sent + count), 5000, strict=False):
             with self._redis.pipeline(transaction=False) as pipeline:
-                for key in keys:
+                for one in numbers:
+                    key = f"{kind} {one % keys if keys else one}"
                     fields = {"cdc.key": key, "cdc.payload": "x" * 1000, "type": kind}
                     pipeline.xadd(self._name, fields | {"id": str(uuid4())})
                 pipeline.execute()
