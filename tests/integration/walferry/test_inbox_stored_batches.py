@@ -184,6 +184,17 @@ def test_death_in_a_batch_parks_only_its_cause(db, shape):
     assert by_key(effects(db)) == by_key(set_aside(names, *left))
 
 
+def test_interrupted_batch_keeps_its_place_without_park_key(db):
+    inbox = Inbox("billing", park_key=False)
+    hold_all(db, names := SHAPES["one key"][:30], inbox)
+    with pytest.raises(Death):
+        retry_in_batches(inbox, db, failing_at("a5", Death), 10)
+
+    retry_in_batches(inbox, db, apply, 10)
+
+    assert effects(db) == names
+
+
 async def test_cancellation_in_a_batch_is_no_death(db, database):
     hold_all(db, SHAPES["one key"][:6])
     has_begun = asyncio.Event()

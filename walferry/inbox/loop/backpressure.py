@@ -5,7 +5,7 @@ sources go on, as they may have what its events need. There are two reasons to p
 
 - Nearly all of its events fail. It pauses after each further failure, for as long as
   that event's attempts take.
-- Too many events wait behind retries. They are applied one at a time, and while any
+- Too many events wait behind retries. They get only part of the time, and while any
   remain, their keys' new events are stored as well. So it pauses until they are gone,
   or until twice as many are applied as were added. Parked keys do not count.
 """

@@ -119,23 +119,21 @@ ORDER BY NOT is_retrying, is_retrying AND attempts = 0, failed_at, number LIMIT 
 _ROW: Final = f"""number, {_IS_RETRYING},
 {_UNFINISHED} > {_MAX_UNFINISHED} AND NOT {_IS_PARKED_ITSELF}, {_IS_UNTRIED},
 {failures.MESSAGE_COLUMNS}"""
-# Restarting the pause keeps the other instances from using up another attempt. Losing
-# that in a crash of Postgres is harmless, so its commit need not wait for the disk.
-_BEGIN_TRY: Final = f"""
+# Losing a claim in a crash of Postgres is harmless, so it need not wait for the disk.
+_NOT_DURABLY: Final = "set_config('synchronous_commit', 'off', true)"
+# Restarting the pause keeps the other instances from using up another attempt.
+_CLAIM: Final = f"""
 UPDATE {{failed}} AS f
 SET failed_at = pg_catalog.now(), error = {states.error_during_try("f")}
-"""
-_NOT_DURABLY: Final = "set_config('synchronous_commit', 'off', true)"
-# An untried row may not be due only because a batch that failed has claimed it.
-_CLAIM: Final = f"""{_BEGIN_TRY}
 WHERE ctid = (
-    SELECT ctid FROM {{failed}} AS f
-    WHERE {failures.is_event("$5")} AND ({_IS_DUE} OR {_IS_UNTRIED})
+    SELECT ctid FROM {{failed}} AS f WHERE {failures.is_event("$5")} AND {_IS_DUE}
     ORDER BY event_id FOR UPDATE SKIP LOCKED
 )
 RETURNING {_ROW}, {_NOT_DURABLY}
 """
-_CLAIM_UNTRIED: Final = f"""{_BEGIN_TRY}
+# This restarts no pause, so that the rows of a batch that fails keep their place.
+_CLAIM_UNTRIED: Final = f"""
+UPDATE {{failed}} AS f SET error = {states.error_during_try("f")}
 WHERE ctid = ANY (ARRAY(
     SELECT f.ctid FROM {failures.each_event("$2", _IS_UNTRIED, locks=True)}
 ))
