@@ -14,13 +14,13 @@ from functools import partial
 from pathlib import Path
 
 from cdc.local import DEFAULT_KAFKA_VERSION
-from tests.histories.brokers import BROKERS, CLUSTERS
+from tests.brokers.registry import BROKERS, brokers_with
 from tests.histories.history import DRIVERS, FAULTS, History
 from tests.histories.runner import play
 from tests.histories.shared import SharedServer
 from tests.servers.kafka_classes import java_options
 
-_KINDS = BROKERS | CLUSTERS
+_KINDS = {name: BROKERS[name] for name in brokers_with("faults")}
 # The runner redirects sys.stdout while it runs a command for any history.
 _say = partial(print, file=sys.stdout, flush=True)
 

@@ -87,7 +87,7 @@ class History(NamedTuple):
         if not (park_key := seed % 4 != 2):
             # With a single attempt, two instances on Redis can run a key's handlers at
             # once, as the manual says.
-            attempts = 3 if broker.name == "redis" else min(attempts, 3)
+            attempts = 3 if broker.sink == "redis" else min(attempts, 3)
         if seed % 2:
             faults.insert(chance.randint(0, len(faults)), _LOSS)
         options = attempts, sources, park_key, seed % 3 != 0

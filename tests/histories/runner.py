@@ -29,13 +29,13 @@ from contextlib import (
 from io import StringIO
 from pathlib import Path
 from random import Random
-from uuid import uuid4
 
 from psycopg.sql import SQL
 
 from cdc.errors import ExitCode
+from tests.brokers.base import TIMEOUT_S
+from tests.brokers.kafka import PARTITIONS
 from tests.histories import consumer as program
-from tests.histories.brokers import PARTITIONS, TIMEOUT_S
 from tests.histories.checker import (
     HANDLED_TYPES,
     Effect,
@@ -169,9 +169,8 @@ class Run(AsyncExitStack):
         self._traffic = Traffic(
             history.seed, history.sources, park_key=history.park_key
         )
-        self._name = f"h{uuid4().hex[:12]}"
-        self._sources = [f"{self._name}s{one}" for one in range(history.sources)]
-        self._broker = shared.kind(shared, self._sources)
+        self._broker = shared.kind()
+        self._sources = [f"{self._broker.name}s{n}" for n in range(history.sources)]
         self._sending, self._live_until = asyncio.Lock(), 0
         self._sent, self._fixed = [], set()
         self._current, self._processes, self._effects = {}, [], []
@@ -248,12 +247,12 @@ class Run(AsyncExitStack):
     async def cut_broker_connections(self):
         """Let the consumer reconnect while a handler of the old connection runs."""
         await self._busy(slow_s=1.5)
-        await self._broker.cut_connections()
+        await self._broker.proxy.drop_connections()
 
     async def fail_over(self):
-        await self._broker.add_replica()
+        replica = await self._broker.add_replica()
         await self._busy()
-        await self._broker.fail_over()
+        await self._broker.swap_roles(replica)
         await self._busy()
 
     async def lose_node(self):
@@ -470,10 +469,9 @@ class Run(AsyncExitStack):
         if not self._history.park_key:
             await self._shop.execute(_NOTE_PARKED)
         await self.enter_async_context(self._broker)
-        await self._broker.set_up()
-        settings = {"CDC_NAME": self._name, "CDC_SINK": self._broker.name}
-        settings |= {"CDC_BACKOFF__MAX_S": "1", **self._broker.relay_settings}
-        settings["CDC_STATUS_INTERVAL_S"] = "1"
+        await self._broker.open_queues(self._shared, self._sources)
+        settings = {"CDC_NAME": self._broker.name, **self._broker.settings}
+        settings |= {"CDC_BACKOFF__MAX_S": "1", "CDC_STATUS_INTERVAL_S": "1"}
         relay = self._commands = Relay(source=self._orders, overrides=settings)
         await relay.succeeds("init", "--yes")
         self._relay = await self.enter_async_context(relay.process(with_http=False))
@@ -518,7 +516,7 @@ class Run(AsyncExitStack):
             "park_key": self._history.park_key,
             "knows_new_types": NEW_TYPE in self._fixed,
             "dsn": self._shop.dsn,
-            "broker": self._broker.name,
+            "broker": self._broker.sink,
             "address": self._broker.address,
             "queues": self._broker.queues,
             "timeout_s": TIMEOUT_S,
@@ -712,5 +710,5 @@ async def play(history, shared, logs):
             return await run.play()
         except Exception as error:
             steps = (logs / "history.log").read_text()
-            error.add_note(f"{shared.kind.name}, {history}\n{steps}logs: {logs}")
+            error.add_note(f"{shared.kind.__name__}, {history}\n{steps}logs: {logs}")
             raise

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.histories.brokers import BROKERS
+from tests.brokers.registry import BROKERS
 from tests.histories.history import Consumer, History
 from tests.histories.runner import play
 from tests.histories.shared import SharedServer

@@ -2,13 +2,14 @@
 
 from collections import Counter
 
+from tests.brokers.registry import brokers_with
 from tests.system.steps import missing_topic, step
 from tests.system.waiting import Violation
 
 _GRACE = {"CDC_GRACE_S": "6"}
 
 
-@step("fault", 4, sink=("kafka", "rabbitmq", "http", "sqs"))
+@step("fault", 4, sink=brokers_with("needs_topics"))
 async def deploy(system):
     await missing_topic(system)
     await system.stop_relays()

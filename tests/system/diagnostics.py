@@ -2,12 +2,13 @@
 
 from collections import Counter
 
+from tests.brokers.registry import brokers_with
 from tests.system.database import TIME_ZONE
 from tests.system.oracle import anomalies
 from tests.system.remedies import WITHHELD
 from tests.system.waiting import Violation
 
-READABLE_SINKS = ("kafka", "jsonl", "redis")
+READABLE_SINKS = brokers_with("is_readable")
 _FINDINGS, _UNHEALTHY, _NOT_FOUND = 7, 8, 9
 _ANOMALIES = {
     "duplicated": "duplicated",

@@ -11,6 +11,7 @@ import re
 import shlex
 from dataclasses import dataclass, field
 
+from tests.brokers.registry import brokers_with
 from tests.system import diagnostics
 from tests.system.diagnostics import READABLE_SINKS
 from tests.system.steps import new_runs, step
@@ -305,7 +306,7 @@ async def delete_unpolled_rows(system):
             system.due_alarms.add("rows_deleted")
 
 
-@step("loss", sink=("kafka", "rabbitmq", "stream", "http", "redis", "sqs"))
+@step("loss", sink=brokers_with("is_remote"))
 async def broker_outage(system):
     """Keep the broker down until metrics and status show that an event is waiting."""
     async with _observed(system):

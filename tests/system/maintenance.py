@@ -8,8 +8,8 @@ import signal
 
 from psycopg.errors import UndefinedTable
 
+from tests.brokers.jsonl import JsonLines
 from tests.system import steps
-from tests.system.brokers import JsonLines
 from tests.system.database import RELAY_ROLE
 from tests.system.steps import migrate, step
 from tests.system.waiting import Violation, until

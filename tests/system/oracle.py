@@ -186,12 +186,12 @@ def _deleted(history, copies, rows):
 
 
 def _invented(history, copies):
-    is_readable = history.settings["sink"] in {"kafka", "jsonl", "redis"}
+    is_write_only = history.settings["sink"] in {"rabbitmq", "stream", "http", "sqs"}
     for number in sorted(copies.keys() - history.committed.keys()):
         exemption = None
         if number in history.reported_lost:
             exemption = Exemption.LOSSY_FAILOVER
-        elif number in history.lost_in_failover and not is_readable:
+        elif number in history.lost_in_failover and is_write_only:
             exemption = Exemption.UNDETECTED_FAILOVER
         yield Anomaly("invented", number, exemption)
 

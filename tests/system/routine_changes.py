@@ -3,14 +3,14 @@
 import re
 import signal
 
+from tests.brokers.registry import brokers_with
 from tests.system.steps import step
 from tests.system.waiting import Violation
 
-_LIMITED = ("kafka", "rabbitmq", "stream", "http", "redis", "sqs")
 _SETTING = re.compile(r"(CDC_KAFKA__KEY_PARTITIONS)=(\S+)")
 
 
-@step("condition", 8, sink=_LIMITED, rejected=("default",))
+@step("condition", 8, sink=brokers_with("is_remote"), rejected=("default",))
 async def oversized_event(system):
     """The relay parks it by itself, and a later event of another key arrives."""
     await system.settle()

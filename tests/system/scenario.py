@@ -4,6 +4,7 @@ import random
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
+from tests.brokers.registry import BROKERS
 from tests.system import (  # noqa: F401 - they add steps
     delayed,
     deploys,
@@ -21,7 +22,7 @@ from tests.system.steps import STEPS
 
 # A value that is listed twice is twice as likely. Shrinking prefers the first one.
 SETTINGS = {
-    "sink": ("jsonl", *["kafka"] * 4, "rabbitmq", "stream", "http", "redis", "sqs"),
+    "sink": tuple(name for name in BROKERS for _ in range(BROKERS[name].weight)),
     "source": ("slot", "slot", "polling"),
     "server": ("18-pgoutput", "15-pgoutput", "15-wal2json"),
     "rejected": ("park", "park", "skip", "stop", "default"),

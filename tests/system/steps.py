@@ -10,13 +10,13 @@ import contextlib
 import signal
 from typing import Any, NamedTuple
 
+from tests.brokers.http import FAILURES
+from tests.brokers.kafka import COMPACTED
+from tests.brokers.registry import brokers_with
 from tests.servers.proxy import Direction
 from tests.system import diagnostics, remedies
-from tests.system.brokers import COMPACTED
-from tests.system.http_receiver import FAILURES
 from tests.system.waiting import until
 
-_BROKERS = ("kafka", "rabbitmq", "stream", "http", "redis", "sqs")
 _EVEN = "mod((payload->>'n')::int, 2) = 0"
 _NOT_POLLED = (
     "NOT EXISTS (SELECT FROM walferry_poll WHERE pg_visible_in_snapshot(o.txid, now))"
@@ -49,7 +49,7 @@ def step(group, weight=1, **needs):
     return register
 
 
-@step("condition", 3, sink=("kafka", "rabbitmq", "http", "sqs"))
+@step("condition", 3, sink=brokers_with("needs_topics"))
 async def missing_topic(system):
     if not system.missing_topics:
         topic = f"late{len(system.application.topics)}"
@@ -103,7 +103,7 @@ async def unblock(system):
     await system.unblock()
 
 
-@step("healing", sink=_BROKERS)
+@step("healing", sink=brokers_with("is_remote"))
 async def raise_size_limit(system):
     before = system.environment
     await system.broker.accept_large_events()
@@ -158,7 +158,7 @@ async def freeze(system):
                 relay.signal(signal.SIGSTOP)
         await system.database.cut_connections()
         await system.write()
-        if system.settings["sink"] == "kafka":  # other sinks wait for the frozen relay
+        if system.broker.fences:  # other sinks wait for the frozen relay
             await system.settle()
         for relay in frozen:
             relay.signal(signal.SIGCONT)
@@ -176,7 +176,7 @@ async def cut_postgres(system):
         await system.database.cut_connections()
 
 
-@step("fault", 2, sink=_BROKERS)
+@step("fault", 2, sink=brokers_with("is_remote"))
 async def cut_broker(system):
     async with _in_flight(system):
         await system.broker.proxy.cut()
@@ -216,7 +216,7 @@ async def forbidden_event(system):
 @step("fault", 4, sink=("redis",))
 async def restart_redis(system):
     async with _in_flight(system):
-        await system.broker.restart(is_clean=system.rng.random() < 0.3)
+        await system.broker.restart(is_crash=system.rng.random() >= 0.3)
     await system.write()
 
 

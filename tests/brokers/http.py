@@ -6,11 +6,14 @@ from collections import deque
 
 from aiohttp import web
 
+from tests.brokers.base import (
+    Broker,
+    RunProxy,
+    decoded,
+)
 from tests.servers.receiver import Receiver
 from tests.system.application import SIZE_LIMIT
-from tests.system.brokers import Broker, decoded, position_in_table
 from tests.system.oracle import Record
-from tests.system.servers import RunProxy
 from walferry.webhook import read_request
 
 # The receiver applies the event before it responds with this status.
@@ -38,6 +41,9 @@ class HttpReceiver(Broker):
     that gets a 503 is told "not now" more often than the relay's limit on failures.
     """
 
+    sink = "http"
+    needs_topics = True
+
     def __init__(self):
         super().__init__()
         self.failures = deque()
@@ -53,8 +59,7 @@ class HttpReceiver(Broker):
         receiver.respond = self._respond
         proxy = _Proxy(receiver.port, self._note_lost_responses)
         self.proxy = await self.enter_async_context(proxy)
-        self.settings = {
-            "CDC_SINK": "http",
+        self.settings |= {
             "CDC_OUTBOX__TOPIC": "{aggregatetype}",
             "CDC_HTTP_SINK__URL": f"http://{proxy.address}/{{topic}}",
             "CDC_HTTP_SINK__SIGNING_SECRETS": self._secret,
@@ -66,9 +71,6 @@ class HttpReceiver(Broker):
 
     async def accept_large_events(self):
         self._has_size_limit = False
-
-    async def stored_position(self, database):
-        return await position_in_table(database, self.name)
 
     async def records(self):
         return list(self._records)

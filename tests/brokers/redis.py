@@ -1,16 +1,18 @@
-"""A Redis server for one run, and the entries of its streams."""
+"""Redis starts in a moment, so each run has its own."""
 
 import asyncio
 import contextlib
 import os
+from functools import partial
 
 from redis.asyncio import Redis
 
+from tests.brokers.base import (
+    Broker,
+)
 from tests.servers.redis import redis_server
 from tests.system.application import SIZE_LIMIT
-from tests.system.brokers import Broker, position_in_table
 from tests.system.oracle import Record
-from tests.system.servers import RunProxy
 from tests.system.waiting import until
 
 # The user of docs/redis.md. Without CONFIG, it cannot see that fsync is turned off.
@@ -21,15 +23,18 @@ _USER = (
 
 
 class RedisStreams(Broker):
+    sink = "redis"
+    is_readable = True
+    short_limits = ("CDC_REDIS__TIMEOUT_S",)
+    faults = ("restart_broker", "cut_broker_connections", "fail_over")
+    outage_s = 3
+
     async def open(self, _servers):
-        self._server = await self._start_server()
-        proxy = RunProxy("127.0.0.1", self._server.port)
-        self.proxy = await self.enter_async_context(proxy)
+        address = await self._start_primary("redis", {"user": _USER})
         self._erased = {}
-        self.settings = {
-            "CDC_SINK": "redis",
+        self.settings |= {
             "CDC_OUTBOX__TOPIC": "{aggregatetype}",
-            "CDC_REDIS__URL": f"redis://walferry:secret@{proxy.address}",
+            "CDC_REDIS__URL": f"redis://walferry:secret@{address}",
             "CDC_REDIS__MAX_EVENT_BYTES": str(SIZE_LIMIT),
             # A failover has to finish within it, even on a busy machine.
             "CDC_REDIS__TIMEOUT_S": "60",
@@ -37,9 +42,6 @@ class RedisStreams(Broker):
 
     async def accept_large_events(self):
         self.settings["CDC_REDIS__MAX_EVENT_BYTES"] = str(200 * SIZE_LIMIT)
-
-    async def stored_position(self, database):
-        return await position_in_table(database, self.name)
 
     async def records(self):
         """Return what the streams hold, and what the test has deleted from them."""
@@ -60,10 +62,6 @@ class RedisStreams(Broker):
             entries, _ = await transaction.execute()
         for place, record in _records("orders", entries):
             self._erased[place] = record._replace(is_erased=True)
-
-    async def restart(self, *, is_clean):
-        await asyncio.to_thread(self._server.stop if is_clean else self._server.kill)
-        await asyncio.to_thread(self._server.start)
 
     @contextlib.asynccontextmanager
     async def power_failure(self):
@@ -148,12 +146,36 @@ class RedisStreams(Broker):
         async with self._client() as client:
             await client.delete("walferry:trimmed")
 
+    async def _open_queues(self):
+        # With everysec, a slow disk delays the writes too, and a kill would lose them.
+        address = await self._start_primary("debian", {"appendfsync": "no"})
+        self.address = self.settings["CDC_REDIS__URL"] = f"redis://{address}/0"
+
+    async def purge(self, queue):
+        async with self._client() as client:
+            await client.xtrim(queue, 0, approximate=False)
+
+    async def swap_roles(self, replica):
+        """The old primary keeps its clients, and the name follows later."""
+        async with self._client() as old, self._client(replica) as new:
+
+            async def is_promoted():
+                return (await new.info())["role"] == "master"
+
+            await old.execute_command("FAILOVER")
+            await until(is_promoted, "the replica is promoted")
+        await asyncio.sleep(2)
+        self._server = replica
+        self.proxy.redirect(replica.port)
+
+    async def _start_primary(self, flavor, settings):
+        settings |= {"repl-diskless-sync-delay": "0"}
+        self._new_server = partial(redis_server, flavor, settings)
+        self._server = await self._start_server()
+        return await self._start_proxy(self._server.port)
+
     async def _start_server(self):
-        settings = {"user": _USER, "repl-diskless-sync-delay": "0"}
-        server = await asyncio.to_thread(redis_server, "redis", settings)
-        self.callback(server.close)
-        await asyncio.to_thread(server.start)
-        return server
+        return await asyncio.to_thread(lambda: self.enter_context(self._new_server()))
 
     def _client(self, server=None):
         return Redis.from_url((server or self._server).url, decode_responses=True)
