@@ -29,6 +29,8 @@ class Broker(AsyncExitStack):
         short_limits: the settings with which an outage ends a session in seconds.
         faults: the histories' faults that only some brokers have. Without any, the
             broker has no histories.
+        relays: how many a history runs.
+        stores_once: whether a history's ``records()`` are exactly the events it sent.
         rewinds: whether a consumer can read the events of lost commits again.
         outage_s: how long the database must be down for the broker to give up on a
             consumer that does nothing about it.
@@ -36,9 +38,9 @@ class Broker(AsyncExitStack):
 
     """
 
-    weight = 1
+    weight = relays = 1
     is_remote = True
-    is_readable = needs_topics = fences = rewinds = False
+    is_readable = needs_topics = fences = stores_once = rewinds = False
     proxy = foreign_transaction = short_limits = None
     faults = ()
     outage_s = 2 * TIMEOUT_S
@@ -106,6 +108,15 @@ class RunProxy(Proxy):
                 return True
 
         await until(listens, f"port {self.port} is free")
+
+    def strand(self, *directions):
+        self._stranded = self._lanes
+        super().strand(*directions)
+
+    def release_stranded(self):
+        """Deliver what the last ``strand()`` has held back."""
+        for lane in self._stranded.values():
+            lane.is_open.set()
 
 
 def _restart(server, *, is_crash):

@@ -131,7 +131,7 @@ class RabbitmqCluster(Rabbitmq):
         await self._declare(f"amqp://guest:guest@{hosts}", hosts)
 
     @contextlib.asynccontextmanager
-    async def node_down(self):
+    async def node_down(self, _chance):
         await self._shared.together(self._server[0].kill)
         try:
             yield

@@ -11,7 +11,9 @@ from tests.histories.checker import HANDLED_TYPES
 from tests.histories.filling import Filling
 from tests.histories.process import Failure
 from tests.histories.shop import BURST, repeating
+from tests.relays.process import one_leads
 from tests.servers.postgres_copies import base_backup
+from tests.servers.proxy import Direction
 from tests.system.waiting import PATIENCE_S
 from tests.waiting import eventually
 
@@ -20,6 +22,10 @@ SELECT %s::text[] <@ ARRAY(
     SELECT event_id FROM walferry_inbox
     UNION ALL SELECT event_id FROM walferry_inbox_failed
 )"""
+_CUT_CONNECTIONS = """
+SELECT pg_terminate_backend(pid) FROM pg_stat_activity
+WHERE datname = current_database() AND pid <> pg_backend_pid()
+"""
 _BOOKMARKS = """
 SELECT count(*), sum(last_offset) FILTER (WHERE topic::json ->> 2 = %s)
 FROM walferry_inbox_offsets
@@ -84,17 +90,68 @@ async def fail_over(shop):
 async def lose_node(shop):
     async with shop.broker.disrupted():
         await shop.busy()
-        async with shop.broker.node_down():
+        async with shop.broker.node_down(shop.chance):
             await shop.busy()
             await shop.catch_up()
 
 
+async def freeze_node(shop):
+    """Freeze a server briefly, or until its clients have given up on it."""
+    await shop.busy()
+    async with shop.broker.node_frozen(shop.chance):
+        await shop.send(shop.traffic.events(BURST))
+        await asyncio.sleep(shop.chance.choice([1, 12]))
+
+
+async def elect(shop):
+    await shop.busy()
+    await shop.broker.elect(shop.chance)
+
+
+async def kill_relay(shop):
+    """Kill the leader. Its last requests arrive after those of its successor."""
+    await (await _cut_off_leader(shop, Direction.TO_SERVER)).kill()
+    await shop.start_relays()
+    await shop.busy()
+    shop.broker.proxy.release_stranded()
+
+
+async def freeze_relay(shop):
+    """Freeze the leader until Postgres has dropped it, and the standby has led."""
+    leader = await _cut_off_leader(shop, shop.chance.choice(list(Direction)))
+    leader.signal(signal.SIGSTOP)
+    await shop.orders.execute(_CUT_CONNECTIONS)
+    await shop.busy()
+    shop.relays.append(leader)
+    leader.signal(signal.SIGCONT)
+    shop.broker.proxy.release_stranded()
+
+
+async def relay_outage(shop):
+    """Lose acknowledgements, and all relays until the broker forgets duplicates."""
+    leader = await _cut_off_leader(shop, Direction.TO_CLIENT)
+    while shop.relays:
+        await shop.relays.pop().kill()
+    await leader.kill()
+    shop.broker.proxy.release_stranded()
+    await asyncio.sleep(3 * shop.broker.duplicate_window_s)
+    await shop.start_relays()
+
+
+async def _cut_off_leader(shop, direction):
+    """Remove the leader from the relays, with its requests or their replies held up."""
+    await shop.busy()
+    leader = await one_leads(*shop.relays, deadline_s=PATIENCE_S)
+    shop.broker.proxy.strand(direction)
+    await shop.send(shop.traffic.events(BURST))
+    await asyncio.sleep(1)
+    shop.relays.remove(leader)
+    return leader
+
+
 async def cut_database_connections(shop):
     await shop.busy()
-    await shop.db.execute(
-        "SELECT pg_terminate_backend(pid) FROM pg_stat_activity"
-        " WHERE datname = current_database() AND pid <> pg_backend_pid()"
-    )
+    await shop.db.execute(_CUT_CONNECTIONS)
 
 
 async def database_outage(shop):

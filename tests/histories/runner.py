@@ -1,4 +1,4 @@
-"""Runs one history: a relay, two consumers, live traffic, and one fault after another.
+"""Runs one history: relays, two consumers, live traffic, and one fault after another.
 
 Each fault meets busy consumers, and a few keys whose events fail. Afterwards all other
 keys must catch up; only then is the failure fixed. The events that fail throughout are
@@ -12,6 +12,7 @@ with their keys' new ones. Nothing may deadlock.
 import asyncio
 import json
 from contextlib import asynccontextmanager
+from itertools import zip_longest
 
 from cdc.errors import ExitCode
 from tests.histories import consumer as program
@@ -67,6 +68,8 @@ async def _play(shop):
     await shop.missing(shop.sent)  # a late duplicate would show now
     query = "SELECT process, count(*) FROM effect GROUP BY process ORDER BY process"
     applied = await shop.db.fetch(query)
+    if shop.broker.stores_once:
+        await _compare_records(shop)
     await _lose_an_event(shop)
     await _audit(shop)
     return {row["process"]: row["count"] for row in applied}
@@ -84,6 +87,14 @@ async def _deploy_new_types(shop):
         await shop.busy()
         await old.stop()
     await shop.catch_up()
+
+
+async def _compare_records(shop):
+    """The inbox drops a relay's duplicates, so only the broker can show them."""
+    stored = [one.headers["id"] for one in await shop.broker.records() if not one.run]
+    for at, (found, sent) in enumerate(zip_longest(stored, shop.sent)):
+        if found != (sent and sent.id):
+            raise Failure(f"the broker's event {at} is {found}, instead of {sent}")
 
 
 async def _lose_an_event(shop):

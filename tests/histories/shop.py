@@ -1,4 +1,4 @@
-"""The databases, relay, broker and consumers of one history, and how to drive them."""
+"""The databases, relays, broker and consumers of one history, and how to drive them."""
 
 import asyncio
 import json
@@ -78,6 +78,7 @@ class Shop(AsyncExitStack):
         self._sending, self.live_until = asyncio.Lock(), 0
         self.sent, self.fixed = [], set()
         self.current, self.processes, self.effects = {}, [], []
+        self.relays = []
         self.cause = None  # of the events that fail during the present fault
 
     async def operate(self, *words):
@@ -96,11 +97,20 @@ class Shop(AsyncExitStack):
         await self.broker.open_queues(self._shared, self.sources)
         settings = {"CDC_NAME": self.broker.name, **self.broker.settings}
         settings |= {"CDC_BACKOFF__MAX_S": "1", "CDC_STATUS_INTERVAL_S": "1"}
-        relay = self.commands = Relay(source=self.orders, overrides=settings)
-        await relay.succeeds("init", "--yes")
-        self._relay = await self.enter_async_context(relay.process(with_http=False))
-        log = self.logs / "relay.log"
-        self.callback(lambda: log.write_text(self._relay.stderr))
+        self.commands = Relay(source=self.orders, overrides=settings)
+        await self.commands.succeeds("init", "--yes")
+        await self.start_relays()
+
+    async def start_relays(self):
+        """Start those that are missing. Of several, ``/readyz`` tells the leader."""
+        while len(self.relays) < self.broker.relays:
+            relay = self.commands.process(with_http=self.broker.relays > 1)
+            self.callback(self._keep_log, relay)
+            self.relays.append(await self.enter_async_context(relay))
+
+    def _keep_log(self, relay):
+        with (self.logs / "relay.log").open("a") as log:
+            log.write(f"{relay.stderr}\n")
 
     async def _inbox_tables(self):
         """Return those of the oldest release, as before an upgrade."""
@@ -241,8 +251,9 @@ class Shop(AsyncExitStack):
         return missing(sent, self.effects, self.fixed, passable)
 
     def require_no_exit(self):
-        if not self._relay.is_running:
-            raise RuntimeError(f"the relay has exited:\n{self._relay.stderr}")
+        for relay in self.relays:
+            if not relay.is_running:
+                raise RuntimeError(f"a relay has exited:\n{relay.stderr}")
         for process in self.processes:
             process.require_no_exit()
 

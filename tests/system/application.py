@@ -89,6 +89,16 @@ class Application:
                     events += await self._write_event(rng, connection, table)
             self._commit([] if rolls_back else events)
 
+    async def burst(self, rng, count):
+        """Commit one transaction with many events."""
+        async with await self._database.connect() as connection, self.paused():
+            async with connection.transaction():
+                events = [
+                    await self._insert(connection, self.tables[0], "orders", key)
+                    for key in rng.choices(["orders-0a", "orders-0b", "burst"], k=count)
+                ]
+            self._commit(events)
+
     @contextlib.asynccontextmanager
     async def busy(self, rng):
         """Keep several writers going during the block, or its first seconds."""

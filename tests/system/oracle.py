@@ -147,6 +147,7 @@ def anomalies(history, records, rows, *, is_final):
         *_different(history, records),
         *_duplicated(history, copies),
         *_reordered(history, copies),
+        *_reordered_across_keys(history, copies),
     ]
     if is_final:
         found += [*_lost(history, copies), *_invented(history, copies)]
@@ -296,6 +297,20 @@ def _reordered(history, copies):
                 exemption = exemption or _resent_after_compaction(history, record)
                 yield Anomaly("reordered", number, exemption)
         earlier[record.key].append((rank[number], record))
+
+
+def _reordered_across_keys(history, copies):
+    """A NATS stream has all keys in one order, except for those that were parked."""
+    if not history.settings["sink"].startswith("nats"):
+        return
+    parked = {one.key for one in history.committed.values() if one.is_rejectable}
+    newest = ""
+    for number, (record, *_) in copies.items():
+        if number in history.committed and not record.run and record.key not in parked:
+            position = record.headers["cdc.position"]
+            if position < newest:
+                yield Anomaly("reordered across keys", number)
+            newest = max(newest, position)
 
 
 def _inversion(history, late, early):

@@ -12,6 +12,7 @@ from tests.system import (  # noqa: F401 - they add steps
     long_outage,
     losses,
     maintenance,
+    nats_steps,
     redis_steps,
     routine_changes,
     sqs_steps,

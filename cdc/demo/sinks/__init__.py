@@ -6,7 +6,7 @@
 from collections.abc import Mapping
 from typing import Final
 
-from cdc.demo.sinks import aws, http, jsonl, kafka, rabbitmq, redis
+from cdc.demo.sinks import aws, http, jsonl, kafka, nats, rabbitmq, redis
 from cdc.demo.sinks.base import DemoSink
 
 DEMO_SINKS: Final[Mapping[str, type[DemoSink]]] = {
@@ -15,6 +15,7 @@ DEMO_SINKS: Final[Mapping[str, type[DemoSink]]] = {
     "jsonl": jsonl.Jsonl,
     "http": http.Http,
     "redis": redis.RedisStreams,
+    "nats": nats.Nats,
     "sqs": aws.Sqs,
     "sns": aws.Sns,
 }
