@@ -57,6 +57,7 @@ async def _play(shop):
                 await shop.send(shop.traffic.of_new_types())
             await getattr(faults, fault)(shop)
             await shop.catch_up()
+            await _compare_records(shop, is_final=False)
             if shop.history.has_new_types and number == halfway:
                 await _deploy_new_types(shop)
             await shop.fix(shop.cause)
@@ -68,8 +69,7 @@ async def _play(shop):
     await shop.missing(shop.sent)  # a late duplicate would show now
     query = "SELECT process, count(*) FROM effect GROUP BY process ORDER BY process"
     applied = await shop.db.fetch(query)
-    if shop.broker.stores_once:
-        await _compare_records(shop)
+    await _compare_records(shop, is_final=True)
     await _lose_an_event(shop)
     await _audit(shop)
     return {row["process"]: row["count"] for row in applied}
@@ -89,12 +89,15 @@ async def _deploy_new_types(shop):
     await shop.catch_up()
 
 
-async def _compare_records(shop):
+async def _compare_records(shop, *, is_final):
     """The inbox drops a relay's duplicates, so only the broker can show them."""
+    if not shop.broker.stores_once:
+        return
     stored = [one.headers["id"] for one in await shop.broker.records() if not one.run]
     for at, (found, sent) in enumerate(zip_longest(stored, shop.sent)):
-        if found != (sent and sent.id):
-            raise Failure(f"the broker's event {at} is {found}, instead of {sent}")
+        if found != (sent and sent.id) and (found or is_final):
+            what = "repeats" if found in stored[:at] else "is"
+            raise Failure(f"the broker's event {at} {what} {found}, instead of {sent}")
 
 
 async def _lose_an_event(shop):

@@ -14,6 +14,7 @@ CONSUMERS = {
     "kafka": (THREADS, Consumer("asyncpg", batch_size=20)),
     "rabbitmq": (THREADS, TASKS),
     "redis": (Consumer("psycopg"), TASKS),
+    "nats": (Consumer("psycopg", batch_size=20), TASKS),
     "sqs": (Consumer("psycopg", batch_size=20), TASKS),
 }
 

@@ -21,14 +21,23 @@ WITH_KILL = {
     for one in SCENARIOS
     if any(step.name == "kill" for step in one.steps)
 }
+NATS = [one for one in SCENARIOS if one.settings["sink"].startswith("nats")]
 GROUPS = {
     "kills": list(WITH_KILL.values()),
-    "others": [one for one in SCENARIOS if one not in WITH_KILL.values()],
+    "nats": NATS[:1],
+    "nats-others": NATS[1:],
+    "others": [one for one in SCENARIOS if one not in [*WITH_KILL.values(), *NATS]],
 }
 
 
 @pytest.mark.parametrize(
-    "group", ["kills", pytest.param("others", marks=pytest.mark.slow)]
+    "group",
+    [
+        "kills",
+        pytest.param("nats", marks=pytest.mark.nats),
+        pytest.param("nats-others", marks=[pytest.mark.nats, pytest.mark.slow]),
+        pytest.param("others", marks=pytest.mark.slow),
+    ],
 )
 @pytest.mark.faults
 @pytest.mark.postgres

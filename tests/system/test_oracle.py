@@ -238,6 +238,20 @@ def test_event_lost_in_a_failover_still_explains_compaction_of_earlier_events():
     assert ("deleted unpublished", 2) in violations([1, 3], **lost)
 
 
+def test_nats_keeps_one_order_across_keys():
+    events = {n: Event(n, "orders", f"k{n}", {"n": n}, id=str(n)) for n in (1, 2)}
+
+    def found(sink, numbers):
+        records = [record(n, key=f"k{n}") for n in numbers]
+        for one in records:
+            one.headers["cdc.position"] = one.headers["id"]
+        history = History(Scenario.parse(f"sink={sink}").settings, events)
+        return anomalies(history, records, {1, 2}, is_final=True)
+
+    assert found("nats", [2, 1]) == [("reordered across keys", 1, None)]
+    assert found("nats", [1, 2]) == found("kafka", [2, 1]) == []
+
+
 def test_every_exemption_of_the_oracle_is_documented():
     """An exemption is a case in which the oracle tolerates a broken guarantee."""
     pages = "guarantees", "kafka", "rabbitmq", "redis", "polling", "limits"

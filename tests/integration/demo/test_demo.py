@@ -35,6 +35,7 @@ SUMMARY = re.compile(
         pytest.param("rabbitmq", "polling", marks=pytest.mark.slow),
         pytest.param("http", "polling", marks=pytest.mark.slow),
         pytest.param("redis", "slot", marks=pytest.mark.slow),
+        pytest.param("nats", "slot", marks=pytest.mark.slow),
         # The demo itself sets dummy keys and its endpoint, and disables EC2 metadata.
         pytest.param("sqs", "slot", marks=pytest.mark.slow),
         pytest.param("sns", "slot", marks=pytest.mark.slow),
@@ -52,7 +53,7 @@ async def test_demo_finishes_and_receives_every_event(sink: str, source: str) ->
     assert committed == acknowledged == DEMO_SINKS[sink].workload.events
     assert missing == duplicated == 0
     assert f"verified on {committed} of {committed} events" in out
-    assert ("running cdc audit" in out) == (sink in ("kafka", "redis"))
+    assert ("running cdc audit" in out) == (sink in ("kafka", "redis", "nats"))
     assert ("slot lag" in out) == (source == "slot")
     assert "Traceback" not in err
 
