@@ -4,12 +4,14 @@ import asyncio
 import base64
 import contextlib
 import signal
+from functools import partial
+from itertools import batched
 from urllib.parse import parse_qsl
 
 from cdc.local import LocalNats
 from tests.brokers.base import LARGE, Broker, RunProxy
 from tests.histories.consumer import INBOX
-from tests.servers.nats import NatsCluster, api
+from tests.servers.nats import NatsCluster
 from tests.system.application import SIZE_LIMIT
 from tests.system.oracle import Record
 from tests.system.waiting import Violation, until
@@ -134,16 +136,19 @@ class Nats(Broker):
 
     async def _read_after(self, sequence):
         """Ask the stream's leader, since a consumer may read a replica that lags."""
-        found, wanted = {}, {"next_by_subj": f"{_PREFIX}>"}
-        while message := (
-            await self._api("MSG.GET", wanted | {"seq": sequence + 1})
-        ).get("message"):
-            sequence = message["seq"]
-            found[sequence] = _record(message)
+        last, found = (await self._api("INFO"))["state"]["last_seq"], {}
+        for some in batched(range(sequence + 1, last + 1), 100, strict=False):
+            for one in await self._repeat(partial(_messages, sequences=some)):
+                if one and one["subject"].startswith(_PREFIX):
+                    found[one["seq"]] = _record(one)
         return found
 
     async def _api(self, request, body=None):
-        """Repeat a request about the stream through elections and restarts."""
+        name = f"STREAM.{request}.{_STREAM}"
+        return await self._repeat(lambda link: link.api(name, body))
+
+    async def _repeat(self, ask):
+        """Repeat a request through elections and restarts."""
         errors = []
 
         async def attempt():
@@ -152,15 +157,13 @@ class Nats(Broker):
                 self._link = self._link or await Connection.open(
                     Access(",".join(node.url for node in nodes)), timeout_s=3
                 )
-                return await self._link.api(f"STREAM.{request}.{_STREAM}", body)
+                return await ask(self._link)
             except NatsError as error:
-                if isinstance(error, ApiError) and error.code == _NO_MESSAGE:
-                    return {"message": None}
                 errors.append(error)
                 await self._disconnect()
 
         try:
-            return await until(attempt, f"NATS answers {request}")
+            return await until(attempt, "NATS answers the test")
         except Violation as violation:
             raise violation from errors[-1]
 
@@ -200,9 +203,8 @@ class ReplicatedNats(Nats):
         return await asyncio.to_thread(self._cluster.leader, *group)
 
     async def _choose_group(self, chance):
-        request = f"CONSUMER.NAMES.{_STREAM}"
-        names = (await asyncio.to_thread(api, self._cluster.url, request))["consumers"]
-        durable = sorted(name for name in names if name.startswith(INBOX))
+        found = await self._repeat(lambda link: link.api(f"CONSUMER.NAMES.{_STREAM}"))
+        durable = sorted(name for name in found["consumers"] if name.startswith(INBOX))
         return _STREAM, chance.choice([None, *durable])
 
 
@@ -222,6 +224,19 @@ class _Proxies:
             return asyncio.gather(*results) if any(results) else None
 
         return call
+
+
+async def _messages(link, sequences):
+    async def get(sequence):
+        try:
+            found = await link.api(f"STREAM.MSG.GET.{_STREAM}", {"seq": sequence})
+        except ApiError as error:
+            if error.code == _NO_MESSAGE:
+                return None
+            raise
+        return found["message"]
+
+    return await asyncio.gather(*map(get, sequences))
 
 
 def _record(message):
