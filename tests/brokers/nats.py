@@ -18,7 +18,6 @@ from tests.system.waiting import Violation, until
 from walferry.jetstream.access import Access
 from walferry.jetstream.connection import Connection
 from walferry.jetstream.errors import ApiError, NatsError
-from walferry.jetstream.headers import parse
 
 _STREAM, _PREFIX = "outbox", "outbox.event."
 _NO_MESSAGE = 10037
@@ -240,7 +239,8 @@ async def _messages(link, sequences):
 
 
 def _record(message):
-    headers = parse(base64.b64decode(message["hdrs"]))
+    _version, *lines = base64.b64decode(message["hdrs"]).decode().strip().split("\r\n")
+    headers = dict(line.split(": ", 1) for line in lines)
     headers |= parse_qsl(headers.pop("cdc.headers", ""), keep_blank_values=True)
     topic, value = message["subject"].removeprefix(_PREFIX), message["data"]
     return Record(topic, headers.pop("cdc.key"), base64.b64decode(value), headers)
