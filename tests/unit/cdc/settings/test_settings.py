@@ -118,6 +118,8 @@ def test_headers_variable_is_ordered_json_object(
         ("CDC_KAFKA__TOPIC_PARTITIONS", "0", "must be more than 0"),
         ("CDC_WINDOW__BYTES", "10", "must be at least 1048576"),
         ("CDC_STATUS_INTERVAL_S", "often", "must be a number"),
+        ("CDC_SLOT__READ_INTERVAL_S", "8", "for 8 ms, write 0.008"),
+        ("CDC_SLOT__READ_INTERVAL_S", "-1", "must be at least 0"),
         ("CDC_HTTP__LISTEN", "8080", "host:port"),
         ("CDC_HTTP__LISTEN", "x:99999", "host:port"),
         ("CDC_LOG__LEVEL", "loud", "must be debug, info"),

@@ -1,3 +1,7 @@
+import random
+from bisect import bisect
+from itertools import accumulate
+
 import pytest
 
 from cdc.wal import frames
@@ -6,7 +10,6 @@ from cdc.wal.pacing import (
     BULK_INTERVAL_S,
     BURST,
     INTERVAL_S,
-    LIGHT_INTERVAL_S,
     ReadPacing,
 )
 
@@ -18,47 +21,98 @@ def after_reads(pacing, count, now=0.0, **read):
     return now
 
 
-def test_quiet_stream_is_never_delayed():
-    pacing = ReadPacing(lambda: 0)
+def read_stream(commits, *, interval_s=None, buffer_bytes=1 << 20, **each):
+    """Read commits as the pacing allows; return their delays and the read times."""
+    pacing = ReadPacing(lambda: buffer_bytes, interval_s)
+    each = {"frames": 3, "size_bytes": 1300, "has_rows": True} | each
+    delays, reads, due = [], [], 0.0
+    while (first := len(delays)) < len(commits):
+        now = max(due, commits[first])
+        delays += [now - at for at in commits[first : bisect(commits, now)]]
+        count = len(delays) - first
+        pacing.count(
+            count * each["frames"],
+            count * each["size_bytes"],
+            has_rows=each["has_rows"],
+        )
+        due = pacing.drained(now=now)
+        reads.append(now)
+    return delays, reads
+
+
+def arrivals(per_second, seconds=2):
+    draws = random.Random(0)  # noqa: S311
+    gaps = (draws.expovariate(per_second) for _ in range(per_second * seconds))
+    return list(accumulate(gaps))
+
+
+@pytest.mark.parametrize("interval_s", [None, 0.008, 0.1])
+def test_quiet_stream_is_never_delayed(interval_s):
+    pacing = ReadPacing(lambda: 0, interval_s)
     after_reads(pacing, 100)
 
-    assert after_reads(pacing, BURST - 1, now=10.0) == 10.0
-    assert after_reads(pacing, 100, now=10.0, frames=0) == 10.0
+    assert after_reads(pacing, BURST - 1, now=60.0) == 60.0
+    assert after_reads(pacing, 100, now=60.0, frames=0) == 60.0
 
 
 @pytest.mark.parametrize(
-    ("read", "interval_s"),
+    ("per_second", "interval_s"), [(100, None), (1400, None), (5000, 0)]
+)
+def test_random_arrivals_are_read_at_once(per_second, interval_s):
+    delays, _ = read_stream(arrivals(per_second), interval_s=interval_s)
+
+    assert max(delays) == 0
+
+
+@pytest.mark.parametrize(
+    ("per_second", "options", "interval_s"),
     [
-        ({}, LIGHT_INTERVAL_S),
-        ({"frames": 40}, INTERVAL_S),
-        ({"frames": 2, "has_rows": False}, INTERVAL_S),
-        ({"frames": 500}, BULK_INTERVAL_S),
-        ({"size_bytes": 1 << 20}, BULK_INTERVAL_S),
+        (5000, {}, INTERVAL_S),
+        (1000, {"frames": 2, "has_rows": False}, INTERVAL_S),
+        (1000, {"interval_s": 0.008}, 0.008),
+        (1000, {"interval_s": 0.002}, 0.002),
     ],
 )
-def test_busy_stream_waits_one_interval_at_most(read, interval_s):
-    pacing = ReadPacing(lambda: 0)
+def test_busy_stream_is_read_once_per_interval(per_second, options, interval_s):
+    delays, reads = read_stream(arrivals(per_second), **options)
 
-    due = [after_reads(pacing, 1, **read) for _ in range(100)]
-
-    assert max(due) == due[-1] == pytest.approx(interval_s)
-
-
-def test_five_hundred_commits_per_second_are_read_at_once():
-    pacing = ReadPacing(lambda: 0)
-    times = [number / 500 for number in range(1000)]
-
-    assert [after_reads(pacing, 1, now, frames=3) for now in times] == times
+    assert max(delays) <= interval_s + 1e-9
+    per_second = bisect(reads, 1.5) - bisect(reads, 0.5)
+    assert per_second == pytest.approx(1 / interval_s, rel=0.05)
 
 
-def test_reads_are_spaced_further_apart_only_while_there_is_a_backlog():
-    pacing = ReadPacing(lambda: 1 << 20)
-    assert after_reads(pacing, 1, frames=3000) == 0
+def test_peak_after_a_stall_of_the_server_is_no_backlog():
+    commits = [max(at, 1.03) if at > 1 else at for at in arrivals(5000)]
+    commits[bisect(commits, 1)] = 1.029  # the first comes alone
 
-    now = after_reads(pacing, 10, frames=3000)
+    delays, _ = read_stream(commits)
 
-    assert now == pytest.approx(10 * BACKLOG_INTERVAL_S)
-    assert after_reads(pacing, 1, now, frames=40) == now + INTERVAL_S
+    assert max(delays) <= INTERVAL_S + 1e-9
+
+
+@pytest.mark.parametrize("interval_s", [None, 0.1])
+@pytest.mark.parametrize(
+    ("per_second", "size_bytes"), [(20_000, 300), (1000, 100_000)], ids=str
+)
+def test_pause_ends_before_a_unix_socket_is_full(per_second, size_bytes, interval_s):
+    commits = [number / per_second for number in range(2000)]
+
+    delays, _ = read_stream(
+        commits, interval_s=interval_s, buffer_bytes=0, size_bytes=size_bytes
+    )
+
+    assert max(delays) <= 2 * BULK_INTERVAL_S
+
+
+@pytest.mark.parametrize("per_second", [10_000, 60_000])
+def test_reads_are_spaced_further_apart_only_while_there_is_a_backlog(per_second):
+    backlog = [number / per_second for number in range(per_second)]
+    live = [1 + at for at in arrivals(5000, 1)]
+
+    delays, reads = read_stream(backlog + live, size_bytes=100)
+
+    assert reads[bisect(reads, 0.2) + 30] == pytest.approx(0.95, abs=BACKLOG_INTERVAL_S)
+    assert max(delays[-4500:]) <= INTERVAL_S + 1e-9
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,12 @@ import struct
 import pytest
 
 from cdc.wal.frames import POSTGRES_EPOCH_US, Keepalive
-from cdc.wal.visibility import Visibility, first_unseen, has_commit_after
+from cdc.wal.visibility import (
+    Visibility,
+    first_unseen,
+    has_commit_after,
+    needs_snapshot,
+)
 from cdc.wal.xids import RANGE, truncated
 
 SNAPSHOT = Visibility.parse("10:14:10,12")
@@ -80,3 +85,22 @@ def test_commit_time_is_read_from_the_begin(begin):
     frames, is_json = [KEEPALIVE, b"C", begin], begin.startswith(b"{")
     assert has_commit_after(frames, POSTGRES_EPOCH_US + 1, is_json=is_json)
     assert not has_commit_after(frames, POSTGRES_EPOCH_US + 2, is_json=is_json)
+
+
+@pytest.mark.parametrize("is_json", [False, True])
+@pytest.mark.parametrize(
+    ("xids", "already_passed", "is_needed"),
+    [
+        pytest.param([14], 0, True, id="nothing is visible"),
+        pytest.param([13, 14, 15], 0, True, id="a few wait for the others"),
+        pytest.param([11, 13, 14], 0, False, id="most need no round trip"),
+        pytest.param([13, 14, 15], 1, False, id="a transaction is not cut"),
+        pytest.param([13, 14, 15], 2, False, id="nor is its commit held"),
+    ],
+)
+def test_what_waits_for_a_new_snapshot(is_json, xids, already_passed, is_needed):
+    frames = [one for xid in xids for one in transaction(xid, is_json=is_json)]
+    del frames[:already_passed]
+    unseen = first_unseen(frames, SNAPSHOT, is_json=is_json)
+
+    assert needs_snapshot(frames, unseen, is_json=is_json) is is_needed
