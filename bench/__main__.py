@@ -19,6 +19,7 @@ from bench.audit import audit
 from bench.batch_jobs import BATCH_JOBS
 from bench.broker import Broker
 from bench.catch_up import catch_up
+from bench.catch_up_peers import catch_up_peers
 from bench.commands import commands
 from bench.concurrency import concurrency
 from bench.consumer import consumer, paused
@@ -27,7 +28,7 @@ from bench.cost import cost
 from bench.cutover import cutover
 from bench.delayed import delayed
 from bench.distant import distant
-from bench.everyday import everyday, everyday_debezium
+from bench.everyday import everyday, everyday_latency
 from bench.fill import fill
 from bench.fleet import fleet
 from bench.groups import groups
@@ -57,8 +58,9 @@ from cdc.errors import RequirementMissing
 
 SCENARIOS: Final[Mapping[str, Callable[[Session], Awaitable[None]]]] = {
     "headline": headline,
+    "catch-up-peers": catch_up_peers,
     "everyday": everyday,
-    "everyday-debezium": everyday_debezium,
+    "everyday-latency": everyday_latency,
     "distant": distant,
     "links": links,
     "large-outbox": large_outbox,

@@ -5,8 +5,8 @@ from html import escape
 from typing import Final
 lazy from collections.abc import Mapping, Sequence
 
-_WIDTH: Final = 480
-_LEFT: Final = 142
+_WIDTH: Final = 540
+_LEFT: Final = 202
 _LONGEST: Final = 246
 _ROW: Final = 22
 _STYLE: Final = """<style>
@@ -31,7 +31,8 @@ class Bars:
     Attributes:
         title: the quantity and its conditions.
         unit: follows each value.
-        values: by contestant. The first one is highlighted.
+        values: by contestant. Those whose name begins with the first one's are
+            highlighted.
         more_is_better: the direction, which the chart states.
 
     """
@@ -58,10 +59,12 @@ def bar_chart(groups: Sequence[Bars], notes: Sequence[str] = ()) -> str:
             f'<text x="12" y="{y}" class="title">{escape(group.title)}</text>',
             f'<text x="{_WIDTH - 12}" y="{y}" class="better">{better} is better</text>',
         )
-        for place, (name, value) in enumerate(group.values.items()):
+        own = next(iter(group.values))
+        for name, value in group.values.items():
             y += _ROW
             wide = _LONGEST * value / max(group.values.values())
-            kind, label = "other" if place else "own", _rounded(value) + group.unit
+            kind = "own" if name.startswith(own) else "other"
+            label = rounded(value) + group.unit
             parts += (
                 f'<text x="12" y="{y}">{escape(name)}</text>',
                 f'<path d="M{_LEFT} {y - 13}h{wide:.1f}v16H{_LEFT}z" class="{kind}"/>',
@@ -79,6 +82,6 @@ def bar_chart(groups: Sequence[Bars], notes: Sequence[str] = ()) -> str:
     return "\n".join([head, _STYLE, paper, *parts, "</svg>"]) + "\n"
 
 
-def _rounded(value: float) -> str:
+def rounded(value: float) -> str:
     """Keep two significant digits, since runs differ by more than the third."""
     return f"{float(f'{value:.2g}'):,.10g}"

@@ -5,6 +5,7 @@ from contextlib import asynccontextmanager
 from itertools import batched
 from typing import Final, Self
 lazy from collections.abc import AsyncIterator, Mapping, Sequence
+lazy from contextlib import AbstractAsyncContextManager
 
 from aiokafka import AIOKafkaConsumer, TopicPartition
 from aiokafka.admin import AIOKafkaAdminClient, NewTopic
@@ -26,9 +27,10 @@ STOCK_JVM: Final = (
 )
 """From Kafka's bin/kafka-run-class.sh, for brokers and Connect workers alike."""
 
-_HEAP: Final = ("-Xms1G", "-Xmx1G")
+_HEAP: Final = ("-Xms1G", "-Xmx1G", "-XX:+AlwaysPreTouch")
 """From bin/kafka-server-start.sh. With the launcher's small heap the broker pauses for
-20 ms every two seconds under load, and that would be every relay's p99."""
+20 ms every two seconds under load, and that would be every relay's p99. Touching the
+heap at the start keeps its page faults out of the first measurements."""
 
 
 _DISTANT: Final = "DISTANT"
@@ -138,6 +140,14 @@ class Broker:
             for part in batched(made, _AT_ONCE, strict=False):
                 async with asyncio.timeout(_ANSWER_DEADLINE_S):
                     await admin.delete_topics(list(part))
+
+    def timed_topic(self, name: str) -> AbstractAsyncContextManager[Ends]:
+        """Provide a topic whose records have the time of their append."""
+        return self.topics([name], configs={"message.timestamp.type": "LogAppendTime"})
+
+    def reader(self, topic: str) -> tuple[str, ...]:
+        """Return the module that consumes a topic, and its first arguments."""
+        return "bench.reader", self.direct_address, topic, str(PARTITIONS)
 
 
 class Ends:

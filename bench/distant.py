@@ -6,9 +6,10 @@ lazy from collections.abc import Sequence
 
 from bench import latency
 from bench.catch_up import HEAD, METHOD, add_rows
+from bench.debezium import FOR_THROUGHPUT
 from bench.dual_write import DualWrite
 from bench.events import Events
-from bench.headline import OURS, THEIRS, both_relays
+from bench.headline import OURS, both_relays
 from bench.laps import TEMPLATE, Course, peak_mib, ratio, reruns
 from bench.source import Source
 from bench.steady import Load
@@ -52,8 +53,8 @@ async def _catch_up(
             async with session.broker.distant(ms / 1000):
                 results = await reruns(course, relays, options.runs, report, end)
             add_rows(table, label, results)
-            value = ratio(results[OURS], results.get(THEIRS, []), "rate")
-            report.target(f"{label}: rate / {THEIRS}", value, least=2)
+            value = ratio(results[OURS], results.get(FOR_THROUGHPUT, []), "rate")
+            report.target(f"{label}: rate / {FOR_THROUGHPUT}", value, least=2)
             report.target(f"{label}: peak MiB", peak_mib(results[OURS]), most=150)
 
 

@@ -1,11 +1,12 @@
-"""The relay's CPU time at everyday rates, beside a minimal relay and Debezium."""
+"""The relay at everyday rates, beside simpler designs that promise less."""
 
-from statistics import median
 from typing import Final
 lazy from collections.abc import Sequence
 
 from bench import latency
-from bench.headline import OURS, THEIRS, both_relays
+from bench.dual_write import DualWrite
+from bench.go_baseline import CheckingGoBaseline, GoBaseline, go_baseline
+from bench.headline import OURS
 from bench.process import python
 from bench.source import Source
 from bench.steady import Load, steady
@@ -17,6 +18,12 @@ lazy from bench.session import Session
 lazy from bench.steady import Times
 
 _COMMITS_PER_S: Final = (100, 500, 1_000)
+_LATENCY_TARGETS: Final = (
+    (DualWrite.name, "p50", 1.25),
+    (DualWrite.name, "p99", 1.5),
+    (GoBaseline.name, "p50", 1.25),
+    (CheckingGoBaseline.name, "p50", 1),
+)
 
 
 class MinimalRelay:
@@ -42,30 +49,22 @@ async def everyday(session: Session) -> None:
         session.report.target(what, ratio, most=2)
 
 
-async def everyday_debezium(session: Session) -> None:
-    """Compare the CPU time and the p99 with a warmed Debezium's, at the top rate."""
-    load = Load(
-        per_second=_COMMITS_PER_S[-1],
-        rows=1,
-        seconds=session.options.seconds / 6,
-        warm_up_s=session.options.seconds / 2,
-        burst=session.options.events // 4,
-    )
-    with both_relays(session) as relays:
-        (times,) = await _in_turn(session, relays, [load])
-    ours, theirs = times[OURS], times.get(THEIRS, [])
-    report, rate = session.report, f"{load.per_second:,} commits/s"
-    report.target(f"{rate}: CPU / {THEIRS}", latency.cpu_ratio(ours, theirs), most=0.7)
-    ratio = _p99(ours) / _p99(theirs) if any(ours) and any(theirs) else None
-    report.target(f"{rate}: median p99 / {THEIRS}", ratio, most=1)
-
-
-def _p99(rounds: Sequence[Times | None]) -> float:
-    return median(times.consumed.p99 for times in rounds if times)
+async def everyday_latency(session: Session) -> None:
+    """Compare the latency with a dual write's, and with the Go baseline's."""
+    report, seconds = session.report, session.options.seconds / 2
+    peers: list[Contestant | DualWrite] = [*go_baseline(report)]
+    peers += [CheckingGoBaseline(), DualWrite()] if peers else [DualWrite()]
+    loads = [Load(per_second=rate, rows=1, seconds=seconds) for rate in (1_000, 100)]
+    results = await _in_turn(session, [Walferry(), *peers], loads)
+    for load, times in zip(loads, results, strict=True):
+        for peer, percentile, most in _LATENCY_TARGETS:
+            value = latency.consumed_ratio(times[OURS], times.get(peer, []), percentile)
+            what = f"{load.per_second:,} commits/s: {percentile} / {peer}"
+            report.target(what, value, most=most)
 
 
 async def _in_turn(
-    session: Session, relays: Sequence[Contestant], loads: Sequence[Load]
+    session: Session, relays: Sequence[Contestant | DualWrite], loads: Sequence[Load]
 ) -> list[dict[str, list[Times | None]]]:
     """Warm up Kafka, then measure the relays in alternating rounds under each load."""
     options, results = session.options, []

@@ -23,6 +23,7 @@ lazy from bench.contestant import Contestant
 lazy from bench.dual_write import DualWrite
 lazy from bench.report import Report
 lazy from bench.session import Session
+lazy from bench.steady import Destination
 
 LOADS: Final = ((10, 1), (1_000, 1), (10_000, 10))
 """(events per second, rows per transaction); a writer's commit rate is limited."""
@@ -60,8 +61,7 @@ async def steady_laps(
     for lap in range(rounds or -(-session.options.runs // 2)):
         shift = lap % len(contestants)
         for contestant in [*contestants[shift:], *contestants[:shift]]:
-            times = await _one(session, source, contestant, load)
-            laps[contestant.name].append(times)
+            laps[contestant.name] += await one_lap(session, source, contestant, [load])
     return laps
 
 
@@ -103,12 +103,17 @@ def cpu_ratio(
     return median(ratios) if ratios else None
 
 
-async def _one(
-    session: Session, source: Source, contestant: Contestant | DualWrite, load: Load
-) -> Times | None:
+async def one_lap(
+    session: Session,
+    source: Source,
+    contestant: Contestant | DualWrite,
+    loads: Sequence[Load],
+    broker: Destination | None = None,
+) -> Sequence[Times | None]:
+    """Measure and report a contestant under each load; by default, into Kafka."""
     report: Report = session.report
     try:
-        times = await steady(contestant, source, session.broker, load)
+        found = await steady(contestant, source, broker or session.broker, *loads)
     except (
         RaceFailed,
         EOFError,
@@ -118,14 +123,15 @@ async def _one(
         psycopg.Error,
     ) as exc:
         report.failed(f"latency, {contestant.name}: {exc or repr(exc)}")
-        return None
-    report.keep("latency", {"asked": load.per_second, "times": times})
-    p50, p99, longest = milliseconds(times.consumed)
-    report.say(
-        f"{load.per_second:,}/s: {contestant.name} to the consumer p50 {p50} ms,"
-        f" p99 {p99} ms, longest {longest} ms"
-    )
-    return times
+        return [None] * len(loads)
+    for load, times in zip(loads, found, strict=True):
+        report.keep("latency", {"asked": load.per_second, "times": times})
+        p50, p99, longest = milliseconds(times.consumed)
+        report.say(
+            f"{load.per_second:,}/s: {contestant.name} to the consumer p50 {p50} ms,"
+            f" p99 {p99} ms, longest {longest} ms, {times.cpu_percent:.0f}% of a core"
+        )
+    return found
 
 
 async def _bare(session: Session, source: Source, table: Table) -> None:

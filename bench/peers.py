@@ -30,9 +30,10 @@ async def peers(session: Session) -> None:
         debezium: list[Debezium] = []
         walbox: list[Contestant] = []
         try:
-            for is_tuned in (False, True):
-                one = stack.enter_context(closing(Debezium(is_tuned=is_tuned)))
-                debezium.append(one)
+            debezium += (
+                stack.enter_context(closing(Debezium(tuning)))
+                for tuning in (None, "throughput")
+            )
             report.version("Debezium", DEBEZIUM)
             report.version("Kafka Connect", CONNECT)
         except RequirementMissing as exc:

@@ -15,7 +15,7 @@ from typing import Final
 lazy from collections.abc import AsyncIterator
 
 from bench.broker import PARTITIONS
-from bench.debezium import DEBEZIUM, Debezium
+from bench.debezium import DEBEZIUM, FOR_THROUGHPUT, Debezium
 from bench.events import Events
 from bench.figures import spread
 from bench.laps import TEMPLATE, Results, arrived, fresh_lane, peak_mib, ratio
@@ -34,7 +34,6 @@ lazy from bench.session import Session
 _STREAMING: Final = "walferry, streaming"
 _RESNAPSHOT: Final = "cdc resnapshot"
 _FIRST: Final = "first snapshot"
-_THEIRS: Final = "Debezium, tuned"
 _ROWS_PER_TRANSACTION: Final = 5
 _TABLE_SIZE: Final = 3
 """In multiples of the rows that are written during the outage."""
@@ -79,7 +78,7 @@ async def recovery(session: Session) -> None:
     with ExitStack() as stack:
         debezium = None
         try:
-            debezium = stack.enter_context(closing(Debezium(is_tuned=True)))
+            debezium = stack.enter_context(closing(Debezium("throughput")))
             report.version("Debezium", DEBEZIUM)
         except RequirementMissing as exc:
             report.left_out(f"Debezium: {exc} -> {exc.hint}")
@@ -196,7 +195,7 @@ def summarize(report: Report, events: Events, results: Results) -> None:
     with report.table(Table(title=title, head=_HEAD, notes=[note])) as table:
         for name, runs in results.items():
             wholes, last = arrived(runs), arrived(ends[name])
-            if name == _THEIRS:
+            if name == FOR_THROUGHPUT:
                 wholes = [beginning(run, 1 / _TABLE_SIZE) for run in wholes]
             table.add(
                 name,
@@ -209,6 +208,6 @@ def summarize(report: Report, events: Events, results: Results) -> None:
             )
     whole = ratio(results[_RESNAPSHOT], results[_STREAMING], "rate")
     report.target("resnapshot, whole command: rate / streaming", whole, least=0.667)
-    warm = ratio(ends[_RESNAPSHOT], ends.get(_THEIRS, []), "rate")
+    warm = ratio(ends[_RESNAPSHOT], ends.get(FOR_THROUGHPUT, []), "rate")
     report.target("resnapshot, last rows: rate / Debezium's snapshot", warm, least=2)
     report.target("resnapshot: peak MiB", peak_mib(results[_RESNAPSHOT]), most=150)

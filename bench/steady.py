@@ -4,25 +4,42 @@ import asyncio
 import time
 from array import array
 from dataclasses import dataclass, replace
-from typing import Final
-lazy from collections.abc import Iterable
+from typing import Final, Protocol
+lazy from collections.abc import Iterable, Sequence
+lazy from contextlib import AbstractAsyncContextManager
 lazy from pathlib import Path
 
-from bench.broker import PARTITIONS
 from bench.dual_write import DualWrite
 from bench.events import Events
 from bench.figures import Percentiles, percentiles
 from bench.laps import fresh_lane
-from bench.process import Child, Command, python
+from bench.process import Child, Command, fresh_folder, python
 from bench.race import RaceFailed, first_reader
 from bench.usage import grown, usage_of
-lazy from bench.broker import Broker
 lazy from bench.contestant import Contestant, Lane
+lazy from bench.race import Ends
 lazy from bench.source import Source
 
 _PATIENCE_S: Final = 60.0
 _POLL_S: Final = 0.02
 _START_DEADLINE_S: Final = 120.0
+
+
+class Destination(Protocol):
+    """The broker of a steady load."""
+
+    @property
+    def address(self) -> str:
+        """The address that contestants connect to."""
+        ...
+
+    def timed_topic(self, name: str) -> AbstractAsyncContextManager[Ends]:
+        """Provide a topic whose records have the time of their append."""
+        ...
+
+    def reader(self, topic: str) -> tuple[str, ...]:
+        """Return a module like :mod:`bench.reader`, and its arguments before OUTPUT."""
+        ...
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -34,7 +51,8 @@ class Load:
         rows: rows per transaction.
         seconds: the measured duration, after the warm-up.
         warm_up_s: the duration of the warm-up, at the same rate.
-        burst: events that are relayed before that, to warm up a JVM.
+        burst: events that are relayed before that, to warm up a JVM. Of several loads,
+            only the first has a burst.
         plugin: the slot's plugin, or ``polling``.
 
     """
@@ -81,52 +99,70 @@ class Times:
     appended: Percentiles
     consumed: Percentiles
 
+    @property
+    def cpu_percent(self) -> float:
+        """The contestant's share of a core."""
+        return self.cpu_us * self.per_second / 1e4
+
 
 async def steady(
-    contestant: Contestant | DualWrite, source: Source, broker: Broker, load: Load
-) -> Times:
-    """Measure one contestant on its own slot.
+    contestant: Contestant | DualWrite,
+    source: Source,
+    broker: Destination,
+    *loads: Load,
+) -> list[Times]:
+    """Start one contestant on its own slot, and measure it under each load in turn.
 
     Raises:
         RaceFailed: it exited, or events did not arrive.
 
     """
-    appended = {"message.timestamp.type": "LogAppendTime"}
-    with fresh_lane(source, broker.address, load.plugin) as lane:
-        folder = lane.folder
+    first = loads[0]
+    with fresh_lane(source, broker.address, first.plugin) as lane:
         async with (
-            broker.topics([f"{lane.prefix}.order0"], configs=appended) as ends,
+            broker.timed_topic(f"{lane.prefix}.order0") as ends,
             source.slot(lane.slot, lane.plugin),
         ):
             if isinstance(contestant, DualWrite):
-                await _carry(lane, broker, load, None)
-                return times_of(contestant.name, folder, load, cpu_s=0)
-            relay = Child(contestant.command(lane), folder)
+                return await _under(loads, contestant.name, lane, broker, None)
+            relay = Child(contestant.command(lane), lane.folder)
             try:
                 async with asyncio.timeout(_START_DEADLINE_S):
                     await first_reader(relay, source, lane)
-                    if load.burst:
-                        await source.append(Events.about(load.burst, load.rows))
-                        await ends.reach(load.burst + contestant.markers * PARTITIONS)
-                cpu_s = await _carry(lane, broker, load, relay.pid)
+                    if first.burst:
+                        await source.append(Events.about(first.burst, first.rows))
+                        count = first.burst + contestant.markers * ends.partitions
+                        while await ends.total() < count:  # noqa: ASYNC110 - it polls
+                            await asyncio.sleep(_POLL_S)
+                return await _under(loads, contestant.name, lane, broker, relay.pid)
             except (TimeoutError, EOFError) as exc:
                 raise RaceFailed(
-                    f"{contestant.name} at {load.per_second}/s: {exc};"
-                    f" its log: {relay.last_words()}"
+                    f"{contestant.name}: {exc}; its log: {relay.last_words()}"
                 ) from exc
             finally:
                 await asyncio.to_thread(relay.stop)
-        return times_of(contestant.name, folder, load, cpu_s)
 
 
-async def _carry(lane: Lane, broker: Broker, load: Load, pid: int | None) -> float:
+async def _under(
+    loads: Sequence[Load], name: str, lane: Lane, broker: Destination, pid: int | None
+) -> list[Times]:
+    found = []
+    for load in loads:
+        with fresh_folder() as folder:
+            cpu_s = await _carry(replace(lane, folder=folder), broker, load, pid)
+            found.append(times_of(name, folder, load, cpu_s))
+    return found
+
+
+async def _carry(lane: Lane, broker: Destination, load: Load, pid: int | None) -> float:
     """Write and consume the load; return the relay's CPU time after the warm-up.
 
     Without a relay, the writer publishes.
     """
     patience = load.commits / load.commits_per_second * 2 + _PATIENCE_S
-    near = replace(lane, bootstrap_servers=broker.direct_address)
-    reader = Child(_reader(near, load, patience), lane.folder, "reader.log")
+    reading = broker.reader(f"{lane.prefix}.order0")
+    arguments = "consumed", load.commits * load.rows, patience
+    reader = Child(_module(*reading, *arguments), lane.folder, "reader.log")
     try:
         await _exists(lane.folder / "consumed.ready")
         writer = Child(
@@ -165,12 +201,6 @@ def _writer(lane: Lane, load: Load, *, publishes: bool) -> Command:
     arguments = [lane.dsn, "committed", load.commits, load.commits_per_second]
     kafka = [lane.bootstrap_servers, f"{lane.prefix}.order0"] if publishes else []
     return _module("bench.writer", *arguments, load.rows, load.warm_up, *kafka)
-
-
-def _reader(lane: Lane, load: Load, patience: float) -> Command:
-    where = [lane.bootstrap_servers, f"{lane.prefix}.order0", PARTITIONS]
-    events = load.commits * load.rows
-    return _module("bench.reader", *where, "consumed", events, patience)
 
 
 def _module(name: str, *arguments: object) -> Command:

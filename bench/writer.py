@@ -9,6 +9,7 @@ writer also publishes each event after its commit.
 """
 
 import random
+import select
 import sys
 import time
 from array import array
@@ -18,11 +19,15 @@ from typing import Final
 lazy from collections.abc import Callable, Iterator
 
 import psycopg
+from psycopg.pq import ExecStatus
+lazy from psycopg.pq.abc import PGconn
 
 from bench.dual_write import sender
 from bench.events import Events
 
 INSERT: Final = Events(count=1).insert("%s::bigint", "%s::bigint")
+_IN_FLIGHT: Final = 32
+_PATIENCE_S: Final = 60.0
 
 
 def arrivals(commits: int, per_second: float) -> Iterator[float]:
@@ -31,6 +36,41 @@ def arrivals(commits: int, per_second: float) -> Iterator[float]:
     for _ in range(commits):
         yield due_s
         due_s += draws.expovariate(per_second)
+
+
+def commit(server: PGconn, schedule: Iterator[float], rows: int) -> Iterator[int]:
+    """Start each transaction on schedule; yield its last ``n`` once it has committed.
+
+    The transactions are pipelined, so that none waits for the answer to an earlier one.
+    """
+    begin, started, committed = time.perf_counter(), 0, 0
+    due_s = next(schedule, None)
+    while due_s is not None or committed < started:
+        wait_s = _PATIENCE_S
+        if due_s is not None and started - committed < _IN_FLIGHT * rows:
+            wait_s = begin + due_s - time.perf_counter()
+        if wait_s <= 0:
+            values = [b"%d" % (started + 1), b"%d" % (started + rows)]
+            server.send_query_prepared(b"", values)
+            server.pipeline_sync()
+            started, due_s = started + rows, next(schedule, None)
+        if select.select([server.socket], [], [], max(wait_s, 0))[0]:
+            for _ in _answers(server, (started - committed) // rows):
+                committed += rows
+                yield committed
+
+
+def _answers(server: PGconn, pending: int) -> Iterator[None]:
+    """Yield once for each of the pending transactions whose answer has arrived."""
+    server.consume_input()
+    while pending and not server.is_busy():
+        if (result := server.get_result()) is None:
+            continue
+        if result.status == ExecStatus.FATAL_ERROR:
+            raise psycopg.DatabaseError(result.get_error_message())
+        if result.status == ExecStatus.PIPELINE_SYNC:
+            pending -= 1
+            yield
 
 
 def write(
@@ -45,13 +85,10 @@ def write(
     with psycopg.connect(dsn, autocommit=True) as connection:
         # Planning each insert again would take a tenth of a core from the relay.
         connection.execute("SET plan_cache_mode = force_generic_plan")
-        begin = time.perf_counter()
-        for number, due_s in enumerate(schedule):
-            ahead = begin + due_s - time.perf_counter()
-            if ahead > 0:
-                time.sleep(ahead)
-            last = (number + 1) * rows
-            connection.execute(INSERT, (last - rows + 1, last))
+        server = connection.pgconn
+        server.prepare(b"", (INSERT % ("$1", "$2")).encode())
+        server.enter_pipeline_mode()
+        for last in commit(server, schedule, rows):
             notes.extend((last, time.monotonic_ns(), time.time_ns()))
             if send is not None:
                 for event in range(last - rows + 1, last + 1):

@@ -12,7 +12,9 @@ lazy from collections.abc import AsyncIterator
 
 import pytest
 
+from bench.debezium import FOR_LATENCY, FOR_THROUGHPUT
 from bench.go_baseline import GoBaseline
+from bench.headline import OURS, OURS_AT_8_MS
 from tests.optional import require
 from tests.waiting import eventually
 
@@ -85,7 +87,8 @@ async def test_an_interrupted_run_keeps_what_it_had_measured(tmp_path: Path) -> 
 
 
 async def test_small_run_compares_every_target_and_draws_the_chart(tmp_path):
-    async with running(tmp_path, "--only", "headline,polling,library") as process:
+    only = "headline,catch-up-peers,everyday-latency,polling,library"
+    async with running(tmp_path, "--only", only) as process:
         async with asyncio.timeout(DEADLINE_S):
             printed, _ = await process.communicate()
 
@@ -96,13 +99,13 @@ async def test_small_run_compares_every_target_and_draws_the_chart(tmp_path):
         "MISSED",
     }
     chart = (tmp_path / "benchmarks.svg").read_text()
-    assert (chart.count(">walferry<"), chart.count(">Debezium")) == (5, 5)
-    assert chart.count(f">{GoBaseline.name}<") == 5
+    for name in OURS, OURS_AT_8_MS, FOR_LATENCY, FOR_THROUGHPUT, GoBaseline.name:
+        assert chart.count(f">{name}<") == 5
     assert GoBaseline.note in chart
     assert GoBaseline.note in (tmp_path / "report.md").read_text()
     against_go = [row[0] for row in targets["rows"] if GoBaseline.name in row[0]]
     assert sum("p50" in what for what in against_go) == 2
-    assert sum("rate" in what for what in against_go) == 2
+    assert sum("rate" in what for what in against_go) == 3
 
 
 async def test_small_run_compares_cpu_time_with_a_minimal_relay(tmp_path):
