@@ -52,6 +52,7 @@ from bench.source import SETTINGS
 from bench.stored import stored
 from bench.tables import tables
 from bench.to_http import http
+from bench.to_nats import nats
 from bench.to_redis import redis
 from bench.to_sqs import sqs
 from cdc.errors import RequirementMissing
@@ -91,6 +92,7 @@ SCENARIOS: Final[Mapping[str, Callable[[Session], Awaitable[None]]]] = {
     "rabbitmq": rabbitmq,
     "http": http,
     "rate-limit": rate_limit,
+    "nats": nats,
     "redis": redis,
     "sqs": sqs,
     "peers": peers,

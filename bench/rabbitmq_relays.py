@@ -9,7 +9,7 @@ from pamqp import commands
 from pamqp.header import ContentHeader
 
 from bench.catch_up import HEAD, METHOD, add_rows
-from bench.debezium_server import DEBEZIUM_SERVER, DebeziumServer
+from bench.debezium_server import DEBEZIUM_SERVER, DebeziumServer, into_rabbitmq
 from bench.events import Events
 from bench.laps import Course, laps, panels
 from bench.source import Source
@@ -43,7 +43,7 @@ async def relays(
 
     """
     try:
-        rival = await asyncio.to_thread(DebeziumServer, name)
+        rival = await asyncio.to_thread(DebeziumServer, into_rabbitmq(name))
     except (RequirementMissing, RuntimeError, OSError) as exc:
         session.report.left_out(f"Debezium Server: {exc}")
         return

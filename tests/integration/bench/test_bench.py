@@ -131,6 +131,21 @@ async def test_small_run_compares_http_and_redis_with_bare_clients(tmp_path):
     assert set(verdicts) <= {"met", "MISSED"}
 
 
+@pytest.mark.nats
+async def test_small_run_compares_every_target_of_nats(tmp_path, monkeypatch):
+    require("Maven", shutil.which("mvn"))
+    # Maven runs on the system's Java, which may reject the suite's options.
+    monkeypatch.delenv("JDK_JAVA_OPTIONS")
+    async with running(tmp_path, "--only", "nats") as process:
+        async with asyncio.timeout(DEADLINE_S):
+            printed, _ = await process.communicate()
+
+    assert process.returncode == 0, printed.decode()
+    verdicts = [row[-1] for row in stored(tmp_path)["tables"][0]["rows"]]
+    assert len(verdicts) == 7
+    assert set(verdicts) <= {"met", "MISSED"}
+
+
 @pytest.mark.rabbitmq
 async def test_small_run_compares_senders_and_relays_on_rabbitmq(tmp_path, monkeypatch):
     require("Maven", shutil.which("mvn"))
@@ -161,6 +176,7 @@ async def test_small_run_compares_every_target_of_concurrent_handlers(tmp_path):
 
 @pytest.mark.rabbitmq
 @pytest.mark.redis
+@pytest.mark.nats
 @pytest.mark.aws
 async def test_small_run_measures_each_driver_and_a_pause_on_each_broker(tmp_path):
     async with running(tmp_path, "--only", "consumer-calls,paused-consumer") as process:
@@ -170,4 +186,4 @@ async def test_small_run_measures_each_driver_and_a_pause_on_each_broker(tmp_pat
     assert process.returncode == 0, printed.decode()
     targets, *tables = stored(tmp_path)["tables"]
     assert {row[-1] for row in targets["rows"]} <= {"met", "MISSED"}
-    assert [len(table["rows"]) for table in tables] == [4, 8, 8]
+    assert [len(table["rows"]) for table in tables] == [4, 8, 10]
