@@ -12,16 +12,26 @@ import psycopg
 from bench.consumer_backlogs import (
     TOPIC,
     fill_kafka,
+    fill_nats,
     fill_new_topic,
     fill_rabbitmq,
     fill_redis,
     fill_sqs,
 )
-from bench.consumer_loops import KAFKA, NO_INBOX, PROCESS, RABBITMQ, REDIS, SQS, Loop
+from bench.consumer_loops import (
+    KAFKA,
+    NATS,
+    NO_INBOX,
+    PROCESS,
+    RABBITMQ,
+    REDIS,
+    SQS,
+    Loop,
+)
 from bench.figures import paired_ratio, spread
 from bench.process import last_line_of, python
 from bench.table import Table, around, mebibytes, number
-from cdc.local import LocalPostgres, LocalRabbitmq, LocalRedis, LocalSqs
+from cdc.local import LocalNats, LocalPostgres, LocalRabbitmq, LocalRedis, LocalSqs
 from cdc.local.aws import aws_environment
 from walferry import Inbox
 lazy from bench.report import Report
@@ -49,12 +59,15 @@ _SHARES: Final = {
     Loop(RABBITMQ, batch_size=_BATCH): 0.5,
     Loop(REDIS): 0.1,
     Loop(REDIS, batch_size=_BATCH): 1.0,
+    Loop(NATS): 0.1,
+    Loop(NATS, batch_size=_BATCH): 1.0,
     Loop(SQS): 0.05,
     Loop(SQS, batch_size=_BATCH): 0.05,
 }
 _QUEUES: Final = {
     RABBITMQ: (LocalRabbitmq, fill_rabbitmq),
     REDIS: (LocalRedis, fill_redis),
+    NATS: (LocalNats, fill_nats),
     SQS: (LocalSqs, fill_sqs),
 }
 _TARGETS: Final = (
@@ -75,8 +88,9 @@ _PAUSED_METHOD: Final = (
     " confluent-kafka prefetches at most 2 MB."
 )
 _METHOD: Final = (
-    "confluent-kafka, pika, redis-py or boto3, and psycopg, on loopback, with fsync and"
-    " synchronous commits. RabbitMQ has a quorum queue, and SQS is ElasticMQ's FIFO"
+    "confluent-kafka, pika, redis-py, nats-py or boto3, and psycopg, on loopback, with"
+    " fsync and synchronous commits."
+    " RabbitMQ has a quorum queue, and SQS is ElasticMQ's FIFO"
     " queue. The handler inserts one row. Only applied events count. Median"
     " (lowest..highest) of alternating runs, for one broker after the other."
 )

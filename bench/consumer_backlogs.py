@@ -11,6 +11,7 @@ from uuid import uuid4
 lazy from collections.abc import Iterator
 
 import aio_pika
+import nats
 import pika
 from aiokafka import AIOKafkaProducer
 from aiokafka.admin import AIOKafkaAdminClient, NewTopic
@@ -19,7 +20,7 @@ from redis import Redis
 
 from bench.broker import PARTITIONS
 from cdc.demo.queues import create_queue
-lazy from cdc.local import LocalRabbitmq, LocalRedis, LocalSqs
+lazy from cdc.local import LocalNats, LocalRabbitmq, LocalRedis, LocalSqs
 
 Send = Callable[[str, int], object]
 """Sends an order's event to a queue at once."""
@@ -140,6 +141,24 @@ def _redis_entry(order: int, note_bytes: int = _NOTE_BYTES) -> dict[str, object]
 def redis_sender(server: LocalRedis) -> Iterator[Send]:
     with Redis.from_url(server.url) as client:
         yield lambda stream, order: client.xadd(stream, _redis_entry(order))
+
+
+def fill_nats(server: LocalNats, events: int) -> str:
+    """Return the subject of a new stream."""
+    subject = uuid4().hex
+
+    async def create_and_fill() -> None:
+        async with await nats.connect(server.url) as client:
+            stream = client.jetstream()
+            await stream.add_stream(name=subject, subjects=[subject])
+            for order in range(events):
+                value, headers = _event(order)
+                headers["cdc.key"] = str(order)
+                await stream.publish_async(subject, value.encode(), headers=headers)
+            await stream.publish_async_completed()
+
+    asyncio.run(create_and_fill())
+    return subject
 
 
 def fill_sqs(server: LocalSqs, events: int) -> str:

@@ -22,9 +22,10 @@ lazy from redis import Redis
 
 from bench.usage import usage_of
 from walferry import Inbox, Message
-lazy from walferry.inbox import RabbitQueue, RedisStream, SqsQueue
+lazy from walferry.inbox import NatsStream, RabbitQueue, RedisStream, SqsQueue
 
 KAFKA, RABBITMQ, REDIS, SQS = "Kafka", "RabbitMQ", "Redis", "SQS"
+NATS: Final = "NATS"
 RUN: Final = "run()"
 PROCESS: Final = "process(), committing each offset"
 NO_INBOX: Final = "no deduplication"
@@ -88,6 +89,8 @@ def connect(loop: Loop, address: str, queue: str, stack: ExitStack) -> Any:
         return RabbitQueue(address, queue)
     if loop.broker == REDIS:
         return RedisStream(stack.enter_context(Redis.from_url(address)), queue)
+    if loop.broker == NATS:
+        return NatsStream(address, queue)
     if loop.broker == SQS:
         sqs = boto3.client("sqs", endpoint_url=address)
         return SqsQueue(stack.enter_context(closing(sqs)), queue)
