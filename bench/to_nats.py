@@ -64,6 +64,8 @@ async def _measure(session: Session, stream: Stream) -> None:
         races_long_backlog=True,
     )
     await compare(session, comparison)
+    # Otherwise this would be the lane's address, which is no Kafka's.
+    settings["CDC_KAFKA__BOOTSTRAP_SERVERS"] = session.broker.address
     async with Source("18", session.broker.address) as source:
         ours = Walferry(settings=settings, markers=0)
         await _catch_up(session, source, stream, ours)
