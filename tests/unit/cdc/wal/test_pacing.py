@@ -81,6 +81,13 @@ def test_busy_stream_is_read_once_per_interval(per_second, options, interval_s):
     assert per_second == pytest.approx(1 / interval_s, rel=0.05)
 
 
+def test_late_read_of_a_busy_stream_is_followed_by_a_whole_interval():
+    pacing = ReadPacing(lambda: 0)
+    late = after_reads(pacing, 100, frames=3) + 0.02
+
+    assert after_reads(pacing, 1, late, frames=300) == late + INTERVAL_S
+
+
 def test_peak_after_a_stall_of_the_server_is_no_backlog():
     commits = [max(at, 1.03) if at > 1 else at for at in arrivals(5000)]
     commits[bisect(commits, 1)] = 1.029  # the first comes alone
