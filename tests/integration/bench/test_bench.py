@@ -12,7 +12,9 @@ lazy from collections.abc import AsyncIterator
 
 import pytest
 
+from bench.debezium import FOR_LATENCY, FOR_THROUGHPUT
 from bench.go_baseline import GoBaseline
+from bench.headline import OURS, OURS_AT_8_MS
 from tests.optional import require
 from tests.waiting import eventually
 
@@ -85,7 +87,8 @@ async def test_an_interrupted_run_keeps_what_it_had_measured(tmp_path: Path) -> 
 
 
 async def test_small_run_compares_every_target_and_draws_the_chart(tmp_path):
-    async with running(tmp_path, "--only", "headline,polling,library") as process:
+    only = "headline,catch-up-peers,everyday-latency,polling,library"
+    async with running(tmp_path, "--only", only) as process:
         async with asyncio.timeout(DEADLINE_S):
             printed, _ = await process.communicate()
 
@@ -96,13 +99,13 @@ async def test_small_run_compares_every_target_and_draws_the_chart(tmp_path):
         "MISSED",
     }
     chart = (tmp_path / "benchmarks.svg").read_text()
-    assert (chart.count(">walferry<"), chart.count(">Debezium")) == (5, 5)
-    assert chart.count(f">{GoBaseline.name}<") == 5
+    for name in OURS, OURS_AT_8_MS, FOR_LATENCY, FOR_THROUGHPUT, GoBaseline.name:
+        assert chart.count(f">{name}<") == 5
     assert GoBaseline.note in chart
     assert GoBaseline.note in (tmp_path / "report.md").read_text()
     against_go = [row[0] for row in targets["rows"] if GoBaseline.name in row[0]]
     assert sum("p50" in what for what in against_go) == 2
-    assert sum("rate" in what for what in against_go) == 2
+    assert sum("rate" in what for what in against_go) == 3
 
 
 async def test_small_run_compares_cpu_time_with_a_minimal_relay(tmp_path):
@@ -125,6 +128,21 @@ async def test_small_run_compares_http_and_redis_with_bare_clients(tmp_path):
     assert process.returncode == 0, printed.decode()
     verdicts = [row[-1] for row in stored(tmp_path)["tables"][0]["rows"]]
     assert len(verdicts) == 6
+    assert set(verdicts) <= {"met", "MISSED"}
+
+
+@pytest.mark.nats
+async def test_small_run_compares_every_target_of_nats(tmp_path, monkeypatch):
+    require("Maven", shutil.which("mvn"))
+    # Maven runs on the system's Java, which may reject the suite's options.
+    monkeypatch.delenv("JDK_JAVA_OPTIONS")
+    async with running(tmp_path, "--only", "nats") as process:
+        async with asyncio.timeout(DEADLINE_S):
+            printed, _ = await process.communicate()
+
+    assert process.returncode == 0, printed.decode()
+    verdicts = [row[-1] for row in stored(tmp_path)["tables"][0]["rows"]]
+    assert len(verdicts) == 7
     assert set(verdicts) <= {"met", "MISSED"}
 
 
@@ -158,6 +176,7 @@ async def test_small_run_compares_every_target_of_concurrent_handlers(tmp_path):
 
 @pytest.mark.rabbitmq
 @pytest.mark.redis
+@pytest.mark.nats
 @pytest.mark.aws
 async def test_small_run_measures_each_driver_and_a_pause_on_each_broker(tmp_path):
     async with running(tmp_path, "--only", "consumer-calls,paused-consumer") as process:
@@ -167,4 +186,4 @@ async def test_small_run_measures_each_driver_and_a_pause_on_each_broker(tmp_pat
     assert process.returncode == 0, printed.decode()
     targets, *tables = stored(tmp_path)["tables"]
     assert {row[-1] for row in targets["rows"]} <= {"met", "MISSED"}
-    assert [len(table["rows"]) for table in tables] == [4, 8, 8]
+    assert [len(table["rows"]) for table in tables] == [4, 8, 10]
