@@ -8,8 +8,8 @@ from walferry.cli.database import known_consumers, query
 from walferry.errors import UsageError
 from walferry.inbox.brokers.kafka import bookmark_rows
 from walferry.inbox.brokers.kafka.bookmarks import ACCEPT, REWIND
-from walferry.inbox.loop.loss import Loss
 from walferry.inbox.operating import loss_markers
+from walferry.inbox.operating.loss import Loss
 from walferry.inbox.tables import Store, in_schema
 lazy from walferry.cli.arguments import Commands
 

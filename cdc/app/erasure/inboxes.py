@@ -10,7 +10,7 @@ from cdc.audit.inboxes import tables_in
 from cdc.errors import RequirementMissing
 from cdc.parking.entry import label
 from cdc.table.catalog.tables import require_privileges
-from walferry.inbox.stored import states
+from walferry.inbox import states
 from walferry_base.postgres.connection import configured
 lazy from cdc.app.erasure.ownership import Ownership
 lazy from walferry_base.postgres import Connection

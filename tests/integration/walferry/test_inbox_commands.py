@@ -17,7 +17,7 @@ from tests.services.transactions import uri
 from tests.versions import with_oldest_and_newest
 from walferry import Inbox, PermanentError, hold
 from walferry.__main__ import main
-from walferry.inbox.stored.states import DISCARDED
+from walferry.inbox.states import DISCARDED
 
 pytestmark = pytest.mark.postgres
 USAGE, PARKED, IDLE = 2, 3, 4

@@ -24,7 +24,7 @@ from tests.services.transactions import uri
 from tests.waiting import eventually
 from walferry import Inbox, TransientError, hold
 from walferry.__main__ import main
-from walferry.inbox.stored import states
+from walferry.inbox import states
 
 # ruff: noqa: F811 - fixtures
 pytestmark = pytest.mark.postgres

@@ -15,8 +15,7 @@ from tests.integration.walferry.test_inbox_parked import (  # noqa: F401 - a fix
     succeed,
 )
 from walferry import Inbox, UsageError, hold
-from walferry.inbox import RedisStream
-from walferry.inbox.stored import states
+from walferry.inbox import RedisStream, states
 
 # ruff: noqa: F811 - fixtures, and statements from constants
 pytestmark = pytest.mark.postgres

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from walferry.inbox.loop.batch_sizes import BatchSizes
+from walferry.inbox.processing.batch_sizes import BatchSizes
 
 
 def transactions(are_failing, limit):

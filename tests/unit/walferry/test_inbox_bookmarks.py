@@ -13,7 +13,7 @@ from walferry.inbox.brokers.kafka.bookmarks import (
     for_owner,
     with_loss,
 )
-from walferry.inbox.loop.loss import Loss, worst
+from walferry.inbox.operating.loss import Loss, worst
 
 ROW = Bookmark("ours", number=5, since=2, offset=50)
 NEW = "new"

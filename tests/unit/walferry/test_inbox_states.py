@@ -5,7 +5,7 @@ import json
 from hypothesis import given
 from hypothesis import strategies as st
 
-from walferry.inbox.stored.states import (
+from walferry.inbox.states import (
     Origin,
     dump_headers,
     load_headers,

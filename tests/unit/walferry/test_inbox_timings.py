@@ -6,8 +6,8 @@ from math import inf
 import pytest
 
 from cdc.outbox.times import time_text
-from walferry.inbox.loop.timings import Timings
 from walferry.inbox.message import Message
+from walferry.inbox.timings import Timings
 
 COMMITTED_S = 1_800_000_000
 

@@ -4,5 +4,4 @@
   its own receiver.
 - ``receiver.py`` is what the loop needs from a broker: to receive and acknowledge.
   ``kafka/``, ``nats/`` and ``queues/`` implement it.
-- ``aws.py`` decodes the messages of SQS and SNS.
 """

@@ -19,9 +19,9 @@ from uuid import UUID
 
 from walferry.connections import Query
 from walferry.errors import UsageError
+from walferry.inbox import states
 from walferry.inbox.filling.outbox_index import IS_PAST, IS_SELECTED
 from walferry.inbox.processing.repeating import sleep
-from walferry.inbox.stored import states
 from walferry.transactions import committed
 lazy from walferry.connections import Rows, Steps
 lazy from walferry.inbox.filling.outbox_index import Selection

@@ -7,10 +7,10 @@ from functools import partial
 from math import inf
 from typing import Final
 
-from walferry.inbox.loop.batch_sizes import BatchSizes
 from walferry.inbox.loop.read_only import ReadOnlyLimit
 from walferry.inbox.loop.scheduler import MAX_WAITING, Scheduler, Stall
 from walferry.inbox.processing.backoff import after_transient_errors
+from walferry.inbox.processing.batch_sizes import BatchSizes
 from walferry.inbox.processing.batches import attempt_batch, batch_of, next_size
 from walferry.inbox.stored.queries import Scope
 lazy from walferry.inbox.brokers.receiver import Receiver

@@ -9,9 +9,9 @@ from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
 from walferry.connections import Query
-from walferry.inbox.loop.loss import MARKER
+from walferry.inbox import states
+from walferry.inbox.operating.loss import MARKER
 from walferry.inbox.operating.pausing import PAUSED_UNTIL
-from walferry.inbox.stored import states
 from walferry.inbox.tables import FORCE_DURABLE_COMMIT
 lazy from walferry.connections import Steps
 lazy from walferry.inbox.tables import Tables

@@ -9,7 +9,7 @@ standby that is merely behind refuses the write, and so stops nobody.
 from typing import Final
 
 from walferry.connections import Query
-from walferry.inbox.loop.loss import MARKER, Loss, worst
+from walferry.inbox.operating.loss import MARKER, Loss, worst
 from walferry.inbox.tables import FORCE_DURABLE_COMMIT
 lazy from walferry.connections import Steps
 lazy from walferry.inbox.tables import Store

@@ -12,11 +12,11 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from walferry.connections import Query
+from walferry.inbox import states
 from walferry.inbox.operating import loss_markers, pausing
-from walferry.inbox.stored import states
 from walferry.inbox.tables import Store
 lazy from walferry.connections import Steps
-lazy from walferry.inbox.loop.loss import Loss
+lazy from walferry.inbox.operating.loss import Loss
 lazy from walferry.inbox.tables import Tables
 
 _TAIL_BLOCKS: Final = 1024  # 8 MB, some 90,000 ids

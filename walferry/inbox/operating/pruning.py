@@ -13,9 +13,8 @@ from typing import Any, Final
 
 from walferry.connections import Query, run
 from walferry.errors import UsageError
-from walferry.inbox import tables
+from walferry.inbox import states, tables
 from walferry.inbox.operating import loss_markers
-from walferry.inbox.stored import states
 from walferry.transactions import committed, complete, is_pool
 lazy from walferry.connections import Steps
 lazy from walferry.inbox.tables import Tables

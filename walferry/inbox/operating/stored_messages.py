@@ -6,8 +6,8 @@ from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
 from walferry.connections import Query
+from walferry.inbox import states
 from walferry.inbox.status import ParkedEvent, Stored
-from walferry.inbox.stored import states
 from walferry.inbox.tables import BOOKMARKS
 lazy from walferry.connections import Steps
 lazy from walferry.inbox.tables import Store, Tables

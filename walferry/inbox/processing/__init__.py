@@ -6,5 +6,7 @@
   ``batch_boundary.py`` separates. ``repeating.py`` repeats them for ``process()``, with
   the waits of ``backoff.py``.
 - ``handlers.py`` calls a handler, ``guard.py`` keeps it from ending the transaction,
-  and ``transient.py`` classifies its failure.
+  and ``transient.py`` classifies its failure. ``failures.py`` counts it and stores the
+  message, and ``batch_sizes.py`` splits a batch that failed.
+- ``rivals.py`` notices two loops that split an event's effects.
 """

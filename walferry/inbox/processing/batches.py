@@ -8,10 +8,10 @@ from typing import Final
 from walferry.inbox.processing import guard
 from walferry.inbox.processing.batch_boundary import Boundary, CommitHooks
 from walferry.inbox.processing.deduplication import take_batch, taken_among
-from walferry.inbox.stored.failures import ParkedMessage
+from walferry.inbox.processing.failures import ParkedMessage
 from walferry.transactions import ask, is_open, transaction
-lazy from walferry.inbox.loop.batch_sizes import BatchSizes
 lazy from walferry.inbox.message import Arrival
+lazy from walferry.inbox.processing.batch_sizes import BatchSizes
 lazy from walferry.inbox.processing.single import Processor, Result
 
 _log: Final = logging.getLogger("walferry.inbox")

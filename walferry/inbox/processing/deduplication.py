@@ -5,7 +5,7 @@ from typing import Final
 
 from walferry import sqlite
 from walferry.connections import POSTGRES, SQLITE, Query, is_sqlite
-from walferry.inbox.stored.failures import (
+from walferry.inbox.processing.failures import (
     ParkedMessage,
     is_event,
     keys_of,

@@ -16,8 +16,8 @@ lazy from types import TracebackType
 
 from walferry.errors import PermanentError, UsageError
 from walferry.inbox.message import Message
-from walferry.inbox.stored.failures import ParkedMessage
-from walferry.inbox.stored.states import NO_HANDLER
+from walferry.inbox.processing.failures import ParkedMessage
+from walferry.inbox.states import NO_HANDLER
 
 type Handler[T] = Callable[[Any, Message], T]
 type Handlers[T] = Handler[T] | Mapping[str, Handler[T] | None]

@@ -12,7 +12,7 @@ from walferry.inbox.message import (
     unidentified,
     with_ordering_key,
 )
-from walferry.inbox.stored.failures import ParkedMessage
+from walferry.inbox.processing.failures import ParkedMessage
 lazy from walferry.inbox.message import Message
 
 

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from itertools import islice
 from typing import NamedTuple
 
-from walferry.inbox.loop.batch_sizes import BatchSizes
 from walferry.inbox.processing import backoff
+from walferry.inbox.processing.batch_sizes import BatchSizes
 from walferry.inbox.processing.batches import attempt_batch, batch_of, next_size
 from walferry.inbox.processing.single import outcome_of
 from walferry.transactions import is_async

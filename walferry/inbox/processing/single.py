@@ -15,20 +15,19 @@ lazy from contextlib import AbstractContextManager
 from walferry.connections import Query, is_sqlite
 from walferry.errors import MissingTables, PermanentError, UsageError
 from walferry.inbox.message import SUBSTITUTE_ID
-from walferry.inbox.processing import guard, handlers
+from walferry.inbox.processing import failures, guard, handlers
 from walferry.inbox.processing.deduplication import (
     is_taken,
     require_server,
     take_id,
     take_one,
 )
+from walferry.inbox.processing.failures import ParkedMessage, was_held
 from walferry.inbox.processing.transient import (
     is_disconnect,
     is_read_only,
     is_transient,
 )
-from walferry.inbox.stored import failures
-from walferry.inbox.stored.failures import ParkedMessage, was_held
 from walferry.tracing import consumer_span, is_tracing
 from walferry.transactions import (
     ask,
@@ -40,9 +39,9 @@ from walferry.transactions import (
     transaction,
 )
 lazy from walferry.connections import Steps
-lazy from walferry.inbox.loop.rivals import Call
 lazy from walferry.inbox.message import Arrival, Message
 lazy from walferry.inbox.processing.identifying import Identifier
+lazy from walferry.inbox.processing.rivals import Call
 lazy from walferry.inbox.status import Totals
 lazy from walferry.inbox.tables import Store
 

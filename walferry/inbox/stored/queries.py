@@ -12,15 +12,15 @@ from collections.abc import Collection, Sequence
 from typing import Any, Final, NamedTuple
 
 from walferry.connections import Query
+from walferry.inbox import states
 from walferry.inbox.operating import pausing, stored_messages
-from walferry.inbox.processing import handlers
-from walferry.inbox.stored import failures, states
+from walferry.inbox.processing import failures, handlers
 from walferry.transactions import committed
 lazy from walferry.connections import Rows, Steps
 lazy from walferry.inbox.message import Arrival
+lazy from walferry.inbox.processing.failures import ParkedMessage
 lazy from walferry.inbox.processing.single import Processor
 lazy from walferry.inbox.status import Stored
-lazy from walferry.inbox.stored.failures import ParkedMessage
 
 SUSPECTS: Final = ""
 """The key of the due messages during whose tries the process has died repeatedly.

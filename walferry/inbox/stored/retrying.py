@@ -1,7 +1,7 @@
 """One pass over the stored messages: all of them, or those that are due."""
 
 from walferry.inbox.message import Arrival
-from walferry.inbox.stored import failures
+from walferry.inbox.processing import failures
 from walferry.inbox.stored.due import DueMessages
 from walferry.inbox.stored.queries import StoredMessages
 from walferry.transactions import committed

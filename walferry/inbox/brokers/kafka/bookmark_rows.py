@@ -13,8 +13,8 @@ from typing import Final, NamedTuple
 
 from walferry.connections import Query
 from walferry.inbox.brokers.kafka.bookmarks import Bookmark
-from walferry.inbox.loop.loss import Loss
 from walferry.inbox.operating import loss_markers
+from walferry.inbox.operating.loss import Loss
 from walferry.inbox.tables import BOOKMARKS, FORCE_DURABLE_COMMIT
 lazy from walferry.connections import Rows, Steps
 lazy from walferry.inbox.tables import Store

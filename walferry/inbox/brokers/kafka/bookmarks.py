@@ -13,7 +13,7 @@ import re
 from typing import Final, NamedTuple, Self
 from urllib.parse import quote, unquote
 
-from walferry.inbox.loop.loss import Loss, worst
+from walferry.inbox.operating.loss import Loss, worst
 
 REWIND: Final = "rewind"
 ACCEPT: Final = "accept"

@@ -19,7 +19,7 @@ from walferry.inbox.brokers.kafka import bookmark_rows
 from walferry.inbox.brokers.kafka.bookmark_rows import Key
 from walferry.inbox.brokers.kafka.bookmarks import REWIND
 from walferry.inbox.brokers.kafka.comparing import Survey, compare
-from walferry.inbox.loop.loss import Loss
+from walferry.inbox.operating.loss import Loss
 lazy from walferry.connections import Steps
 lazy from walferry.inbox.brokers.kafka.bookmarks import Bookmark, GroupOffset
 lazy from walferry.inbox.brokers.kafka.comparing import Comparison
