@@ -10,10 +10,9 @@ from bench.events import Events
 from bench.process import Child, fresh_folder
 from bench.source import Source
 from bench.table import Table, mebibytes, number
-from bench.usage import usage_of
+from bench.usage import Usage, usage_of
 from bench.walferry import cdc
 lazy from bench.session import Session
-lazy from bench.usage import Usage
 
 _SMALL_BYTES: Final = 210
 _POLL_S: Final = 0.02

@@ -13,7 +13,7 @@ from typing import Final
 import psycopg
 from aiokafka import AIOKafkaConsumer, TopicPartition
 
-from bench.broker import PARTITIONS
+from bench.broker import PARTITIONS, Broker, Ends
 from bench.events import Events
 from bench.headline import both_relays
 from bench.laps import fresh_lane
@@ -25,7 +25,6 @@ from bench.table import NOTHING, Table, mebibytes, number
 from bench.usage import grown, usage_of
 from bench.walferry import Walferry
 from bench.writer import INSERT
-lazy from bench.broker import Broker, Ends
 lazy from bench.contestant import Contestant, Lane
 lazy from bench.report import Report
 lazy from bench.session import Session

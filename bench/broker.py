@@ -1,11 +1,10 @@
 """The Kafka side of a measurement: the broker, its topics and their record counts."""
 
 import asyncio
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from itertools import batched
 from typing import Final, Self
 lazy from collections.abc import AsyncIterator, Mapping, Sequence
-lazy from contextlib import AbstractAsyncContextManager
 
 from aiokafka import AIOKafkaConsumer, TopicPartition
 from aiokafka.admin import AIOKafkaAdminClient, NewTopic

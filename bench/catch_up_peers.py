@@ -9,12 +9,11 @@ from bench.debezium import FOR_THROUGHPUT
 from bench.events import Events
 from bench.go_baseline import GoBaseline, go_baseline, notes_on
 from bench.headline import OURS, both_relays
-from bench.laps import Course, arrived, laps, panels, peak_mib, ratio
+from bench.laps import Course, Results, arrived, laps, panels, peak_mib, ratio
 from bench.recvlogical import RecvLogical
 from bench.source import Source
 from bench.table import Table
 lazy from bench.contestant import Contestant
-lazy from bench.laps import Results
 lazy from bench.report import Report
 lazy from bench.session import Session
 

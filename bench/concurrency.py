@@ -7,13 +7,12 @@ sizes.
 import asyncio
 import json
 import time
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from math import ceil
 from typing import Final
 lazy from collections.abc import Callable, Iterator
-lazy from contextlib import AbstractContextManager
 
 import psycopg
 

@@ -3,12 +3,11 @@
 import asyncio
 import json
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from functools import partial
 from typing import Final
 from uuid import uuid4
-lazy from collections.abc import Iterator
 
 import aio_pika
 import nats

@@ -12,16 +12,13 @@ lazy from collections.abc import Mapping, Sequence
 
 from bench.events import Events
 from bench.figures import spread, thinned
-from bench.laps import TEMPLATE, fresh_lane, ratio
-from bench.process import Child, fresh_folder, python
-from bench.race import RaceFailed, warmed, whole_command
+from bench.laps import TEMPLATE, Broker, fresh_lane, ratio
+from bench.process import Child, Command, fresh_folder, python
+from bench.race import RaceFailed, Run, warmed, whole_command
 from bench.source import Source
 from bench.table import Table, around, mebibytes
 from bench.walferry import cdc
 lazy from bench.contestant import Contestant, Lane
-lazy from bench.laps import Broker
-lazy from bench.process import Command
-lazy from bench.race import Run
 lazy from bench.session import Session
 
 HEAD: Final = ("who", "backlog", "events/s", "us CPU an event", "RSS peak MiB")

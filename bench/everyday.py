@@ -7,15 +7,13 @@ from bench import latency
 from bench.dual_write import DualWrite
 from bench.go_baseline import CheckingGoBaseline, GoBaseline, go_baseline
 from bench.headline import OURS
-from bench.process import python
+from bench.process import Command, python
 from bench.source import Source
-from bench.steady import Load, steady
+from bench.steady import Load, Times, steady
 from bench.table import Table
 from bench.walferry import Walferry
 lazy from bench.contestant import Contestant, Lane
-lazy from bench.process import Command
 lazy from bench.session import Session
-lazy from bench.steady import Times
 
 _COMMITS_PER_S: Final = (100, 500, 1_000)
 _LATENCY_TARGETS: Final = (

@@ -2,23 +2,20 @@
 
 import os
 import uuid
-from contextlib import contextmanager
+from contextlib import AbstractAsyncContextManager, contextmanager
 from dataclasses import asdict, dataclass, replace
 from typing import Final, Protocol
 lazy from collections.abc import Iterator, Sequence
-lazy from contextlib import AbstractAsyncContextManager
 
 import psycopg
 from aiokafka.errors import KafkaError
 
-from bench.contestant import Lane
+from bench.contestant import Contestant, Lane
 from bench.figures import paired_ratio, rates, thinned
 from bench.picture import Line, Panel
 from bench.process import fresh_folder
-from bench.race import RaceFailed, race, warmed
-lazy from bench.contestant import Contestant
+from bench.race import Ends, RaceFailed, Run, race, warmed
 lazy from bench.events import Events
-lazy from bench.race import Ends, Run
 lazy from bench.report import Report
 lazy from bench.source import Source
 

@@ -16,14 +16,13 @@ from bench.bare import bare_frames, bare_sends
 from bench.figures import Percentiles
 from bench.race import RaceFailed
 from bench.source import Source
-from bench.steady import Load, Times, steady
+from bench.steady import Destination, Load, Times, steady
 from bench.table import NOTHING, Table, milliseconds, number
 from bench.walferry import Walferry
 lazy from bench.contestant import Contestant
 lazy from bench.dual_write import DualWrite
 lazy from bench.report import Report
 lazy from bench.session import Session
-lazy from bench.steady import Destination
 
 LOADS: Final = ((10, 1), (1_000, 1), (10_000, 10))
 """(events per second, rows per transaction); a writer's commit rate is limited."""

@@ -17,23 +17,20 @@ from redis.asyncio import Redis
 
 from bench import to_redis
 from bench.broker import PARTITIONS
-from bench.contestant import POLLING
+from bench.contestant import POLLING, Lane
 from bench.events import Events
 from bench.figures import spread
-from bench.laps import TEMPLATE, fresh_lane, ratio
+from bench.laps import TEMPLATE, Broker, fresh_lane, ratio
 from bench.link import link
 from bench.process import Child
 from bench.rabbitmq import sink_to
 from bench.rabbitmq_relays import Queue
-from bench.race import RaceFailed, warmed, whole_command
+from bench.race import RaceFailed, Run, warmed, whole_command
 from bench.recovery import outage
 from bench.source import Source
 from bench.table import Table, around, mebibytes
 from bench.walferry import Walferry
 from cdc.local import LocalRabbitmq, LocalRedis, PortLease
-lazy from bench.contestant import Lane
-lazy from bench.laps import Broker
-lazy from bench.race import Run
 lazy from bench.session import Session
 
 _ROUND_TRIPS_MS: Final = (0, 2, 20)

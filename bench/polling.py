@@ -6,20 +6,17 @@ from typing import Final
 lazy from collections.abc import Sequence
 
 from bench import latency
-from bench.contestant import POLLING
+from bench.contestant import POLLING, Contestant, Lane
 from bench.cost import IDLE_HEAD, idle_after
 from bench.events import Events
 from bench.figures import spread
-from bench.laps import Course, arrived, fresh_lane, one_race, peak_mib, ratio
-from bench.process import python
+from bench.laps import Course, Results, arrived, fresh_lane, one_race, peak_mib, ratio
+from bench.process import Command, python
 from bench.source import Source
 from bench.steady import Load
 from bench.table import Table, around, mebibytes
 from bench.textbook_poller import INTERVAL_S
 from bench.walferry import Walferry
-lazy from bench.contestant import Contestant, Lane
-lazy from bench.laps import Results
-lazy from bench.process import Command
 lazy from bench.session import Session
 
 _BACKLOG: Final = 100_000

@@ -17,12 +17,11 @@ from bench.table import Table
 from bench.walferry import cdc
 from cdc.errors import RequirementMissing
 from cdc.sinks.rabbitmq.address import parse_url
-from cdc.sinks.rabbitmq.connection import connect
+from cdc.sinks.rabbitmq.connection import Connection, connect
 lazy from bench.contestant import Lane
 lazy from bench.process import Command
 lazy from bench.session import Session
 lazy from cdc.local import LocalRabbitmq
-lazy from cdc.sinks.rabbitmq.connection import Connection
 lazy from cdc.sinks.rabbitmq.sink import RabbitmqSink
 
 _ROWS: Final = 5

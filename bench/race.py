@@ -12,10 +12,9 @@ from itertools import pairwise
 from typing import Final, Protocol
 lazy from pathlib import Path
 
-from bench.contestant import POLLING
+from bench.contestant import POLLING, Contestant, Lane
 from bench.process import Child
 from bench.usage import Usage, grown, usage_of
-lazy from bench.contestant import Contestant, Lane
 lazy from bench.source import Source
 
 _POLL_S: Final = 0.02

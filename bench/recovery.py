@@ -14,20 +14,18 @@ from dataclasses import dataclass, replace
 from typing import Final
 lazy from collections.abc import AsyncIterator
 
-from bench.broker import PARTITIONS
+from bench.broker import PARTITIONS, Broker, Ends
 from bench.debezium import DEBEZIUM, FOR_THROUGHPUT, Debezium
 from bench.events import Events
 from bench.figures import spread
 from bench.laps import TEMPLATE, Results, arrived, fresh_lane, peak_mib, ratio
 from bench.process import Child
-from bench.race import RaceFailed, beginning, first_reader, warmed, whole_command
+from bench.race import RaceFailed, Run, beginning, first_reader, warmed, whole_command
 from bench.source import Source
 from bench.table import Table, around, mebibytes
 from bench.walferry import Walferry
 from cdc.errors import RequirementMissing
-lazy from bench.broker import Broker, Ends
 lazy from bench.contestant import Contestant, Lane
-lazy from bench.race import Run
 lazy from bench.report import Report
 lazy from bench.session import Session
 

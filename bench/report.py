@@ -13,9 +13,8 @@ lazy from pathlib import Path
 import orjson
 
 from bench.machine import sentence
-from bench.picture import draw
+from bench.picture import Panel, draw
 from bench.table import NOTHING, Table, number
-lazy from bench.picture import Panel
 
 _TITLE = "walferry: measured"
 

@@ -9,12 +9,11 @@ lazy from pathlib import Path
 import psycopg
 
 from bench.contestant import POLLING
-from bench.events import NOISE_TABLE
+from bench.events import NOISE_TABLE, Events
 from bench.walferry import init
 from cdc.local import LocalPostgres
 from cdc.local.os_user import unprivileged
 from cdc.local.postgres_binaries import postgres_programs
-lazy from bench.events import Events
 
 SETTINGS: Final = {
     # Measure decoding, not the disk.

@@ -14,10 +14,9 @@ from bench.events import Events
 from bench.figures import Percentiles, percentiles
 from bench.laps import fresh_lane
 from bench.process import Child, Command, fresh_folder, python
-from bench.race import RaceFailed, first_reader
+from bench.race import Ends, RaceFailed, first_reader
 from bench.usage import grown, usage_of
 lazy from bench.contestant import Contestant, Lane
-lazy from bench.race import Ends
 lazy from bench.source import Source
 
 _PATIENCE_S: Final = 60.0

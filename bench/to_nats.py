@@ -2,12 +2,17 @@
 
 import asyncio
 from base64 import b64decode
-from contextlib import ExitStack, asynccontextmanager, closing, suppress
+from contextlib import (
+    AbstractAsyncContextManager,
+    ExitStack,
+    asynccontextmanager,
+    closing,
+    suppress,
+)
 from dataclasses import replace
 from importlib.metadata import version
 from typing import Final, Self
 lazy from collections.abc import AsyncIterator, Sequence
-lazy from contextlib import AbstractAsyncContextManager
 
 from bench import latency
 from bench.catch_up import HEAD, METHOD, add_rows
@@ -17,7 +22,7 @@ from bench.events import Events
 from bench.laps import Course, laps, ratio
 from bench.race import RaceFailed
 from bench.source import Source
-from bench.steady import Load, steady
+from bench.steady import Load, Times, steady
 from bench.table import Table
 from bench.walferry import Walferry
 from cdc.errors import RequirementMissing
@@ -28,7 +33,6 @@ from walferry.jetstream.connection import Connection
 from walferry.jetstream.errors import ApiError, NatsError
 lazy from bench.contestant import Contestant
 lazy from bench.session import Session
-lazy from bench.steady import Times
 
 _STREAM: Final = "outbox"
 _ROWS: Final = 5

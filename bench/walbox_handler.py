@@ -14,10 +14,11 @@ from aiokafka import AIOKafkaProducer
 from psycopg_pool import AsyncConnectionPool  # type: ignore[import-not-found]
 from walbox import (  # type: ignore[import-not-found]
     ChangeKind,
+    CheckpointHandle,
+    Transaction,
     Walbox,
     WalboxOptions,
 )
-lazy from walbox import CheckpointHandle, Transaction
 
 _EVENTS_A_CHECKPOINT = 1_000
 

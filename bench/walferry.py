@@ -4,9 +4,8 @@ import asyncio
 from typing import Final
 lazy from collections.abc import Mapping, Sequence
 
-from bench.contestant import POLLING
+from bench.contestant import POLLING, Lane
 from bench.process import Child, Command, fresh_folder, python
-lazy from bench.contestant import Lane
 
 _INIT_DEADLINE_S: Final = 60.0
 

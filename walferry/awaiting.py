@@ -17,10 +17,9 @@ from functools import cache, partial
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
-from walferry.connections import class_names
+from walferry.connections import Steps, class_names
 from walferry.errors import UsageError
 from walferry.private_names import private
-lazy from walferry.connections import Steps
 
 _NOT_AWAITED: Final = (
     "emit(), emit_many() or cancel() was called without await, and has done nothing, so"

@@ -14,11 +14,10 @@ from cdc.audit.heartbeat import (
     Heartbeat,
     prefix_of,
 )
-from walferry_base.postgres import connect
+from walferry_base.postgres import Connection, connect
 from walferry_base.postgres.pooled import PooledConnection
 from walferry_base.text import sql_identifier
 lazy from cdc.relay.config import RelayConfig
-lazy from walferry_base.postgres import Connection
 
 _FETCH_S: Final = 5.0
 _SAMPLE_S: Final = 0.05

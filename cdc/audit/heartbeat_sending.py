@@ -23,10 +23,9 @@ from cdc.audit.heartbeat import (
 from cdc.runtime.relay_states import State
 from slots.state.slot import RELAY_SESSION
 from walferry_base.errors import PostgresError
-from walferry_base.postgres import connect
+from walferry_base.postgres import Connection, connect
 from walferry_base.redaction import redacted
 lazy from cdc.relay.config import RelayConfig
-lazy from walferry_base.postgres import Connection
 
 _RECONNECT_S: Final = 5.0
 _QUERY_BYTES: Final = 1023

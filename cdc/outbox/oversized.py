@@ -7,8 +7,7 @@ one of size.
 
 from typing import Final
 
-from cdc.errors import RecordTooLarge
-lazy from cdc.errors import RecordRefused
+from cdc.errors import RecordRefused, RecordTooLarge
 
 _TO_DELIVER: Final = "; to let it through, "
 

@@ -11,9 +11,8 @@ The older gaps are stored again afterwards, so a row that is left out stays unpr
 from collections.abc import Callable, Mapping
 
 from cdc.position.gaps import EVERYTHING, NO_END, carried_over, with_gaps
-from cdc.position.record import UNCHANGED, Covered, Gap, PastResnapshot
+from cdc.position.record import UNCHANGED, Covered, Gap, PastResnapshot, Position
 from cdc.position.record.coverage import MAX_PAST_RESNAPSHOTS, OlderRows
-lazy from cdc.position.record import Position
 
 
 def older_rows(known: Position, tables: Mapping[str, int]) -> OlderRows:

@@ -6,25 +6,23 @@ They refuse whatever that start would refuse, because the old poller still runs 
 from contextlib import suppress
 from typing import Final
 
-from cdc.check_result import failure, ok, warning
+from cdc.check_result import CheckResult, failure, ok, warning
 from cdc.errors import RequirementMissing
 from cdc.position.record.recovery import FIRST
 from cdc.position.rows_before_takeover import inherited_below
 from cdc.relay.leadership import begun_position
 from cdc.sources.registry import setup_of
 from cdc.table.snapshot.condition import BadCondition
-from cdc.table.snapshot.old_poller import count_rows
+from cdc.table.snapshot.old_poller import PollersRows, count_rows
 from cdc.table.snapshot.unknown_order import UnknownOrder, refuse_unknown_order
 from cdc.wiring import relay_of, sink_of
 from walferry_base.errors import WalferryError
 from walferry_base.postgres import connect
 from walferry_base.text import counted
-lazy from cdc.check_result import CheckResult
 lazy from cdc.position import Position
 lazy from cdc.relay.config import RelayConfig
 lazy from cdc.settings import Settings
 lazy from cdc.sinks import PositionStore
-lazy from cdc.table.snapshot.old_poller import PollersRows
 
 _NAME: Final = "outbox.old_poller"
 _REMOVE: Final = "remove CDC_ALREADY_PUBLISHED from the settings"

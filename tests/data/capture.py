@@ -16,9 +16,8 @@ import psycopg
 
 from cdc.local import LocalPostgres
 from cdc.wal import frames, pgoutput, wal2json
-from cdc.wal.frames import Keepalive
+from cdc.wal.frames import Frame, Keepalive
 from walferry_base.lsn import Lsn
-lazy from cdc.wal.frames import Frame
 
 FOLDER = Path(__file__).parent
 CAPTURES = (("pgoutput", "15"), ("wal2json", "15"), ("pgoutput", "18"))

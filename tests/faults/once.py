@@ -1,10 +1,9 @@
 """Kills relays at named steps, and checks that each event is in the log only once."""
 
 import asyncio
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AbstractContextManager, AsyncExitStack, asynccontextmanager
 from typing import Self
 lazy from collections.abc import AsyncIterator
-lazy from contextlib import AbstractContextManager
 
 from tests.faults.load import MixedLoad
 from tests.faults.stage import Stage
@@ -16,11 +15,12 @@ from tests.servers.kafka_network import (
     FETCH,
     INIT_PRODUCER_ID,
     PRODUCE,
+    Held,
+    KafkaNetwork,
     Kind,
 )
 from tests.waiting import eventually
 lazy from tests.relays.process import RelayProcess
-lazy from tests.servers.kafka_network import Held, KafkaNetwork
 lazy from tests.servers.postgres import Source
 
 TAKES_OVER = "takes over"

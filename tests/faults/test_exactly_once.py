@@ -23,8 +23,7 @@ from tests.faults.once import (
 )
 from tests.servers.kafka_cluster import KafkaCluster
 from tests.servers.kafka_network import KafkaNetwork
-from tests.servers.kafka_security import PROXIED
-lazy from tests.servers.kafka_security import SharedKafka
+from tests.servers.kafka_security import PROXIED, SharedKafka
 lazy from tests.servers.postgres import Source
 
 pytestmark = [pytest.mark.faults, pytest.mark.postgres, pytest.mark.kafka]

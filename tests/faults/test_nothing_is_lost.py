@@ -13,11 +13,10 @@ lazy from collections.abc import Awaitable, Callable
 import pytest
 
 from tests.faults.killing import chances, kill_relays
-from tests.faults.load import Load, outcome
+from tests.faults.load import Load, Outcome, outcome
 from tests.faults.stage import Stage
 from tests.servers.kafka import Topics
 lazy from cdc.local import LocalKafka
-lazy from tests.faults.load import Outcome
 lazy from tests.servers.postgres import Source
 
 pytestmark = [pytest.mark.faults, pytest.mark.postgres, pytest.mark.kafka]

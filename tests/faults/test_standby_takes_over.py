@@ -11,11 +11,10 @@ lazy from collections.abc import Awaitable, Callable
 import pytest
 
 from tests.faults.load import Load, outcome
-from tests.faults.stage import SENDER_TIMEOUT_S
+from tests.faults.stage import SENDER_TIMEOUT_S, Stage
 from tests.relays.process import RelayProcess, one_leads
 from tests.waiting import eventually
 lazy from cdc.local import LocalPostgres
-lazy from tests.faults.stage import Stage
 lazy from tests.servers.postgres import Source
 lazy from tests.servers.proxy import Proxy
 

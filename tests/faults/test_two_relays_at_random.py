@@ -11,9 +11,8 @@ from typing import Final
 import pytest
 
 from tests.faults.load import Load, outcome
-from tests.relays.process import one_leads
+from tests.relays.process import RelayProcess, one_leads
 lazy from tests.faults.stage import Stage
-lazy from tests.relays.process import RelayProcess
 
 pytestmark = [pytest.mark.faults, pytest.mark.postgres, pytest.mark.kafka]
 

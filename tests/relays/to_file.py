@@ -8,10 +8,9 @@ lazy from pathlib import Path
 
 import pytest
 
-from cdc.position import parse
+from cdc.position import Position, parse
 from tests.relays.harness import OPERATOR, Relay
 from tests.waiting import eventually
-lazy from cdc.position import Position
 
 
 @dataclass(kw_only=True)

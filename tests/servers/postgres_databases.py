@@ -9,7 +9,7 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 import psycopg
-lazy from psycopg import AsyncConnection
+from psycopg import AsyncConnection
 
 from cdc.local import LocalPostgres
 from tests.waiting import eventually

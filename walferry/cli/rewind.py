@@ -3,7 +3,7 @@
 from typing import Final
 lazy from argparse import ArgumentParser, Namespace
 
-from walferry.cli.arguments import agrees, has_terminal, printable
+from walferry.cli.arguments import Commands, agrees, has_terminal, printable
 from walferry.cli.database import known_consumers, query
 from walferry.errors import UsageError
 from walferry.inbox.brokers.kafka import bookmark_rows
@@ -11,7 +11,6 @@ from walferry.inbox.brokers.kafka.bookmarks import ACCEPT, REWIND
 from walferry.inbox.operating import loss_markers
 from walferry.inbox.operating.loss import Loss
 from walferry.inbox.tables import Store, in_schema
-lazy from walferry.cli.arguments import Commands
 
 _HAS_OUTBOX: Final = (
     "this database also has an outbox. If the consumer reads that outbox's events, a"

@@ -5,14 +5,13 @@ from typing import Final
 
 from psycopg import sql
 
-from cdc.app.erasure.ownership import Copy, Place
+from cdc.app.erasure.ownership import Copy, Ownership, Place
 from cdc.audit.inboxes import tables_in
 from cdc.errors import RequirementMissing
 from cdc.parking.entry import label
 from cdc.table.catalog.tables import require_privileges
 from walferry.inbox import states
 from walferry_base.postgres.connection import configured
-lazy from cdc.app.erasure.ownership import Ownership
 lazy from walferry_base.postgres import Connection
 
 _IDLE_LIMIT: Final = {"idle_in_transaction_session_timeout": "60s"}

@@ -15,19 +15,17 @@ from psycopg import sql
 
 from cdc.app.erasure.ownership import Layout, Ownership
 from cdc.audit.rows import RowReader
-from cdc.delayed.catalog import read_delayed_tables
+from cdc.delayed.catalog import DelayedTable, read_delayed_tables
 from cdc.errors import RequirementMissing, SettingsError
 from cdc.outbox.routes import route_of
 from cdc.parking.entry import label
 from cdc.table.catalog.tables import require_privileges
 from cdc.table.snapshot.bounds import Bounds
-from cdc.table.snapshot.query import selected_rows
+from cdc.table.snapshot.query import OutboxTable, Selection, selected_rows
 from cdc.table.snapshot.reader import open_snapshot
-lazy from cdc.delayed.catalog import DelayedTable
 lazy from cdc.outbox import TableName
 lazy from cdc.parking.outcomes import Outcomes
 lazy from cdc.relay.config import RelayConfig
-lazy from cdc.table.snapshot.query import OutboxTable, Selection
 lazy from walferry_base.postgres import Connection
 
 _PRIVILEGES: Final = ("SELECT", "DELETE")

@@ -5,12 +5,11 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
-from cdc.app.erasure.ownership import Place
+from cdc.app.erasure.ownership import Copy, Place
 from cdc.audit.verdicts import Verdict
 from walferry_base.redaction import redacted
 from walferry_base.text import counted, shell_command
 lazy from cdc.app.erasure.outboxes import Delayed, Outboxes, Row
-lazy from cdc.app.erasure.ownership import Copy
 lazy from cdc.errors import Undelivered
 
 _MOST_LISTED: Final = 10

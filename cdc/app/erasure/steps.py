@@ -11,7 +11,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Final, NamedTuple
 
 from cdc.app.erasure.inboxes import Inboxes
-from cdc.app.erasure.outboxes import Outboxes
+from cdc.app.erasure.outboxes import Outboxes, Row
 from cdc.app.erasure.ownership import Copy, Place
 from cdc.app.erasure.report import Found
 from cdc.app.parked import ParkedEvents
@@ -23,18 +23,21 @@ from cdc.parking.load import load_outcomes
 from cdc.parking.log import ParkedLog
 from cdc.parking.outcomes import Outcomes
 from cdc.relay.lock import lock_holder
-from cdc.retention.other_relays import other_relays
+from cdc.retention.other_relays import OtherRelay, other_relays
 from cdc.table.catalog.tables import read_tables
 from cdc.wiring import relay_of, sink_of
 from slots.catalog.synchronous import require_commit
-from walferry_base.postgres import SCAN_LIMIT_S, connect, statement_limit
+from walferry_base.postgres import (
+    SCAN_LIMIT_S,
+    Connection,
+    Target,
+    connect,
+    statement_limit,
+)
 from walferry_base.text import counted, shell_command
-lazy from cdc.app.erasure.outboxes import Row
 lazy from cdc.outbox import TableName
 lazy from cdc.position import Position
-lazy from cdc.retention.other_relays import OtherRelay
 lazy from cdc.settings import Settings
-lazy from walferry_base.postgres import Connection, Target
 
 _LOCK_LIMIT_S: Final = 30.0
 """Long enough for a handler that is retrying one of the stored events."""

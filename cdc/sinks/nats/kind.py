@@ -4,10 +4,9 @@ from typing import Final
 
 from cdc.outbox import Template
 from cdc.sinks.interface import NO_TASKS, Naming
-from cdc.sinks.kind import Location, SinkKind
+from cdc.sinks.kind import Location, OutboxNaming, SinkKind
 from cdc.sinks.nats.settings import NatsSettings
 from cdc.sinks.nats.subjects import check_topic
-lazy from cdc.sinks.kind import OutboxNaming
 
 
 def _naming(_settings: NatsSettings, outbox: OutboxNaming) -> Naming:

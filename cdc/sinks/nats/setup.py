@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from http import HTTPStatus
 from typing import Final
 
-from cdc.check_result import failure, ok, warning
+from cdc.check_result import CheckResult, failure, ok, warning
 from cdc.errors import RequirementMissing
 from cdc.sinks.nats.config import (
     adopted,
@@ -16,7 +16,6 @@ from cdc.sinks.nats.config import (
 from cdc.sinks.nats.failures import NOT_CLUSTERED, OTHER_MARKER, StreamMissing
 from cdc.sinks.nats.subjects import is_covered, marker_subject
 from walferry.jetstream.errors import ApiError
-lazy from cdc.check_result import CheckResult
 lazy from cdc.sinks.nats.stream import Stream
 
 _REPLICAS: Final = 3

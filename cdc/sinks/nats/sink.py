@@ -11,10 +11,10 @@ from typing import Final, NoReturn, Self
 
 import structlog
 
-from cdc.check_result import failure, ok
+from cdc.check_result import CheckResult, failure, ok
 from cdc.errors import CdcError, SettingsError, SinkUnavailable, SinkUncertain
 from cdc.position.record import LostTopic
-from cdc.sinks.interface import Sink, TopicCount
+from cdc.sinks.interface import Delivery, Sink, TopicCount
 from cdc.sinks.nats.access import access_of
 from cdc.sinks.nats.config import require_ready
 from cdc.sinks.nats.failures import StreamMissing
@@ -29,9 +29,7 @@ from cdc.sinks.nats.takeover import Takeover, take_over
 from cdc.sinks.published_events import MAX_TRANSACTIONS, PublishedEvents
 from cdc.sinks.stores.parking_table import TableParking
 from cdc.sinks.stores.source_table import setup_sql_of
-lazy from cdc.check_result import CheckResult
 lazy from cdc.outbox import Event, EventBatch
-lazy from cdc.sinks.interface import Delivery
 lazy from cdc.sinks.nats.settings import NatsSettings
 lazy from walferry_base.postgres import Target
 

@@ -10,11 +10,10 @@ from typing import Final
 from cdc.errors import SettingsError
 from cdc.table.catalog.server_state import any_row, has_pages
 from cdc.table.catalog.statements import statement
-from cdc.table.catalog.tables import read_tables
+from cdc.table.catalog.tables import Table, read_tables
 from cdc.table.requirements.tables import is_table
 lazy from cdc.outbox import TableName
 lazy from cdc.table.catalog.source_config import SourceConfig
-lazy from cdc.table.catalog.tables import Table
 lazy from walferry_base.postgres import Connection
 
 _UNKNOWN: Final = "walferry cannot tell whether they were published"

@@ -15,10 +15,9 @@ from psycopg import sql
 
 from cdc.errors import SettingsError
 from cdc.table.published.gaps import predates_cutover
-from cdc.table.snapshot.query import matches, rows_of
+from cdc.table.snapshot.query import OutboxTable, matches, rows_of
 from walferry_base.errors import PostgresError
 lazy from cdc.position.record.coverage import Cutover
-lazy from cdc.table.snapshot.query import OutboxTable
 lazy from walferry_base.postgres import Connection
 
 _ANSWER_LIMIT_S: Final = 60.0

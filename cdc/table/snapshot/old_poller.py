@@ -13,13 +13,18 @@ from cdc.table.catalog.time_zones import ANY_ZONE, earliest_local, latest_local
 from cdc.table.published.gaps import predates_cutover
 from cdc.table.snapshot.bounds import Bounds
 from cdc.table.snapshot.condition import BadCondition, matches_new_row, trying
-from cdc.table.snapshot.query import is_published, matches, rows_of
+from cdc.table.snapshot.query import (
+    OutboxTable,
+    Selection,
+    is_published,
+    matches,
+    rows_of,
+)
 from cdc.table.snapshot.reader import open_snapshot
 from walferry_base.text import counted
 lazy from cdc.outbox import EventMapping, TableName
 lazy from cdc.position import Position
 lazy from cdc.table.catalog.source_config import SourceConfig
-lazy from cdc.table.snapshot.query import OutboxTable, Selection
 lazy from walferry_base.postgres import Connection
 
 _QUIET_S: Final = 5.0

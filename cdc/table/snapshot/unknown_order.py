@@ -10,17 +10,15 @@ from typing import Final
 from psycopg import sql
 
 from cdc.errors import SettingsError
-from cdc.table.catalog.source_config import NO_TIME_COLUMN
+from cdc.table.catalog.source_config import NO_TIME_COLUMN, SourceConfig
 from cdc.table.catalog.tables import TIME_TYPES
 from cdc.table.snapshot.bounds import Bounds
 from cdc.table.snapshot.order import are_uuidv7
-from cdc.table.snapshot.query import selected_rows
+from cdc.table.snapshot.query import OutboxTable, selected_rows
 from cdc.table.snapshot.reader import open_snapshot
 from cdc.table.snapshot.survey import IS_UNSEQUENCED
 from walferry_base.text import shell_command
 lazy from cdc.outbox import EventMapping
-lazy from cdc.table.catalog.source_config import SourceConfig
-lazy from cdc.table.snapshot.query import OutboxTable
 lazy from walferry_base.postgres import Connection
 
 _SETTING: Final = "CDC_RETENTION__AGE_COLUMN"

@@ -17,13 +17,11 @@ from cdc.testing import FaultScript, MemorySink
 from tests.integration.sources.slot.test_other_consumer import another_consumer
 from tests.relays.in_process import relay_source, running
 from tests.relays.process import RelayProcess, environment
-from tests.servers.postgres import connect
-from tests.servers.proxy import Direction
+from tests.servers.postgres import Source, connect
+from tests.servers.proxy import Direction, Proxy
 from tests.waiting import eventually
 from walferry_base.lsn import Lsn
 lazy from cdc.local import LocalPostgres
-lazy from tests.servers.postgres import Source
-lazy from tests.servers.proxy import Proxy
 
 COMBINATIONS = [("15", "wal2json"), ("15", "pgoutput"), ("18", "pgoutput")]
 NOISE = "INSERT INTO noise SELECT n, repeat('x', 1000) FROM generate_series(1, {}) n"

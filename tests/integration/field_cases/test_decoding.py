@@ -8,7 +8,7 @@ import pytest
 from psycopg.conninfo import make_conninfo
 
 from cdc.errors import ColumnMissing, RequirementMissing
-from cdc.outbox import Columns, TableName, Template
+from cdc.outbox import Columns, Event, TableName, Template
 from cdc.runtime.metrics import RelayMetrics
 from cdc.runtime.runtime_state import RuntimeState
 from cdc.testing import MemorySink
@@ -16,7 +16,6 @@ from tests.relays.in_process import relay_source, running
 from tests.waiting import eventually
 from walferry.outbox import create_delayed_table
 from walferry_base.lsn import Lsn
-lazy from cdc.outbox import Event
 lazy from tests.servers.postgres import Source
 
 

@@ -12,11 +12,10 @@ lazy from collections.abc import Awaitable, Callable
 import pytest
 
 from tests.relays.process import RelayProcess, environment
-from tests.servers.kafka import run_as_printed
+from tests.servers.kafka import Topics, run_as_printed
 from tests.waiting import eventually
 from walferry_base.lsn import Lsn
 lazy from cdc.local import LocalPostgres
-lazy from tests.servers.kafka import Topics
 lazy from tests.servers.kafka_security import SharedKafka
 lazy from tests.servers.postgres import Source
 lazy from tests.servers.proxy import Proxy

@@ -13,11 +13,10 @@ lazy from pathlib import Path
 import pytest
 
 from tests.relays.process import RelayProcess, cdc, environment
-from tests.servers.postgres import connect
+from tests.servers.postgres import Source, connect
 from tests.waiting import eventually
 lazy from cdc.local import LocalPostgres
 lazy from tests.servers.kafka import Topics
-lazy from tests.servers.postgres import Source
 
 pytestmark = [pytest.mark.postgres]
 

@@ -10,9 +10,8 @@ import pytest
 
 from cdc.testing import MemorySink
 from tests.relays.in_process import relay_source, running
-from tests.servers.postgres import connect
+from tests.servers.postgres import Source, connect
 lazy from cdc.local import LocalPostgres
-lazy from tests.servers.postgres import Source
 
 EVENTS = (
     "INSERT INTO outbox (aggregatetype, aggregateid, type, payload)"

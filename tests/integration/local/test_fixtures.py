@@ -14,12 +14,11 @@ import psycopg
 import pytest
 from aiokafka import AIOKafkaProducer
 
-from tests.servers.proxy import Direction
+from tests.servers.proxy import Direction, Proxy
 from tests.waiting import Stopwatch, eventually
 lazy from tests.conftest import KafkaAddress
 lazy from tests.servers.kafka import Topics
 lazy from tests.servers.postgres import Source
-lazy from tests.servers.proxy import Proxy
 
 
 async def test_source_has_its_own_outbox_and_slot(source: Source) -> None:

@@ -9,10 +9,9 @@ import pytest
 
 from tests.relays.process import RelayProcess, cdc, environment
 from tests.relays.to_file import FileRelay, accepted_gap
-from tests.servers.postgres import connect
+from tests.servers.postgres import Source, connect
 from tests.waiting import eventually
 lazy from tests.servers.kafka import Topics
-lazy from tests.servers.postgres import Source
 
 pytestmark = pytest.mark.postgres
 

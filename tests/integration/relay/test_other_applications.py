@@ -11,8 +11,7 @@ from cdc.runtime.metrics import RelayMetrics
 from cdc.runtime.runtime_state import RuntimeState
 from cdc.testing import MemorySink
 from tests.relays.in_process import relay_source, running
-from tests.servers.postgres import OUTBOX
-lazy from tests.servers.postgres import Source
+from tests.servers.postgres import OUTBOX, Source
 
 A_DAY_MS = 86_400_000
 

@@ -11,10 +11,9 @@ import pytest
 from psycopg.conninfo import conninfo_to_dict
 
 from tests.integration.audit.stage import passed
-from tests.relays.process import one_leads
+from tests.relays.process import RelayProcess, one_leads
 from tests.relays.to_file import FileRelay
 from tests.waiting import eventually
-lazy from tests.relays.process import RelayProcess
 lazy from tests.servers.postgres import Source
 
 SLOT_WAIT, REQUIREMENT = 6, 3

@@ -4,8 +4,7 @@ lazy from collections.abc import Awaitable, Callable
 
 import pytest
 
-from tests.servers.postgres import OUTBOX
-lazy from tests.servers.postgres import Source
+from tests.servers.postgres import OUTBOX, Source
 
 PARTITIONED = """
 CREATE TABLE outbox (

@@ -5,10 +5,9 @@ from pydantic import SecretStr
 from cdc.outbox import TableName
 from cdc.parking.outcomes import HeldRows
 from cdc.position import Coverage, Covered, Gap, Identity, Latest, Position
-from cdc.retention import Retention, prune
+from cdc.retention import Retention, TablePruned, prune
 from walferry_base.lsn import ZERO
 from walferry_base.postgres import Target, connect
-lazy from cdc.retention import TablePruned
 lazy from tests.servers.postgres import Source
 
 STARTED = "SELECT (extract(epoch FROM pg_postmaster_start_time()) * 1000000)::int8"

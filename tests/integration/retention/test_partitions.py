@@ -15,10 +15,9 @@ from tests.integration.retention.pruning import (
     gap_until_now,
     pruned,
 )
-from tests.servers.postgres import connect
+from tests.servers.postgres import Source, connect
 from tests.waiting import eventually
 from walferry_base.errors import ServerRefused
-lazy from tests.servers.postgres import Source
 
 AT = (
     "INSERT INTO outbox (aggregatetype, aggregateid, type, created_at)"

@@ -9,9 +9,8 @@ import pytest
 from psycopg.conninfo import make_conninfo
 
 from tests.integration.retention.pruning import INSERT, certain, count, pruned
-from tests.servers.postgres import connect
+from tests.servers.postgres import Source, connect
 from walferry_base.errors import PermissionDenied
-lazy from tests.servers.postgres import Source
 
 
 @asynccontextmanager

@@ -22,12 +22,11 @@ from tests.integration.retention.pruning import (
     next_xid,
     pruned,
 )
-from tests.servers.postgres import connect
+from tests.servers.postgres import Source, connect
 from tests.waiting import eventually
 from walferry_base.postgres import Target
 from walferry_base.postgres import connect as connect_pinned
 lazy from cdc.local import LocalPostgres
-lazy from tests.servers.postgres import Source
 
 
 async def test_only_old_acknowledged_rows_are_deleted(

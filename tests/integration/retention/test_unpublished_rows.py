@@ -19,11 +19,10 @@ from cdc.sources.slot.verification.state import inspect, prepare
 from cdc.testing import MemoryPositions, MemorySink
 from tests.relays.in_process import relay_source, running
 from tests.relays.to_file import FileRelay, accepted_gap
-from tests.servers.postgres import OUTBOX, connect
+from tests.servers.postgres import OUTBOX, Source, connect
 from tests.waiting import eventually
 from walferry_base.errors import ServerUnavailable
 lazy from cdc.recovery.progress import Progress
-lazy from tests.servers.postgres import Source
 
 PRUNING: dict[str, Any] = {
     "CDC_RETENTION__KEEP_S": "3600",

@@ -12,11 +12,10 @@ from cdc.check_result import Status
 from cdc.errors import RequirementMissing, SinkDenied, SinkUnavailable, StreamLost
 from cdc.sinks.stores import parking_table
 from cdc.sinks.stores.parking_table import TableParking
-from tests.servers.postgres import connect
+from tests.servers.postgres import Source, connect
 from tests.waiting import eventually
 from walferry_base.postgres import Target
 lazy from cdc.local import LocalPostgres
-lazy from tests.servers.postgres import Source
 
 pytestmark = pytest.mark.postgres
 

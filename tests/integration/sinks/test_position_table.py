@@ -10,22 +10,20 @@ import pytest
 from psycopg.conninfo import make_conninfo
 from pydantic import SecretStr
 
-from cdc.check_result import Status
+from cdc.check_result import CheckResult, Status
 from cdc.errors import RequirementMissing
 from cdc.position import LastTransaction, Overlap, TransactionSample, Unfinished, parse
 from cdc.sinks import StoredPosition
 from cdc.sinks.stores import source_table
 from cdc.sinks.stores.position_table import TablePositions
-from tests.servers.postgres import connect
+from tests.servers.postgres import Source, connect
 from tests.servers.postgres_copies import promote, standby_of
 from tests.unit.cdc.position.positions import position
 from tests.waiting import eventually
 from walferry_base.errors import PermissionDenied, PostgresError, ServerUnavailable
 from walferry_base.lsn import Lsn
 from walferry_base.postgres import Target
-lazy from cdc.check_result import CheckResult
 lazy from cdc.local import LocalPostgres
-lazy from tests.servers.postgres import Source
 lazy from tests.servers.proxy import Proxy
 
 pytestmark = pytest.mark.postgres

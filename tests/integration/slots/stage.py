@@ -10,14 +10,11 @@ lazy import pytest
 
 from slots import catalog
 from slots.cli.command import run
-from slots.state import Level, Limits
-from slots.watch import Watch
-from walferry_base.postgres import Target, connect
+from slots.state import Level, Limits, Slot
+from slots.watch import View, Watch
+from walferry_base.postgres import Connection, Target, connect
 lazy from cdc.local import LocalPostgres
-lazy from slots.state import Slot
-lazy from slots.watch import View
 lazy from walferry_base.lsn import Lsn
-lazy from walferry_base.postgres import Connection
 
 # With small WAL segments, a few megabytes are enough to endanger a slot.
 SEGMENT_MB = 1

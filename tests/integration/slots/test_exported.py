@@ -8,16 +8,14 @@ from psycopg.conninfo import make_conninfo
 from pydantic import SecretStr
 
 from slots import catalog
-from slots.catalog import change
+from slots.catalog import Exported, change
 from slots.state.failover import FAILOVER_SINCE
 from tests.integration.slots.conftest import MAJORS
 from tests.waiting import eventually
 from walferry_base.errors import ServerRefused, ServerUnavailable, SlotNotReady
-from walferry_base.postgres import Target, connect
-lazy from slots.catalog import Exported
+from walferry_base.postgres import Connection, Target, connect
 lazy from tests.integration.slots.stage import Stage
 lazy from tests.servers.proxy import Proxy
-lazy from walferry_base.postgres import Connection
 
 type StageOf = Callable[..., Awaitable[Stage]]
 

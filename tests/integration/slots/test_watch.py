@@ -19,11 +19,10 @@ from slots import watch as watch_module
 from slots.watch import Watch
 from tests.integration.slots.webhook_receiver import WebhookReceiver
 from tests.relays import warm
-from tests.relays.process import program
+from tests.relays.process import Process, program
 from tests.waiting import Stopwatch, eventually
 from walferry_base.postgres import Target
 lazy from tests.integration.slots.stage import Stage
-lazy from tests.relays.process import Process
 
 pytestmark = pytest.mark.postgres
 

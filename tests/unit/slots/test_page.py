@@ -3,12 +3,11 @@
 import pytest
 
 from slots.page import SPAN_S, Figure, Page, curve, instruction, slots_page
-from slots.state import History, Limits, WalStatus
+from slots.state import History, Limits, Reading, Slot, WalStatus
 from slots.watch import View
 from tests.unit.slots.readings import BEGIN, behind, idle, reading, seen, slot
 from walferry_base.errors import ServerUnavailable
 from walferry_base.units import MB, show_bytes
-lazy from slots.state import Reading, Slot
 
 
 def lost(name: str) -> Slot:

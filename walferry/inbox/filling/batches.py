@@ -8,20 +8,20 @@ from contextlib import closing
 from math import inf
 from typing import Any, Final
 
-from walferry.connections import Query, is_session, unproxied
+from walferry.connections import Query, Steps, is_session, unproxied
 from walferry.errors import UsageError
 from walferry.inbox.filling import unrecordable
-from walferry.inbox.filling.keys import KeyQueue, texts_of
-from walferry.inbox.filling.outbox_index import OutboxIndex, require_same_transaction
+from walferry.inbox.filling.keys import KeyQueue, Keys, texts_of
+from walferry.inbox.filling.outbox_index import (
+    OutboxIndex,
+    Selection,
+    require_same_transaction,
+)
 from walferry.inbox.processing import guard
 from walferry.inbox.processing.repeating import sleep
 from walferry.inbox.processing.transient import is_disconnect, is_lock_conflict
-from walferry.inbox.tables import FORCE_DURABLE_COMMIT
+from walferry.inbox.tables import FORCE_DURABLE_COMMIT, Store
 from walferry.transactions import ask, is_async, is_open, is_pool, transaction
-lazy from walferry.connections import Steps
-lazy from walferry.inbox.filling.keys import Keys
-lazy from walferry.inbox.filling.outbox_index import Selection
-lazy from walferry.inbox.tables import Store
 
 type Copy[T] = Callable[[Any, Any, list[Any]], T]
 

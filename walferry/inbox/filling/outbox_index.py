@@ -12,11 +12,10 @@ import sqlite3
 from collections.abc import Iterable
 from typing import Final, NamedTuple, Self
 
-from walferry.connections import Query
+from walferry.connections import Query, Steps
 from walferry.errors import UsageError
 from walferry.event import key_text
 from walferry.outbox import quoted
-lazy from walferry.connections import Steps
 
 IS_SELECTED: Final = """
 CAST(aggregatetype AS text) = $1 AND CAST(type AS text) = ANY (CAST($2 AS text[]))

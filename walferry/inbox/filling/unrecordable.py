@@ -17,14 +17,12 @@ from math import inf
 from typing import Any, Final
 from uuid import UUID
 
-from walferry.connections import Query
+from walferry.connections import Query, Rows, Steps
 from walferry.errors import UsageError
 from walferry.inbox import states
-from walferry.inbox.filling.outbox_index import IS_PAST, IS_SELECTED
+from walferry.inbox.filling.outbox_index import IS_PAST, IS_SELECTED, Selection
 from walferry.inbox.processing.repeating import sleep
 from walferry.transactions import committed
-lazy from walferry.connections import Rows, Steps
-lazy from walferry.inbox.filling.outbox_index import Selection
 lazy from walferry.inbox.tables import Store
 
 PATIENCE_S = 30.0

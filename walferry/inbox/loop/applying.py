@@ -8,14 +8,13 @@ from math import inf
 from typing import Final
 
 from walferry.inbox.loop.read_only import ReadOnlyLimit
-from walferry.inbox.loop.scheduler import MAX_WAITING, Scheduler, Stall
+from walferry.inbox.loop.scheduler import MAX_WAITING, Job, Scheduler, Stall
 from walferry.inbox.processing.backoff import after_transient_errors
 from walferry.inbox.processing.batch_sizes import BatchSizes
 from walferry.inbox.processing.batches import attempt_batch, batch_of, next_size
 from walferry.inbox.stored.queries import Scope
 lazy from walferry.inbox.brokers.receiver import Receiver
 lazy from walferry.inbox.loop.backpressure import Backpressure
-lazy from walferry.inbox.loop.scheduler import Job
 lazy from walferry.inbox.loop.upkeep import Upkeep
 lazy from walferry.inbox.loop.workers import Report, Work
 lazy from walferry.inbox.message import Message

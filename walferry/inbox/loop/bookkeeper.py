@@ -17,12 +17,10 @@ from typing import Final, Protocol
 
 from walferry.inbox.brokers.kafka import bookmark_rows
 from walferry.inbox.brokers.kafka.bookmark_rows import Key
-from walferry.inbox.brokers.kafka.bookmarks import REWIND
-from walferry.inbox.brokers.kafka.comparing import Survey, compare
+from walferry.inbox.brokers.kafka.bookmarks import REWIND, Bookmark, GroupOffset
+from walferry.inbox.brokers.kafka.comparing import Comparison, Survey, compare
 from walferry.inbox.operating.loss import Loss
 lazy from walferry.connections import Steps
-lazy from walferry.inbox.brokers.kafka.bookmarks import Bookmark, GroupOffset
-lazy from walferry.inbox.brokers.kafka.comparing import Comparison
 lazy from walferry.inbox.brokers.kafka.jumps import Partition
 lazy from walferry.inbox.loop.workers import Report
 lazy from walferry.inbox.tables import Store

@@ -10,10 +10,9 @@ prefix.
 import sys
 from collections.abc import Callable
 from contextlib import suppress
-from contextvars import Context, copy_context
+from contextvars import Context, ContextVar, copy_context
 from functools import partial
 from typing import Any
-lazy from contextvars import ContextVar
 lazy from datetime import tzinfo
 
 

@@ -15,13 +15,12 @@ from functools import partial
 from math import inf
 from typing import Final, NamedTuple
 
-from walferry.connections import Query
+from walferry.connections import Query, Steps
 from walferry.inbox.loop.read_only import ReadOnlyLimit
 from walferry.inbox.operating import loss_markers
 from walferry.inbox.operating.loss import Loss, worst
 from walferry.inbox.server import Server, milliseconds
 from walferry.transactions import committed
-lazy from walferry.connections import Steps
 lazy from walferry.inbox.loop.bookkeeper import Bookkeeper
 lazy from walferry.inbox.loop.workers import Report, Work
 lazy from walferry.inbox.processing.single import Processor, Result

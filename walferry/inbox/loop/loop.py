@@ -20,16 +20,14 @@ from walferry.inbox.loop.applying import Applier
 from walferry.inbox.loop.backpressure import Backpressure
 from walferry.inbox.loop.signals import set_by_signal
 from walferry.inbox.loop.upkeep import Upkeep
-from walferry.inbox.loop.workers import workers_for
+from walferry.inbox.loop.workers import Work, workers_for
 from walferry.inbox.operating.pausing import NOTICE_S
 from walferry.inbox.status import SourceStatus
-from walferry.inbox.stored.queries import time_to_park_s
+from walferry.inbox.stored.queries import StoredMessages, time_to_park_s
 lazy from walferry.inbox.brokers.receiver import Receiver
 lazy from walferry.inbox.loop.continuity import Continuity
-lazy from walferry.inbox.loop.workers import Work
 lazy from walferry.inbox.operating.pruning import Pruning
 lazy from walferry.inbox.processing.single import Processor
-lazy from walferry.inbox.stored.queries import StoredMessages
 
 _POLL_S: Final = 0.25
 _MOMENT_S: Final = 0.001

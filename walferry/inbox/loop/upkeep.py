@@ -12,16 +12,14 @@ from functools import partial
 from math import inf
 from typing import Final
 
-from walferry.inbox.loop.backpressure import PATIENCE_S
+from walferry.inbox.loop.backpressure import PATIENCE_S, Backpressure
 from walferry.inbox.loop.pause_watch import PauseWatch
-from walferry.inbox.stored.due import DueMessages
+from walferry.inbox.stored.due import DueMessages, Turn
 from walferry.transactions import committed
-lazy from walferry.inbox.loop.backpressure import Backpressure
 lazy from walferry.inbox.loop.continuity import Continuity
 lazy from walferry.inbox.loop.workers import Report, Work
 lazy from walferry.inbox.operating.pruning import Pruning
 lazy from walferry.inbox.processing.single import Processor
-lazy from walferry.inbox.stored.due import Turn
 lazy from walferry.inbox.stored.queries import Scope, StoredMessages
 
 _SLICE_S: Final = 0.1

@@ -8,13 +8,11 @@ That undoes no effect, and ``expect_version()`` still refuses the event's versio
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
-from walferry.connections import Query
+from walferry.connections import Query, Steps
 from walferry.inbox import states
 from walferry.inbox.operating.loss import MARKER
 from walferry.inbox.operating.pausing import PAUSED_UNTIL
-from walferry.inbox.tables import FORCE_DURABLE_COMMIT
-lazy from walferry.connections import Steps
-lazy from walferry.inbox.tables import Tables
+from walferry.inbox.tables import FORCE_DURABLE_COMMIT, Tables
 
 _AT_ONCE: Final = 1000
 # A discard stores the id and its marker with one time. A prune can remove either first,

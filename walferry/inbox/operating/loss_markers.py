@@ -8,11 +8,9 @@ standby that is merely behind refuses the write, and so stops nobody.
 
 from typing import Final
 
-from walferry.connections import Query
+from walferry.connections import Query, Steps
 from walferry.inbox.operating.loss import MARKER, Loss, worst
-from walferry.inbox.tables import FORCE_DURABLE_COMMIT
-lazy from walferry.connections import Steps
-lazy from walferry.inbox.tables import Store
+from walferry.inbox.tables import FORCE_DURABLE_COMMIT, Store
 
 IS_MARKER: Final = f"event_id IN ({', '.join(f"'{MARKER}{one}'" for one in Loss)})"
 MARKED: Final = f"""ARRAY(

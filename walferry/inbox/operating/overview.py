@@ -11,13 +11,11 @@ perhaps not the latest.
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from walferry.connections import Query
+from walferry.connections import Query, Steps
 from walferry.inbox import states
 from walferry.inbox.operating import loss_markers, pausing
-from walferry.inbox.tables import Store
-lazy from walferry.connections import Steps
+from walferry.inbox.tables import Store, Tables
 lazy from walferry.inbox.operating.loss import Loss
-lazy from walferry.inbox.tables import Tables
 
 _TAIL_BLOCKS: Final = 1024  # 8 MB, some 90,000 ids
 _IS_NAMED: Final = "consumer = ANY (CAST($1 AS text[]))"

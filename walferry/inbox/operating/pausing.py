@@ -11,10 +11,8 @@ the deadline.
 from math import inf
 from typing import Final
 
-from walferry.connections import Query
-from walferry.inbox.tables import FORCE_DURABLE_COMMIT
-lazy from walferry.connections import Steps
-lazy from walferry.inbox.tables import Tables
+from walferry.connections import Query, Steps
+from walferry.inbox.tables import FORCE_DURABLE_COMMIT, Tables
 
 PAUSED_UNTIL: Final = "walferry-paused-until"
 LONGEST_S: Final = 86_400

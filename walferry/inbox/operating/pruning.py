@@ -11,12 +11,11 @@ import re
 from datetime import timedelta
 from typing import Any, Final
 
-from walferry.connections import Query, run
+from walferry.connections import Query, Steps, run
 from walferry.errors import UsageError
 from walferry.inbox import states, tables
 from walferry.inbox.operating import loss_markers
 from walferry.transactions import committed, complete, is_pool
-lazy from walferry.connections import Steps
 lazy from walferry.inbox.tables import Tables
 
 KEEP: Final = timedelta(days=90)

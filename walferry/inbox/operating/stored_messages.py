@@ -5,12 +5,10 @@
 from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
-from walferry.connections import Query
+from walferry.connections import Query, Steps
 from walferry.inbox import states
 from walferry.inbox.status import ParkedEvent, Stored
-from walferry.inbox.tables import BOOKMARKS
-lazy from walferry.connections import Steps
-lazy from walferry.inbox.tables import Store, Tables
+from walferry.inbox.tables import BOOKMARKS, Store, Tables
 
 _OF_CONSUMER: Final = "(CAST($1 AS text) IS NULL OR consumer = $1)"
 _COUNT: Final = f"""

@@ -7,9 +7,15 @@ custom settings, and undoes them only by a rollback.
 
 from typing import Any, Final
 
-from walferry.connections import Query, is_session, is_sqlite, resolved, sync_session
+from walferry.connections import (
+    Query,
+    Steps,
+    is_session,
+    is_sqlite,
+    resolved,
+    sync_session,
+)
 from walferry.transactions import ask, is_pool
-lazy from walferry.connections import Steps
 
 # No row if nothing is deferrable. Otherwise the constraints that are only deferred on
 # request, since SET CONSTRAINTS has no word for "as declared".

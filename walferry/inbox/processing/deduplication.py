@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from walferry import sqlite
-from walferry.connections import POSTGRES, SQLITE, Query, is_sqlite
+from walferry.connections import POSTGRES, SQLITE, Query, Steps, is_sqlite
 from walferry.inbox.processing.failures import (
     ParkedMessage,
     is_event,
@@ -13,10 +13,8 @@ from walferry.inbox.processing.failures import (
     release,
     release_all,
 )
-from walferry.inbox.tables import FORCE_DURABLE_COMMIT
-lazy from walferry.connections import Steps
+from walferry.inbox.tables import FORCE_DURABLE_COMMIT, Store
 lazy from walferry.inbox.message import Arrival
-lazy from walferry.inbox.tables import Store
 
 # Insert in id order, or two consumers with the same events could deadlock.
 _TAKE: Final = """{before}

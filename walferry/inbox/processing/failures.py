@@ -16,14 +16,12 @@ from dataclasses import dataclass
 from math import inf
 from typing import Any, Final, NamedTuple
 
-from walferry.connections import Query
+from walferry.connections import Query, Rows, Steps
 from walferry.errors import UsageError
 from walferry.inbox import states
 from walferry.inbox.message import Arrival, Message, ordering_keys, require_content
 from walferry.inbox.processing.transient import is_permanent, is_transient
-from walferry.inbox.tables import FORCE_DURABLE_COMMIT
-lazy from walferry.connections import Rows, Steps
-lazy from walferry.inbox.tables import Store
+from walferry.inbox.tables import FORCE_DURABLE_COMMIT, Store
 
 
 def is_event(parameter: str) -> str:

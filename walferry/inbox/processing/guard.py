@@ -10,10 +10,9 @@ import re
 from secrets import token_hex
 from typing import Any, Final
 
-from walferry.connections import Query, is_sqlite
+from walferry.connections import Query, Steps, is_sqlite
 from walferry.inbox.processing.transient import causes
 from walferry.transactions import ask
-lazy from walferry.connections import Steps
 
 ROLLED_BACK: Final = (
     "the handler rolled back its transaction, or caught a database error without a"

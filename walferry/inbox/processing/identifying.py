@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from walferry.errors import UsageError
 from walferry.inbox.message import (
     Arrival,
+    Message,
     Undecodable,
     require_content,
     require_storable_id,
@@ -13,7 +14,6 @@ from walferry.inbox.message import (
     with_ordering_key,
 )
 from walferry.inbox.processing.failures import ParkedMessage
-lazy from walferry.inbox.message import Message
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

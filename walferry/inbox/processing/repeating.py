@@ -9,10 +9,9 @@ from typing import NamedTuple
 from walferry.inbox.processing import backoff
 from walferry.inbox.processing.batch_sizes import BatchSizes
 from walferry.inbox.processing.batches import attempt_batch, batch_of, next_size
-from walferry.inbox.processing.single import outcome_of
+from walferry.inbox.processing.single import Outcome, Processor, Result, outcome_of
 from walferry.transactions import is_async
 lazy from walferry.inbox.message import Arrival, Message
-lazy from walferry.inbox.processing.single import Outcome, Processor, Result
 
 
 class Retries(NamedTuple):

@@ -6,15 +6,14 @@ Nothing here waits or repeats. That is up to ``loop/`` for ``Inbox.run()``, and 
 
 import logging
 import time
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
 from traceback import walk_tb
 from typing import Any, Final, Literal
-lazy from contextlib import AbstractContextManager
 
-from walferry.connections import Query, is_sqlite
+from walferry.connections import Query, Steps, is_sqlite
 from walferry.errors import MissingTables, PermanentError, UsageError
-from walferry.inbox.message import SUBSTITUTE_ID
+from walferry.inbox.message import SUBSTITUTE_ID, Arrival, Message
 from walferry.inbox.processing import failures, guard, handlers
 from walferry.inbox.processing.deduplication import (
     is_taken,
@@ -38,8 +37,6 @@ from walferry.transactions import (
     reconnects,
     transaction,
 )
-lazy from walferry.connections import Steps
-lazy from walferry.inbox.message import Arrival, Message
 lazy from walferry.inbox.processing.identifying import Identifier
 lazy from walferry.inbox.processing.rivals import Call
 lazy from walferry.inbox.status import Totals

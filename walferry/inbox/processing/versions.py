@@ -2,9 +2,8 @@
 
 from typing import Final
 
-from walferry.connections import Query
+from walferry.connections import Query, Steps
 from walferry.errors import UsageError, VersionMissing
-lazy from walferry.connections import Steps
 lazy from walferry.inbox.tables import Store
 
 _NEXT: Final = """

@@ -17,11 +17,9 @@ from walferry.inbox.message import SUBSTITUTE_ID, Arrival
 from walferry.inbox.processing import handlers
 from walferry.inbox.processing.batch_sizes import BatchSizes
 from walferry.inbox.processing.batches import attempt_batch, next_size
-from walferry.inbox.processing.single import has_failed_to_take
-from walferry.inbox.stored.queries import SUSPECTS, Due, Row
+from walferry.inbox.processing.single import Processor, has_failed_to_take
+from walferry.inbox.stored.queries import SUSPECTS, Due, Row, StoredMessages
 lazy from walferry.inbox.processing.failures import ParkedMessage
-lazy from walferry.inbox.processing.single import Processor
-lazy from walferry.inbox.stored.queries import StoredMessages
 
 _AFTER_TRANSIENT_S: Final = 4.0
 _END_TRY_S: Final = 1.0

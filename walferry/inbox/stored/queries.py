@@ -11,12 +11,11 @@ import logging
 from collections.abc import Collection, Sequence
 from typing import Any, Final, NamedTuple
 
-from walferry.connections import Query
+from walferry.connections import Query, Rows, Steps
 from walferry.inbox import states
 from walferry.inbox.operating import pausing, stored_messages
 from walferry.inbox.processing import failures, handlers
 from walferry.transactions import committed
-lazy from walferry.connections import Rows, Steps
 lazy from walferry.inbox.message import Arrival
 lazy from walferry.inbox.processing.failures import ParkedMessage
 lazy from walferry.inbox.processing.single import Processor

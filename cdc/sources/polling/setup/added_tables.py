@@ -8,12 +8,11 @@ from psycopg import sql
 
 from cdc.sources.polling.queries import poll_table
 from cdc.sources.polling.queries.outbox import identifier
-from cdc.table.catalog.tables import read_tables
+from cdc.table.catalog.tables import Table, read_tables
 from cdc.table.requirements.snapshot_choice import filled_addition, may_have_rows
 from cdc.table.requirements.tables import is_table
 from walferry_base.errors import PermissionDenied, ServerRefused
 lazy from cdc.relay.config import RelayConfig
-lazy from cdc.table.catalog.tables import Table
 lazy from walferry_base.postgres import Connection
 
 

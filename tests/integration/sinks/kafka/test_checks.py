@@ -9,9 +9,8 @@ from cdc.check_result import Status
 from cdc.errors import SinkUnavailable
 from cdc.sinks.kafka.sink import KafkaSink
 from tests.integration.sinks.kafka.events import options, positions_in
-from tests.servers.kafka_security import PROXIED
+from tests.servers.kafka_security import PROXIED, SharedKafka
 lazy from tests.servers.kafka import Topics
-lazy from tests.servers.kafka_security import SharedKafka
 
 pytestmark = pytest.mark.kafka
 

@@ -20,10 +20,9 @@ from tests.integration.sinks.kafka.events import (
     values,
 )
 from tests.servers.kafka import Topics
-from tests.servers.proxy import Direction
+from tests.servers.proxy import Direction, Proxy
 from tests.waiting import Stopwatch, eventually
 lazy from cdc.local import LocalKafka
-lazy from tests.servers.proxy import Proxy
 
 pytestmark = pytest.mark.kafka
 

@@ -13,12 +13,11 @@ from cdc.errors import (
     SinkDenied,
     SinkUnavailable,
 )
-from cdc.local import PortLease
+from cdc.local import LocalRabbitmq, PortLease
 from cdc.local.ports import is_listening
 from tests.integration.sinks.rabbitmq.events import batch, numbers, sink_to
 from tests.servers.certificates import make_certificate
 from tests.waiting import eventually
-lazy from cdc.local import LocalRabbitmq
 lazy from tests.servers.rabbitmq import Queues
 
 pytestmark = pytest.mark.rabbitmq

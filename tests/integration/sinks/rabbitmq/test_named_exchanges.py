@@ -8,12 +8,11 @@ from typing import Any
 import pytest
 from pamqp import commands
 
-from cdc.outbox import batch_of
+from cdc.outbox import EventBatch, batch_of
 from cdc.outbox.headers_column import PREBUILT_HEADER
 from tests.integration.sinks.rabbitmq.events import batch, event, numbers, sink_to
 from tests.waiting import eventually
 lazy from cdc.local import LocalRabbitmq
-lazy from cdc.outbox import EventBatch
 lazy from tests.servers.rabbitmq import Queues
 
 pytestmark = pytest.mark.rabbitmq

@@ -15,11 +15,10 @@ from cdc.sources.slot.streaming.publication_monitor import PublicationMonitor
 from cdc.table.catalog.server import Walsender
 from cdc.testing import MemorySink
 from tests.relays.in_process import relay_source, running
-from tests.servers.postgres import connect
+from tests.servers.postgres import Source, connect
 from tests.waiting import eventually
 from walferry_base.postgres import Target
 lazy from cdc.sources.slot.streaming.stream import ReplicationStream
-lazy from tests.servers.postgres import Source
 
 pytestmark = pytest.mark.postgres
 

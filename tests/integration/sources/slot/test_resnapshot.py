@@ -7,20 +7,17 @@ lazy from collections.abc import Awaitable, Callable
 import pytest
 
 from cdc.errors import OperatorNeeded, RequirementMissing, StreamLost
-from cdc.outbox import Columns, TableName
-from cdc.position import SourceMismatch, parse
+from cdc.outbox import Columns, Event, EventBatch, TableName
+from cdc.position import Position, SourceMismatch, parse
 from cdc.sources.slot.recovery.resnapshot import Resnapshot, ResnapshotRequest
 from cdc.testing import FaultScript, MemoryPositions, MemorySink
 from tests.relays.in_process import relay_source, running
-from tests.servers.postgres import connect
+from tests.servers.postgres import Source, connect
 from tests.waiting import eventually
 from walferry_base.errors import SlotBusy, SlotNotReady
 lazy from cdc.local import LocalPostgres
-lazy from cdc.outbox import Event, EventBatch
-lazy from cdc.position import Position
 lazy from cdc.relay.config import RelayConfig
 lazy from cdc.sinks import Delivery
-lazy from tests.servers.postgres import Source
 
 
 @pytest.fixture

@@ -8,8 +8,7 @@ from cdc.outbox import TableName
 from cdc.table.snapshot.bounds import Bounds
 from tests.integration.table.snapshot.snapshots import keys, replayed
 from tests.relays.in_process import relay_source
-from tests.servers.postgres import OUTBOX
-lazy from tests.servers.postgres import Source
+from tests.servers.postgres import OUTBOX, Source
 
 PARTITIONED = (
     OUTBOX.replace("uuid PRIMARY KEY", "uuid").rstrip().rstrip(")")

@@ -13,10 +13,9 @@ from cdc.check_result import CheckResult, Status
 from cdc.outbox import parse_tables
 from cdc.sources.slot.setup.checks import check_replication
 from cdc.sources.slot.verification.requirements import require
-from cdc.table.catalog.source_config import SourceConfig
+from cdc.table.catalog.source_config import SourceConfig, SourceInfo
 from cdc.table.requirements.check import check
 from walferry_base.postgres import Target, connect
-lazy from cdc.table.catalog.source_config import SourceInfo
 lazy from tests.servers.postgres import Source
 
 HAS_MATRIX = os.environ.get("WALFERRY_TEST_MATRIX") == "1"

@@ -9,8 +9,7 @@ from cdc.errors import RequirementMissing
 from cdc.outbox import TableName
 from cdc.sources.slot.setup.init import init, plan
 from cdc.table.requirements import init as making
-from tests.integration.table.requirements.stage import PARTITIONED
-lazy from tests.integration.table.requirements.stage import Stage
+from tests.integration.table.requirements.stage import PARTITIONED, Stage
 
 pytestmark = pytest.mark.postgres
 

@@ -11,11 +11,10 @@ from cdc.check_result import Status
 from cdc.sources.slot.setup.init import init
 from tests.integration.table.requirements.stage import Stage
 from tests.relays.process import RelayProcess, cdc, environment
-from tests.servers.postgres import OUTBOX
+from tests.servers.postgres import OUTBOX, Source
 from tests.waiting import eventually
 from walferry_base.postgres import connect
 lazy from cdc.local import LocalPostgres
-lazy from tests.servers.postgres import Source
 
 pytestmark = [pytest.mark.postgres, pytest.mark.matrix]
 

@@ -9,8 +9,7 @@ from cdc.outbox import TableName
 from cdc.table.catalog.tables import Table, read_tables
 from tests.servers.postgres import Source
 from tests.servers.postgres import connect as connect_plainly
-from walferry_base.postgres import Target, connect
-lazy from walferry_base.postgres import Connection
+from walferry_base.postgres import Connection, Target, connect
 
 pytestmark = pytest.mark.postgres
 

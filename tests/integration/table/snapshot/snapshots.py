@@ -7,11 +7,10 @@ lazy from collections.abc import AsyncIterator
 from pydantic import SecretStr
 
 from cdc.table.snapshot.bounds import Bounds
-from cdc.table.snapshot.reader import open_snapshot
+from cdc.table.snapshot.reader import Snapshot, open_snapshot
 from walferry_base.postgres import Target, connect
 lazy from cdc.outbox import Event
 lazy from cdc.relay.config import RelayConfig
-lazy from cdc.table.snapshot.reader import Snapshot
 
 OURS = {"cdc.position", "cdc.xid", "cdc.last", "cdc.committed", "cdc.replay"}
 

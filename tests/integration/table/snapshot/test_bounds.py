@@ -12,9 +12,8 @@ from cdc.outbox import Columns, TableName
 from cdc.table.snapshot.bounds import Bounds, Since, parse_since
 from tests.integration.table.snapshot.snapshots import events_of, keys, opened, replayed
 from tests.relays.in_process import relay_source
-from tests.servers.postgres import OUTBOX, connect
+from tests.servers.postgres import OUTBOX, Source, connect
 lazy from cdc.local import LocalPostgres
-lazy from tests.servers.postgres import Source
 
 WITHOUT_TIME = OUTBOX.replace("created_at", "made_at")
 

@@ -7,11 +7,10 @@ from cdc.testing import MemorySink
 from slots.catalog import create_slot_with_snapshot
 from tests.integration.table.snapshot.snapshots import events_of, opened
 from tests.relays.in_process import relay_source, running
-from tests.servers.postgres import OUTBOX
+from tests.servers.postgres import OUTBOX, Source
 from tests.servers.postgres import connect as connect_as_writer
 from tests.waiting import eventually
 from walferry_base.postgres import connect
-lazy from tests.servers.postgres import Source
 
 INSERT = (
     "INSERT INTO outbox (aggregatetype, aggregateid, type) VALUES ('order', %s, 'x')"

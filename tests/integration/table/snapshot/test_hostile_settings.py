@@ -10,11 +10,10 @@ from cdc.errors import CdcError, OperatorNeeded, RequirementMissing
 from cdc.outbox import Columns, TableName, Template
 from cdc.testing import MemorySink
 from tests.relays.in_process import relay_source, running
-from tests.servers.postgres import OUTBOX, connect
+from tests.servers.postgres import OUTBOX, Source, connect
 from tests.waiting import eventually
 from walferry_base.lsn import Lsn
 lazy from cdc.sources.slot.streaming.session import SlotSession
-lazy from tests.servers.postgres import Source
 
 HOSTILE = {
     "client_min_messages": "error",

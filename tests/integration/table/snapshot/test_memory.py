@@ -19,11 +19,10 @@ from tests.relays.in_process import relay_source
 from tests.servers.certificates import make_certificate
 from tests.waiting import eventually
 from walferry_base.errors import ServerUnavailable
-from walferry_base.postgres import connect
+from walferry_base.postgres import Connection, connect
 lazy from cdc.local import LocalPostgres
 lazy from cdc.relay.config import RelayConfig
 lazy from tests.servers.postgres import Source
-lazy from walferry_base.postgres import Connection
 
 MB = 1 << 20
 

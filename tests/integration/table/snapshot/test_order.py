@@ -7,9 +7,8 @@ lazy from psycopg.rows import DictRow
 from cdc.table.snapshot.bounds import Bounds, parse_since
 from tests.integration.table.snapshot.snapshots import keys, opened, replayed
 from tests.relays.in_process import relay_source
-from tests.servers.postgres import connect
+from tests.servers.postgres import Source, connect
 from tests.waiting import eventually
-lazy from tests.servers.postgres import Source
 
 
 async def insert(connection: AsyncConnection[DictRow], *names: str) -> None:

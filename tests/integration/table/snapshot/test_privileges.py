@@ -14,10 +14,9 @@ from cdc.table.snapshot.bounds import Bounds
 from cdc.table.snapshot.reader import open_snapshot
 from tests.integration.table.snapshot.snapshots import events_of, keys, replayed
 from tests.relays.in_process import relay_source
-from tests.servers.postgres import OUTBOX
+from tests.servers.postgres import OUTBOX, Source
 from walferry_base.errors import PermissionDenied, ServerRefused
 from walferry_base.postgres import connect
-lazy from tests.servers.postgres import Source
 
 
 @asynccontextmanager

@@ -9,8 +9,7 @@ from cdc.outbox import Columns, TableName, Template
 from cdc.testing import MemorySink
 from tests.integration.table.snapshot.snapshots import keys, replayed, without_marks
 from tests.relays.in_process import relay_source, running
-from tests.servers.postgres import OUTBOX
-lazy from tests.servers.postgres import Source
+from tests.servers.postgres import OUTBOX, Source
 
 TYPES = {
     "js": ("json", r"""'{"b": 1.50,  "a":null, "a": "\u00e9"}'"""),

@@ -9,7 +9,7 @@ lazy from collections.abc import Callable, Iterator
 
 import pytest
 from asgiref.sync import async_to_sync, sync_to_async
-from celery import chain, group
+from celery import Celery, chain, group
 from celery._state import _task_stack
 from celery.exceptions import Ignore, Retry
 from django.db import transaction
@@ -18,7 +18,6 @@ from sqlalchemy import Column, Integer, MetaData, Table, create_engine, text
 from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session
 from sqlalchemy.orm import Session, registry
 from sqlalchemy.pool import NullPool
-lazy from celery import Celery
 
 from docs.lists import ROOT
 from tests.services.shop import OUTBOX, make_app

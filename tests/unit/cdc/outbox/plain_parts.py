@@ -6,12 +6,11 @@ lazy from collections.abc import Iterator, Sequence
 
 import pytest
 
-from cdc.outbox import DEFAULT_TOPIC, Columns, EventMapping, Template
+from cdc.outbox import DEFAULT_TOPIC, Columns, Event, EventMapping, Template
 from cdc.wal.changes import Begin, Column, Relation
 from tests.unit.cdc.relay.parts import OUTBOX_OID, facts
 from tests.unit.cdc.wal import messages
 from walferry_base.lsn import Lsn
-lazy from cdc.outbox import Event
 lazy from cdc.outbox._rows import Plan
 
 NAMES = ["id", "aggregatetype", "aggregateid", "type", "payload", "extra", "tenant"]

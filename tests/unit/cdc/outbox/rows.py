@@ -9,9 +9,8 @@ from cdc.outbox import (
     TableName,
     Template,
 )
-from cdc.wal.changes import Begin, Column, ColumnType, Relation
+from cdc.wal.changes import Begin, Column, ColumnType, Relation, Value
 from walferry_base.lsn import Lsn
-lazy from cdc.wal.changes import Value
 
 OUTBOX = TableName("public", "outbox")
 BEGUN = Begin(xid=742, commit_lsn=Lsn(0xABC), committed_at_us=1_700_000_000_123_456)

@@ -19,7 +19,7 @@ from cdc.outbox.event import Event
 from cdc.outbox.event_builder import MAX_COLUMNS
 from cdc.outbox.topic import Template
 from cdc.wal.changes import NEWEST_US, OLDEST_US, Begin
-from cdc.wal.frames import POSTGRES_EPOCH_US, Keepalive
+from cdc.wal.frames import POSTGRES_EPOCH_US, Frame, Keepalive
 from tests.optional import require
 from tests.unit.cdc.outbox.plain_parts import (
     BEGUN,
@@ -38,7 +38,6 @@ from tests.unit.cdc.outbox.plain_parts import (
 from tests.unit.cdc.relay.parts import OUTBOX_OID
 from tests.unit.cdc.wal import messages
 from walferry_base.lsn import Lsn
-lazy from cdc.wal.frames import Frame
 
 LATE_LSN = 2**64 - 200
 

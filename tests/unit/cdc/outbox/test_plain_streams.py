@@ -14,10 +14,10 @@ import pytest
 from cdc.errors import CdcError
 from cdc.outbox import DEFAULT_TOPIC, Columns, EventMapping, Template
 from cdc.outbox import event_builder as row
-from cdc.relay.assembler import Assembler
+from cdc.relay.assembler import Assembler, Decoder
 from cdc.sources.slot.streaming.relations import RelationCache
 from cdc.wal import pgoutput, wal2json
-from cdc.wal.frames import Keepalive
+from cdc.wal.frames import Frame, Keepalive
 from tests.unit.cdc.outbox.plain_parts import (
     BYTEA,
     NAMES,
@@ -28,9 +28,7 @@ from tests.unit.cdc.outbox.plain_parts import (
 from tests.unit.cdc.relay.parts import OUTBOX_OID, facts
 from tests.unit.cdc.wal import messages
 from walferry_base.lsn import Lsn
-lazy from cdc.relay.assembler import Decoder
 lazy from cdc.wal.changes import Relation
-lazy from cdc.wal.frames import Frame
 
 DECODERS: dict[str, Callable[[], Decoder]] = {
     "pgoutput": pgoutput.Decoder,

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cdc.errors import MappingError
-from cdc.outbox import Columns, Event, Template, mark_last
+from cdc.outbox import Columns, Event, EventMapping, Template, mark_last
 from cdc.parking.entry import parked_entry
 from cdc.parking.log import (
     ParkedLog,
@@ -20,10 +20,8 @@ from cdc.parking.log import (
 )
 from cdc.parking.order import ParkedHead, RetrySchedule
 from cdc.parking.policy import Refusals
-from cdc.wal.changes import UNCHANGED
+from cdc.wal.changes import UNCHANGED, Value
 from tests.unit.cdc.outbox.rows import BEGUN, OUTBOX, PLAIN, columns, make
-lazy from cdc.outbox import EventMapping
-lazy from cdc.wal.changes import Value
 
 NOW_MS = 1_800_000_000_000
 POSITION = "0000-0000000000000ABC-00000000"

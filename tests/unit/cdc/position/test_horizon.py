@@ -8,6 +8,7 @@ from hypothesis import strategies as st
 from cdc.position import (
     LastTransaction,
     Overlap,
+    Position,
     TransactionSample,
     acknowledged,
     ended_by_ms,
@@ -26,7 +27,6 @@ from cdc.position.horizon import (
 from cdc.position.record import PollId, Savepoints
 from tests.unit.cdc.relay.parts import stored_position
 from walferry_base.lsn import Lsn
-lazy from cdc.position import Position
 
 
 @dataclass

@@ -6,11 +6,16 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cdc.position import LastTransaction, Overlap, ResumeFilter, SourceMismatch
+from cdc.position import (
+    LastTransaction,
+    Overlap,
+    Position,
+    ResumeFilter,
+    SourceMismatch,
+)
 from cdc.wal.changes import Begin, Commit
 from tests.unit.cdc.relay.parts import stored_position
 from walferry_base.lsn import Lsn
-lazy from cdc.position import Position
 
 SIZE = 10
 

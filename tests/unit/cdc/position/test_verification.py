@@ -11,6 +11,7 @@ from cdc.position import (
     LastTransaction,
     MismatchCause,
     Overlap,
+    Position,
     Publication,
     ServerState,
     SlotGone,
@@ -29,7 +30,6 @@ from cdc.position.verification import OlderTimeline, refuse_older_timeline
 from slots.state import Slot, WalStatus
 from tests.unit.cdc.relay.parts import stored_position
 from walferry_base.lsn import Lsn
-lazy from cdc.position import Position
 
 LAST_TRANSACTION = LastTransaction(Lsn(900), 77, 1_700_000_000_000_000, "e-1")
 FINGERPRINT = {"publication walferry": "1:2", "table public.outbox": "3:4"}

@@ -2,10 +2,9 @@
 
 import asyncio
 
-from cdc.wal.frames import Keepalive
+from cdc.wal.frames import Frame, Keepalive
 from walferry_base.lsn import ZERO, Lsn
 lazy from cdc.errors import CdcError
-lazy from cdc.wal.frames import Frame
 
 
 class ScriptedStream:

@@ -5,11 +5,19 @@ from itertools import pairwise
 import pytest
 
 from cdc.wal import frames, pgoutput, wal2json
-from cdc.wal.changes import UNCHANGED, Begin, Commit, Insert, Relation, Skipped
+from cdc.wal.changes import (
+    UNCHANGED,
+    Begin,
+    Change,
+    Commit,
+    Insert,
+    Relation,
+    Skipped,
+    Value,
+)
 from cdc.wal.frames import Keepalive
 from tests.data.capture import CAPTURES, captured, captured_frames
 lazy from cdc.relay.assembler import Decoder
-lazy from cdc.wal.changes import Change, Value
 
 LEAVES = {"parted_old": "parted", "parted_rest": "parted"}
 

@@ -11,13 +11,11 @@ import json
 from collections.abc import Collection, Mapping
 from typing import Final, NamedTuple
 
-from walferry.connections import Query
+from walferry.connections import Query, Rows, Steps
 from walferry.inbox.brokers.kafka.bookmarks import Bookmark
 from walferry.inbox.operating import loss_markers
 from walferry.inbox.operating.loss import Loss
-from walferry.inbox.tables import BOOKMARKS, FORCE_DURABLE_COMMIT
-lazy from walferry.connections import Rows, Steps
-lazy from walferry.inbox.tables import Store
+from walferry.inbox.tables import BOOKMARKS, FORCE_DURABLE_COMMIT, Store
 
 _MAY_WRITE: Final = """
 SELECT bool_and(has_table_privilege(to_regclass(CAST($1 AS text)), privilege))

@@ -8,13 +8,12 @@ import logging
 from secrets import token_hex
 from typing import Final, NamedTuple
 
-from walferry.connections import Query
+from walferry.connections import Query, Steps
 from walferry.errors import UsageError
 from walferry.inbox.brokers.kafka import bookmark_rows, bookmarks
 from walferry.inbox.brokers.kafka.bookmark_rows import Key
 from walferry.inbox.operating import loss_markers
 from walferry.inbox.operating.loss import Loss, worst
-lazy from walferry.connections import Steps
 lazy from walferry.inbox.brokers.kafka.bookmarks import Bookmark, GroupOffset
 lazy from walferry.inbox.brokers.kafka.jumps import Partition
 lazy from walferry.inbox.tables import Store

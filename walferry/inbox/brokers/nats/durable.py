@@ -7,10 +7,9 @@ from typing import Any, Final, NamedTuple, Self
 
 from walferry.errors import UsageError
 from walferry.inbox.brokers.nats.run import Broken
-from walferry.inbox.brokers.nats.wanted import GROUP
+from walferry.inbox.brokers.nats.wanted import GROUP, Wanted
 from walferry.jetstream.checkpoint import Checkpoint
 from walferry.jetstream.errors import ApiError, PermissionDenied, Unavailable
-lazy from walferry.inbox.brokers.nats.wanted import Wanted
 lazy from walferry.jetstream.connection import Connection
 
 _NO_CONSUMER: Final = 10014

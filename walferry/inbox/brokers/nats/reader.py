@@ -16,18 +16,20 @@ from typing import Final, NamedTuple
 lazy from nats.aio.msg import Msg
 
 from walferry.errors import UsageError
-from walferry.inbox.brokers.nats.durable import Durable
+from walferry.inbox.brokers.nats.durable import Durable, Extent
 from walferry.inbox.brokers.nats.pulls import Pulls
 from walferry.inbox.brokers.nats.run import PULL_S, Broken, Run
-from walferry.inbox.brokers.queues.receiver import CLOSE_TIMEOUT_S, REQUEST_TIMEOUT_S
+from walferry.inbox.brokers.queues.receiver import (
+    CLOSE_TIMEOUT_S,
+    REQUEST_TIMEOUT_S,
+    Deliveries,
+)
 from walferry.inbox.message import from_nats
 from walferry.jetstream.checkpoint import deleted_after, remedy
 from walferry.jetstream.connection import Connection
 from walferry.jetstream.delivery import Delivery
 from walferry.jetstream.errors import NatsError, ServerTooOld
-lazy from walferry.inbox.brokers.nats.durable import Extent
 lazy from walferry.inbox.brokers.nats.wanted import Wanted
-lazy from walferry.inbox.brokers.queues.receiver import Deliveries
 lazy from walferry.jetstream.access import Access
 
 _REQUEST_S: Final = 5.0

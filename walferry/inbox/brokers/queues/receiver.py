@@ -15,9 +15,8 @@ from math import inf
 from typing import Any, Final
 
 from walferry.inbox.brokers.receiver import Receiver
-from walferry.inbox.status import SourceStatus
+from walferry.inbox.status import SourceStatus, State
 lazy from walferry.inbox.message import Message
-lazy from walferry.inbox.status import State
 
 Deliveries = list[tuple["Message", Any]]
 """Messages in order, each with what acknowledges it."""

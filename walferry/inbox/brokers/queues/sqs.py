@@ -19,8 +19,7 @@ from botocore.exceptions import BotoCoreError, ClientError
 
 from walferry.errors import UsageError
 from walferry.inbox.brokers.queues.receiver import Deliveries, QueueReceiver
-from walferry.inbox.message import read
-lazy from walferry.inbox.message import Message
+from walferry.inbox.message import Message, read
 
 _PER_REQUEST: Final = 10
 _RECEIVES: Final = "ApproximateReceiveCount"

@@ -8,9 +8,8 @@ from typing import Any, Final
 import aio_pika
 from aio_pika.exceptions import CONNECTION_EXCEPTIONS, ChannelInvalidStateError
 
-from walferry.inbox.brokers.queues.receiver import CLOSE_TIMEOUT_S
+from walferry.inbox.brokers.queues.receiver import CLOSE_TIMEOUT_S, Deliveries
 from walferry.inbox.message import read
-lazy from walferry.inbox.brokers.queues.receiver import Deliveries
 
 ERRORS: Final = CONNECTION_EXCEPTIONS
 

@@ -17,9 +17,12 @@ from urllib.parse import parse_qsl
 import pika
 from pika.exceptions import AMQPError, ConsumerCancelled
 
-from walferry.inbox.brokers.queues.receiver import CLOSE_TIMEOUT_S, REQUEST_TIMEOUT_S
+from walferry.inbox.brokers.queues.receiver import (
+    CLOSE_TIMEOUT_S,
+    REQUEST_TIMEOUT_S,
+    Deliveries,
+)
 from walferry.inbox.message import read
-lazy from walferry.inbox.brokers.queues.receiver import Deliveries
 
 ERRORS: Final = (AMQPError,)
 _NO_SUCH_QUEUE: Final = "walferry: a consumer closes its channel (this is no error)"

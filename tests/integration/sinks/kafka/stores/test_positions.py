@@ -20,13 +20,12 @@ from cdc.position import Identity, Position
 from cdc.sinks import StoredPosition
 from cdc.sinks.kafka.settings import KafkaSettings
 from tests.integration.sinks.kafka.events import options, positions_in
-from tests.servers.proxy import Direction
+from tests.servers.proxy import Direction, Proxy
 from tests.waiting import Stopwatch
 from walferry_base.lsn import Lsn
 lazy from cdc.local import LocalKafka
 lazy from cdc.sinks.kafka.stores.positions import KafkaPositions
 lazy from tests.servers.kafka import Topics
-lazy from tests.servers.proxy import Proxy
 
 pytestmark = pytest.mark.kafka
 

@@ -5,6 +5,7 @@ import pytest
 from aiokafka import errors as kafka_errors
 
 from cdc.errors import (
+    CdcError,
     RecordRefused,
     RecordTooLarge,
     SinkDenied,
@@ -15,7 +16,6 @@ from cdc.sinks.kafka.client.batches import RecordBatch
 from cdc.sinks.kafka.client.errors import TlsFailure, named
 from cdc.sinks.kafka.rejections import LearnedLimits, larger_records
 from cdc.sinks.kafka.settings import KafkaSettings
-lazy from cdc.errors import CdcError
 
 NOW_MS = 1_800_000_000_000
 

@@ -3,7 +3,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from cdc.check_result import Status
+from cdc.check_result import CheckResult, Status
 from cdc.outbox import TableName
 from cdc.sources.slot.verification.server_checks import (
     capacity,
@@ -14,7 +14,6 @@ from cdc.sources.slot.verification.server_checks import (
 from cdc.table.catalog.server import SenderTimeout, ServerInfo
 from cdc.table.catalog.source_config import SourceConfig
 from cdc.table.requirements.server import clock
-lazy from cdc.check_result import CheckResult
 
 NOW = datetime(2026, 12, 1, tzinfo=UTC)
 GOOD = ServerInfo(

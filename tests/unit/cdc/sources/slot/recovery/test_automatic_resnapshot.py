@@ -6,12 +6,11 @@ from dataclasses import replace
 import pytest
 
 from cdc.errors import FirstStart, OperatorNeeded
-from cdc.position import MismatchCause, SlotGone, SourceMismatch, Unfinished
+from cdc.position import MismatchCause, Position, SlotGone, SourceMismatch, Unfinished
 from cdc.position.record.recovery import FIRST
 from cdc.settings.models import Settings
 from cdc.sources.slot.recovery.automatic_resnapshot import automatic_request
 from tests.unit.cdc.position.positions import changed, position
-lazy from cdc.position import Position
 
 RESNAPSHOT = Settings(on_slot_loss="resnapshot")
 LOST = position()
