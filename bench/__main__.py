@@ -19,6 +19,7 @@ from bench.audit import audit
 from bench.batch_jobs import BATCH_JOBS
 from bench.broker import Broker
 from bench.catch_up import catch_up
+from bench.catch_up_peers import catch_up_peers
 from bench.commands import commands
 from bench.concurrency import concurrency
 from bench.consumer import consumer, paused
@@ -27,7 +28,8 @@ from bench.cost import cost
 from bench.cutover import cutover
 from bench.delayed import delayed
 from bench.distant import distant
-from bench.everyday import everyday, everyday_debezium
+from bench.erase import erase
+from bench.everyday import everyday, everyday_latency
 from bench.fill import fill
 from bench.fleet import fleet
 from bench.groups import groups
@@ -51,14 +53,16 @@ from bench.source import SETTINGS
 from bench.stored import stored
 from bench.tables import tables
 from bench.to_http import http
+from bench.to_nats import nats
 from bench.to_redis import redis
 from bench.to_sqs import sqs
 from cdc.errors import RequirementMissing
 
 SCENARIOS: Final[Mapping[str, Callable[[Session], Awaitable[None]]]] = {
     "headline": headline,
+    "catch-up-peers": catch_up_peers,
     "everyday": everyday,
-    "everyday-debezium": everyday_debezium,
+    "everyday-latency": everyday_latency,
     "distant": distant,
     "links": links,
     "large-outbox": large_outbox,
@@ -75,6 +79,7 @@ SCENARIOS: Final[Mapping[str, Callable[[Session], Awaitable[None]]]] = {
     "concurrency": concurrency,
     "stored": stored,
     "fill": fill,
+    "erase": erase,
     "catch-up": catch_up,
     "latency": latency,
     **BATCH_JOBS,
@@ -89,6 +94,7 @@ SCENARIOS: Final[Mapping[str, Callable[[Session], Awaitable[None]]]] = {
     "rabbitmq": rabbitmq,
     "http": http,
     "rate-limit": rate_limit,
+    "nats": nats,
     "redis": redis,
     "sqs": sqs,
     "peers": peers,

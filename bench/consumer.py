@@ -4,24 +4,36 @@ import asyncio
 import json
 from contextlib import closing
 from functools import partial
+from statistics import median
 from typing import Final, NamedTuple
 lazy from collections.abc import Callable
 
 import psycopg
 
+from bench.broker import PARTITIONS
 from bench.consumer_backlogs import (
     TOPIC,
     fill_kafka,
+    fill_nats,
     fill_new_topic,
     fill_rabbitmq,
     fill_redis,
     fill_sqs,
 )
-from bench.consumer_loops import KAFKA, NO_INBOX, PROCESS, RABBITMQ, REDIS, SQS, Loop
+from bench.consumer_loops import (
+    KAFKA,
+    NATS,
+    NO_INBOX,
+    PROCESS,
+    RABBITMQ,
+    REDIS,
+    SQS,
+    Loop,
+)
 from bench.figures import paired_ratio, spread
 from bench.process import last_line_of, python
 from bench.table import Table, around, mebibytes, number
-from cdc.local import LocalPostgres, LocalRabbitmq, LocalRedis, LocalSqs
+from cdc.local import LocalNats, LocalPostgres, LocalRabbitmq, LocalRedis, LocalSqs
 from cdc.local.aws import aws_environment
 from walferry import Inbox
 lazy from bench.report import Report
@@ -49,12 +61,15 @@ _SHARES: Final = {
     Loop(RABBITMQ, batch_size=_BATCH): 0.5,
     Loop(REDIS): 0.1,
     Loop(REDIS, batch_size=_BATCH): 1.0,
+    Loop(NATS): 0.1,
+    Loop(NATS, batch_size=_BATCH): 1.0,
     Loop(SQS): 0.05,
     Loop(SQS, batch_size=_BATCH): 0.05,
 }
 _QUEUES: Final = {
     RABBITMQ: (LocalRabbitmq, fill_rabbitmq),
     REDIS: (LocalRedis, fill_redis),
+    NATS: (LocalNats, fill_nats),
     SQS: (LocalSqs, fill_sqs),
 }
 _TARGETS: Final = (
@@ -69,14 +84,16 @@ _TARGETS: Final = (
     ),
 )
 _GROWTH: Final = 4
+_TOPICS: Final = 100
 _PAUSED_GROWTH: Final = 20
 _PAUSED_METHOD: Final = (
     "Resident memory, from when the state is `paused`. Synchronous clients and psycopg;"
     " confluent-kafka prefetches at most 2 MB."
 )
 _METHOD: Final = (
-    "confluent-kafka, pika, redis-py or boto3, and psycopg, on loopback, with fsync and"
-    " synchronous commits. RabbitMQ has a quorum queue, and SQS is ElasticMQ's FIFO"
+    "confluent-kafka, pika, redis-py, nats-py or boto3, and psycopg, on loopback, with"
+    " fsync and synchronous commits."
+    " RabbitMQ has a quorum queue, and SQS is ElasticMQ's FIFO"
     " queue. The handler inserts one row. Only applied events count. Median"
     " (lowest..highest) of alternating runs, for one broker after the other."
 )
@@ -106,6 +123,7 @@ async def consumer(session: Session) -> None:
                 results[loop].append(await measure(loop, kafka, TOPIC, events[loop]))
             await fill_kafka(kafka, range(backlog, backlog * _GROWTH))
             longer = await measure(_BATCHES, kafka, TOPIC, backlog * _GROWTH)
+        wide = await _measure_many_partitions(session, postgres.dsn(), events[_SINGLY])
         for broker, (new_server, fill) in _QUEUES.items():
             with closing(new_server()) as server:
                 await asyncio.to_thread(server.start)
@@ -114,6 +132,18 @@ async def consumer(session: Session) -> None:
                     result = await measure(loop, server.url, queue, events[loop])
                     results[loop].append(result)
     _report(session.report, results, longer)
+    name = f"{_SINGLY}, {_TOPICS * PARTITIONS} partitions / {PARTITIONS}"
+    usual = median(one.rate for one in results[_SINGLY])
+    session.report.target(name, wide.rate / usual, least=0.8)
+
+
+async def _measure_many_partitions(session: Session, dsn: str, events: int) -> _Result:
+    """Spread the events over many topics, each of whose partitions has a bookmark."""
+    kafka, names = session.broker.address, [f"wide-{n}" for n in range(_TOPICS)]
+    async with session.broker.topics(names):
+        for first, name in enumerate(names):
+            await fill_kafka(kafka, range(first, events, _TOPICS), name)
+        return await _measure(dsn, _SINGLY, kafka, "^wide-.*", events)
 
 
 def _report(

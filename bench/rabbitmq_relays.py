@@ -9,7 +9,7 @@ from pamqp import commands
 from pamqp.header import ContentHeader
 
 from bench.catch_up import HEAD, METHOD, add_rows
-from bench.debezium_server import DEBEZIUM_SERVER, DebeziumServer
+from bench.debezium_server import DEBEZIUM_SERVER, DebeziumServer, into_rabbitmq
 from bench.events import Events
 from bench.laps import Course, laps, panels
 from bench.source import Source
@@ -17,12 +17,11 @@ from bench.table import Table
 from bench.walferry import cdc
 from cdc.errors import RequirementMissing
 from cdc.sinks.rabbitmq.address import parse_url
-from cdc.sinks.rabbitmq.connection import connect
+from cdc.sinks.rabbitmq.connection import Connection, connect
 lazy from bench.contestant import Lane
 lazy from bench.process import Command
 lazy from bench.session import Session
 lazy from cdc.local import LocalRabbitmq
-lazy from cdc.sinks.rabbitmq.connection import Connection
 lazy from cdc.sinks.rabbitmq.sink import RabbitmqSink
 
 _ROWS: Final = 5
@@ -43,7 +42,7 @@ async def relays(
 
     """
     try:
-        rival = await asyncio.to_thread(DebeziumServer, name)
+        rival = await asyncio.to_thread(DebeziumServer, into_rabbitmq(name))
     except (RequirementMissing, RuntimeError, OSError) as exc:
         session.report.left_out(f"Debezium Server: {exc}")
         return

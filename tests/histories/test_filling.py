@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.histories.brokers import BROKERS
+from tests.brokers.registry import BROKERS
 from tests.histories.history import Consumer, History
 from tests.histories.runner import play
 from tests.histories.shared import SharedServer
@@ -14,6 +14,7 @@ CONSUMERS = {
     "kafka": (THREADS, Consumer("asyncpg", batch_size=20)),
     "rabbitmq": (THREADS, TASKS),
     "redis": (Consumer("psycopg"), TASKS),
+    "nats": (Consumer("psycopg", batch_size=20), TASKS),
     "sqs": (Consumer("psycopg", batch_size=20), TASKS),
 }
 

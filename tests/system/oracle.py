@@ -147,6 +147,7 @@ def anomalies(history, records, rows, *, is_final):
         *_different(history, records),
         *_duplicated(history, copies),
         *_reordered(history, copies),
+        *_reordered_across_keys(history, copies),
     ]
     if is_final:
         found += [*_lost(history, copies), *_invented(history, copies)]
@@ -186,12 +187,12 @@ def _deleted(history, copies, rows):
 
 
 def _invented(history, copies):
-    is_readable = history.settings["sink"] in {"kafka", "jsonl", "redis"}
+    is_write_only = history.settings["sink"] in {"rabbitmq", "stream", "http", "sqs"}
     for number in sorted(copies.keys() - history.committed.keys()):
         exemption = None
         if number in history.reported_lost:
             exemption = Exemption.LOSSY_FAILOVER
-        elif number in history.lost_in_failover and not is_readable:
+        elif number in history.lost_in_failover and is_write_only:
             exemption = Exemption.UNDETECTED_FAILOVER
         yield Anomaly("invented", number, exemption)
 
@@ -296,6 +297,20 @@ def _reordered(history, copies):
                 exemption = exemption or _resent_after_compaction(history, record)
                 yield Anomaly("reordered", number, exemption)
         earlier[record.key].append((rank[number], record))
+
+
+def _reordered_across_keys(history, copies):
+    """A NATS stream has all keys in one order, except for those that were parked."""
+    if not history.settings["sink"].startswith("nats"):
+        return
+    parked = {one.key for one in history.committed.values() if one.is_rejectable}
+    newest = ""
+    for number, (record, *_) in copies.items():
+        if number in history.committed and not record.run and record.key not in parked:
+            position = record.headers["cdc.position"]
+            if position < newest:
+                yield Anomaly("reordered across keys", number)
+            newest = max(newest, position)
 
 
 def _inversion(history, late, early):

@@ -4,18 +4,17 @@ from collections.abc import Sequence
 from typing import Final
 
 from walferry import sqlite
-from walferry.connections import POSTGRES, SQLITE, Query, is_sqlite
-from walferry.inbox.stored.failures import (
+from walferry.connections import POSTGRES, SQLITE, Query, Steps, is_sqlite
+from walferry.inbox.processing.failures import (
     ParkedMessage,
     is_event,
     keys_of,
     park_behind,
     release,
+    release_all,
 )
-from walferry.inbox.tables import FORCE_DURABLE_COMMIT
-lazy from walferry.connections import Steps
+from walferry.inbox.tables import FORCE_DURABLE_COMMIT, Store
 lazy from walferry.inbox.message import Arrival
-lazy from walferry.inbox.tables import Store
 
 # Insert in id order, or two consumers with the same events could deadlock.
 _TAKE: Final = """{before}
@@ -94,6 +93,14 @@ def take_one(store: Store, arrival: Arrival) -> Steps[bool]:
         yield from require_server(store)
         return (yield from release(store, arrival))
     return bool((yield from take(store, [arrival])))
+
+
+def take_batch(store: Store, arrivals: Sequence[Arrival]) -> Steps[set[str]]:
+    """Like :func:`take`, for messages that are either all new or all stored."""
+    if isinstance(arrivals[0].message, ParkedMessage):
+        yield from require_server(store)
+        return (yield from release_all(store, arrivals))
+    return (yield from take(store, arrivals))
 
 
 def take(store: Store, arrivals: Sequence[Arrival]) -> Steps[set[str]]:

@@ -6,14 +6,14 @@ from dataclasses import dataclass
 from walferry.errors import UsageError
 from walferry.inbox.message import (
     Arrival,
+    Message,
     Undecodable,
     require_content,
     require_storable_id,
     unidentified,
     with_ordering_key,
 )
-from walferry.inbox.stored.failures import ParkedMessage
-lazy from walferry.inbox.message import Message
+from walferry.inbox.processing.failures import ParkedMessage
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

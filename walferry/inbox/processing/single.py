@@ -6,29 +6,27 @@ Nothing here waits or repeats. That is up to ``loop/`` for ``Inbox.run()``, and 
 
 import logging
 import time
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
 from traceback import walk_tb
 from typing import Any, Final, Literal
-lazy from contextlib import AbstractContextManager
 
-from walferry.connections import Query, is_sqlite
+from walferry.connections import Query, Steps, is_sqlite
 from walferry.errors import MissingTables, PermanentError, UsageError
-from walferry.inbox.message import SUBSTITUTE_ID
-from walferry.inbox.processing import guard, handlers
+from walferry.inbox.message import SUBSTITUTE_ID, Arrival, Message
+from walferry.inbox.processing import failures, guard, handlers
 from walferry.inbox.processing.deduplication import (
     is_taken,
     require_server,
     take_id,
     take_one,
 )
+from walferry.inbox.processing.failures import ParkedMessage, was_held
 from walferry.inbox.processing.transient import (
     is_disconnect,
     is_read_only,
     is_transient,
 )
-from walferry.inbox.stored import failures
-from walferry.inbox.stored.failures import ParkedMessage, was_held
 from walferry.tracing import consumer_span, is_tracing
 from walferry.transactions import (
     ask,
@@ -39,10 +37,8 @@ from walferry.transactions import (
     reconnects,
     transaction,
 )
-lazy from walferry.connections import Steps
-lazy from walferry.inbox.loop.rivals import Call
-lazy from walferry.inbox.message import Arrival, Message
 lazy from walferry.inbox.processing.identifying import Identifier
+lazy from walferry.inbox.processing.rivals import Call
 lazy from walferry.inbox.status import Totals
 lazy from walferry.inbox.tables import Store
 
@@ -246,7 +242,8 @@ class Processor:
     async def _count_failure(self, arrival: Arrival, error: Exception) -> Result:
         names = self.consumer, arrival.event_id
         if not (is_held := isinstance(error, handlers.Held)):
-            _log.warning("consumer %r failed on event %r", *names, exc_info=error)
+            details = type(error), error, handlers.own_traceback(error)
+            _log.warning("consumer %r failed on event %r", *names, exc_info=details)
             self.totals.count("failed")
         async with transaction(self.database) as connection:
             if await ask(connection, is_sqlite()):
