@@ -5,6 +5,7 @@
 
 import asyncio
 import json
+import re
 import shlex
 import threading
 from copy import copy
@@ -15,6 +16,7 @@ from faststream.nats import JStream, NatsBroker
 from faststream.nats.annotations import NatsMessage
 from psycopg import AsyncConnection
 
+from tests.guides import section
 from tests.integration.walferry.test_inbox_concurrency import gate  # noqa: F401
 from tests.integration.walferry.test_inbox_queues import (  # noqa: F401 - fixtures
     both_forms,
@@ -331,6 +333,32 @@ async def test_operator_can_rewind_and_skip(shop, stream):
     stream.api("CONSUMER.RESET", {"seq": 4}, "billing")
     async with shop.running(stream):
         assert await shop.effects(4) == ["a1", "a2", "a2", "a4"]
+
+
+@slow
+async def test_replaced_consumer_goes_on_after_its_ack_floor(shop, stream):
+    """Make the requests that the guide's commands of NATS's own tool make."""
+    steps = section("docs/inbox.md", "Replacing your own consumer")
+    floor = int(re.search(r"showed (\d+)", steps)[1])
+    group, ttl_s, sequence = re.search(
+        r"(?s)--pinned-groups (\w+) --pinned-ttl (\d+)s.*--sequence (\d+)", steps
+    ).groups()
+    await asyncio.to_thread(stream.send, *numbered("a", floor), "b1")
+    config = {
+        "durable_name": "billing",
+        "filter_subject": stream.name,
+        "ack_policy": "explicit",
+        "priority_policy": "pinned_client",
+        "priority_groups": [group],
+        "priority_timeout": int(ttl_s) * 10**9,
+    }
+    request = {"stream_name": stream.stream, "config": config}
+    stream.api("CONSUMER.CREATE", request, "billing")
+    stream.api("CONSUMER.RESET", {"seq": int(sequence)}, "billing")
+
+    async with shop.running(stream):
+        await eventually(lambda: stream.left() == 0)
+        assert await shop.effects(1) == ["b1"]
 
 
 @slow
