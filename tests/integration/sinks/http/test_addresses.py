@@ -2,14 +2,16 @@
 
 import asyncio
 import socket
+import ssl
 from collections import deque
 from contextlib import AsyncExitStack, ExitStack, closing, suppress
 
 import pytest
 
-from cdc.errors import SinkUncertain
+from cdc.errors import SinkUnavailable, SinkUncertain
 from cdc.sinks.http import access
 from tests.integration.sinks.http.test_requests import sink_for
+from tests.servers.certificates import make_certificate
 from tests.unit.cdc.sinks.http.test_request import event
 
 ADDRESSES = ["127.0.0.1", "127.0.0.2", "127.0.0.3"]
@@ -28,7 +30,7 @@ def resolve_name(monkeypatch, step=0):
     monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", look_up)
 
 
-async def listen(stack, addresses, port, status):
+async def listen(stack, addresses, port, status, tls=None):
     """Answer every request with ``status``; return the port and who was asked."""
     asked = []
 
@@ -39,7 +41,7 @@ async def listen(stack, addresses, port, status):
                 writer.write(b"HTTP/1.1 %d -\r\ncontent-length: 0\r\n\r\n" % status)
 
     for address in addresses:
-        server = await asyncio.start_server(reply, address, port)
+        server = await asyncio.start_server(reply, address, port, ssl=tls)
         await stack.enter_async_context(server)
         port = server.sockets[0].getsockname()[1]
     return port, asked
@@ -70,3 +72,33 @@ async def test_silent_first_address_does_not_stop_delivery(monkeypatch):
                 await sink.send(event())
 
     assert len(asked) == 1
+
+
+@pytest.fixture
+def tls(tmp_path):
+    """A server's context, whose private CA is ``server.crt`` in ``tmp_path``."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(make_certificate(tmp_path).ca_file, tmp_path / "server.key")
+    return context
+
+
+async def test_stalled_handshakes_do_not_stop_the_start(monkeypatch, tls, tmp_path):
+    resolve_name(monkeypatch)
+    async with AsyncExitStack() as stack:
+        port, _ = await listen(stack, ADDRESSES[-1:], 0, 200, tls)
+        for address in ADDRESSES[:-1]:
+            stack.enter_context(socket.create_server((address, port)))
+        sink = sink_for(f"https://localhost:{port}", cafile=tmp_path / "server.crt")
+
+        await sink.connect()  # raises if it finds no address that works
+        await sink.disconnect()
+
+
+async def test_dead_address_does_not_hide_an_untrusted_certificate(monkeypatch, tls):
+    resolve_name(monkeypatch)
+    async with AsyncExitStack() as stack:
+        port, _ = await listen(stack, ADDRESSES[:1], 0, 200, tls)
+        with pytest.raises(SinkUnavailable) as raised:
+            await sink_for(f"https://localhost:{port}").connect()
+
+    assert "CDC_HTTP_SINK__CAFILE" in raised.value.hint
