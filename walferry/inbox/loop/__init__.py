@@ -7,6 +7,5 @@
 - ``backpressure.py`` pauses a topic or queue.
 - ``signals.py`` stops the loop, ``pause_watch.py`` has what it knows of an operator's
   pause, and ``read_only.py`` ends a loop that cannot reach the primary.
-- ``continuity.py`` notices that the database has lost commits. On Kafka,
-  ``bookkeeper.py`` ties the commits of offsets to bookmarks in the database.
+- ``continuity.py`` notices that the database has lost commits.
 """

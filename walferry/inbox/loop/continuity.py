@@ -21,7 +21,7 @@ from walferry.inbox.operating import loss_markers
 from walferry.inbox.operating.loss import Loss, worst
 from walferry.inbox.server import Server, milliseconds
 from walferry.transactions import committed
-lazy from walferry.inbox.loop.bookkeeper import Bookkeeper
+lazy from walferry.inbox.brokers.kafka.bookkeeper import Bookkeeper
 lazy from walferry.inbox.loop.workers import Report, Work
 lazy from walferry.inbox.processing.single import Processor, Result
 

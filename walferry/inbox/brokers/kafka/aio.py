@@ -26,8 +26,8 @@ from walferry.inbox.brokers.kafka.client import (
     undecodable,
 )
 from walferry.inbox.message import Message, read
+lazy from walferry.inbox.brokers.kafka.bookkeeper import Commits
 lazy from walferry.inbox.brokers.kafka.jumps import Partition
-lazy from walferry.inbox.loop.bookkeeper import Commits
 
 _BOOKMARK_S: Final = 2.0
 _log: Final = logging.getLogger("walferry.inbox")

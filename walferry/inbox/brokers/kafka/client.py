@@ -11,10 +11,10 @@ from time import monotonic
 from typing import Any, Final
 
 from walferry.errors import UsageError
+from walferry.inbox.brokers.kafka.bookkeeper import Bookkeeper, Commits
 from walferry.inbox.brokers.kafka.contact import Contact
 from walferry.inbox.brokers.kafka.jumps import UNKNOWN, Jump, Jumps, Partition
 from walferry.inbox.brokers.receiver import Receiver
-from walferry.inbox.loop.bookkeeper import Bookkeeper, Commits
 from walferry.inbox.message import Message, Undecodable
 from walferry.inbox.status import SourceStatus
 lazy from walferry.inbox.brokers.kafka.bookmarks import GroupOffset

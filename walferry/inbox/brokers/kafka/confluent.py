@@ -21,8 +21,8 @@ from walferry.inbox.brokers.kafka.client import (
     undecodable,
 )
 from walferry.inbox.message import Message, read
+lazy from walferry.inbox.brokers.kafka.bookkeeper import Commits
 lazy from walferry.inbox.brokers.kafka.jumps import Partition
-lazy from walferry.inbox.loop.bookkeeper import Commits
 
 _MISSING_TOPIC: Final = {"UNKNOWN_TOPIC_OR_PART", "_UNKNOWN_TOPIC"}
 # librdkafka recovers from these by itself. Any other error is raised, because after

@@ -9,7 +9,7 @@ to Kafka are in :meth:`Bookkeeper.follow`, and the queries are chores.
 """
 
 import logging
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import partial
 from math import inf
 from time import monotonic
@@ -22,8 +22,10 @@ from walferry.inbox.brokers.kafka.comparing import Comparison, Survey, compare
 from walferry.inbox.operating.loss import Loss
 lazy from walferry.connections import Steps
 lazy from walferry.inbox.brokers.kafka.jumps import Partition
-lazy from walferry.inbox.loop.workers import Report
 lazy from walferry.inbox.tables import Store
+
+type Report = Callable[[], None]
+"""What a chore returns, to be called in the loop's thread."""
 
 type Commits = dict[Partition, tuple[int, str]]
 """Offsets with their metadata."""
