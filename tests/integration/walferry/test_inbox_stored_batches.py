@@ -4,6 +4,7 @@ import asyncio
 import logging
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 
 import psycopg
 import pytest
@@ -286,6 +287,24 @@ def test_slow_handlers_get_small_batches_so_that_new_events_need_not_wait(
     retry_in_batches(INBOX, db, apply, 50)
 
     assert batches(db) == [[name] for name in names]
+
+
+def test_quick_type_does_not_size_the_batches_of_a_slow_one(db, monkeypatch):
+    slow = [f"{key}0" for key in "abcdefgh"]
+    quick = [f"{key}{n}" for key in "abcdefgh" for n in range(1, 6)]
+    hold_all(db, slow + quick, **dict.fromkeys(slow, "Refunded"))
+    clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
+    monkeypatch.setattr(due, "time", clock)
+
+    def slowly(connection, message):
+        clock.now += due._BATCH_S
+        apply(connection, message)
+
+    retry_in_batches(INBOX, db, {"Refunded": slowly, "*": apply}, 50)
+
+    assert by_key(effects(db)) == by_key(slow + quick)
+    assert max(len({*batch} & {*slow}) for batch in batches(db)) == 1
+    assert quick[-5:] in batches(db)
 
 
 def test_logged_traceback_begins_at_the_handler(db, caplog):

@@ -6,10 +6,9 @@ So a death in a batch costs each of its messages one unfinished try, which parks
 """
 
 import time
-from collections import OrderedDict, defaultdict, deque
-from collections.abc import AsyncIterator, Sequence
+from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from contextlib import asynccontextmanager, suppress
-from itertools import takewhile
 from typing import Final, NamedTuple
 lazy import asyncio
 
@@ -80,6 +79,8 @@ class DueMessages:
         self._stored = stored
         self._sizes = BatchSizes(batch_size)
         self._fitting = 1  # how many messages fit into _BATCH_S, by the last turn
+        # The same for each type, as a slow handler's messages are often held together.
+        self._fitting_by_type: dict[str | None, int] = {}
         self._by_key = defaultdict[object, deque[Entry]](deque)
         self._ready = OrderedDict[object, None]()  # those keys that are not running
         self._stalled: dict[str, _Stall] = {}
@@ -171,8 +172,11 @@ class DueMessages:
         began = time.monotonic()
         retried = await self._retry_untried(turn)
         if count := len(retried.tries):
-            taken_s = max(time.monotonic() - began, 1e-6)
-            self._fitting = max(int(count * _BATCH_S / taken_s), 1)
+            factor = _BATCH_S / max(time.monotonic() - began, 1e-6)
+            self._fitting = max(int(count * factor), 1)
+            rows = (one.finished for one in retried.tries if one.finished)
+            for name, of_type in Counter(row.message.type for row in rows).items():
+                self._fitting_by_type[name] = max(int(of_type * factor), 1)
         return retried
 
     async def _retry_untried(self, turn: Turn) -> Retried:
@@ -180,7 +184,7 @@ class DueMessages:
         if len(entries) > 1 or turn.limit > 1:
             if not (found := await self._find(turn)):
                 return Retried()
-            batch = list(takewhile(self._can_share, (row for _, row in found)))
+            batch = list(self._batch_of(row for _, row in found))
             if len(batch) > 1:
                 if (tries := await self._try_batch(batch)) is None:
                     return Retried(rest=entries)
@@ -197,6 +201,16 @@ class DueMessages:
             return await self._stored.find_followers(applied, turn.limit)
         ids = [one.event_id for one in turn.entries if isinstance(one, Due)]
         return await self._stored.find_untried(ids)
+
+    def _batch_of(self, rows: Iterable[Row]) -> Iterator[Row]:
+        """Yield the rows up to the first that must run alone, or would not fit."""
+        counts = Counter[str | None]()
+        for row in rows:
+            counts[name := row.message.type] += 1
+            fits = counts[name] <= self._fitting_by_type.get(name, 1)
+            if not (fits and self._can_share(row)):
+                return
+            yield row
 
     def _can_share(self, row: Row) -> bool:
         handler = handlers.look_up(self._processor.handler, row.message)
