@@ -272,3 +272,22 @@ async def test_alarm_that_ends_while_others_are_sent_is_left_out(receiver):
         await eventually(lambda: len(receiver.bodies) >= 2)
 
     assert [body["slot_name"] for body in receiver.bodies] == ["first", "third"]
+
+
+async def test_alarms_that_another_process_has_cleared_are_left_out(receiver, tmp_path):
+    notices = [notice(f"s{n}") for n in range(40)]
+    url, keys = SecretStr(receiver.url), [one.key for one in notices]
+    async with Notifier(url, "watch") as predecessor:
+        predecessor.show(notices)
+        await eventually(lambda: len(receiver.bodies) == len(notices))
+
+    receiver.gate.clear()
+    async with Notifier(url, "watch") as late:
+        late.show([], keys)
+        await asyncio.sleep(0)  # lets it find all of them due
+        for path in tmp_path.glob("*/*"):
+            path.unlink()  # as another process does with each that it clears
+        receiver.gate.set()
+        await eventually(late._channels[0].is_idle.is_set)
+
+    assert len(receiver.bodies) == len(notices) + 1
