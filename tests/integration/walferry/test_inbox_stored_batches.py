@@ -304,7 +304,7 @@ def test_quick_type_does_not_size_the_batches_of_a_slow_one(db, monkeypatch):
 
     assert by_key(effects(db)) == by_key(slow + quick)
     assert max(len({*batch} & {*slow}) for batch in batches(db)) == 1
-    assert quick[-5:] in batches(db)
+    assert quick[-4:] in batches(db)  # the first after a slow one runs alone
 
 
 def test_logged_traceback_begins_at_the_handler(db, caplog):
