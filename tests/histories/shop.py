@@ -40,8 +40,9 @@ _SLOW_S = 0.3
 _POSTGRES = {
     "fsync": "off",
     "max_connections": "200",
-    # As the manual advises: this releases the locks of a frozen consumer.
+    # As the manual advises: these release the locks of a frozen consumer.
     "idle_in_transaction_session_timeout": f"{2 * TIMEOUT_S}s",
+    "transaction_timeout": f"{PATIENCE_S / 2:.0f}s",
 }
 # The row of a duplicate would violate the primary key.
 _INSERT = SQL("""
