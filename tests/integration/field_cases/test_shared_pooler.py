@@ -148,6 +148,7 @@ async def test_no_command_changes_the_applications_sessions(
             "cdc recover --yes",
             "cdc adopt --accept-losses --yes",
             "cdc prune --keep 1h --yes",
+            "cdc erase order nobody --yes",
             f"slots copy {slot} {other} --yes",
             f"slots advance {slot} now --yes",
             "slots list --sample 0",
