@@ -99,7 +99,14 @@ def test_base_image_has_a_wheel_of_every_dependency(machine, tmp_path):
         for minor in range(17, GLIBC_OF_TRIXIE + 1)
     ]
 
-    pip("download", "--only-binary=:all:", *platforms, "-d", tmp_path, project)
+    built = tmp_path / "built"
+    pip(
+        "wheel", "--no-deps", "-w", built, *re.findall(r"--no-binary=(\w+)", dockerfile)
+    )
+    assert all(one.name.endswith("-none-any.whl") for one in built.iterdir())
+
+    wheels_only = "--only-binary=:all:", "--find-links", built
+    pip("download", *wheels_only, *platforms, "-d", tmp_path, project)
 
     assert list(tmp_path.glob(f"orjson-*{machine}*.whl"))
 
