@@ -148,7 +148,6 @@ async def test_no_command_changes_the_applications_sessions(
             "cdc recover --yes",
             "cdc adopt --accept-losses --yes",
             "cdc prune --keep 1h --yes",
-            "cdc erase order nobody --yes",
             f"slots copy {slot} {other} --yes",
             f"slots advance {slot} now --yes",
             "slots list --sample 0",
@@ -176,6 +175,11 @@ async def test_no_command_changes_the_applications_sessions(
         await run("cdc init --yes")
         async with relay.process() as process:
             await process.streaming()
+            await source.execute(
+                "INSERT INTO outbox (aggregatetype, aggregateid, type)"
+                " VALUES ('customer', '42', 'Joined')"
+            )
+            await run("cdc erase customer 42 --yes")
             assert await process.stop() == 0
         await run("cdc audit")
 
