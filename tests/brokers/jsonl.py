@@ -27,6 +27,9 @@ class JsonLines(Broker):
             "CDC_OUTBOX__TOPIC": "{aggregatetype}",
         }
 
+    async def accept_large_events(self):
+        """Files have no size limit."""
+
     async def stored_position(self, _database):
         with contextlib.suppress(FileNotFoundError):
             stored = json.loads(self._path.with_suffix(".jsonl.position").read_text())
