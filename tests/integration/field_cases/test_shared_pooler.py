@@ -102,12 +102,7 @@ async def delivers(relay, receiver):
     return event
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("kind", ["slot", "polling"])
-async def test_no_command_changes_the_applications_sessions(
-    source_of, receiver, tmp_path, kind
-):
-    source = await source_of()
+async def with_old_inbox_and_time_zone(source):
     await source.execute(f"ALTER DATABASE {source.database} SET TimeZone = -9")
     await source.execute(Inbox.create_table())
     # Pruning then takes enough batches for psycopg to prepare its statement.
@@ -115,6 +110,15 @@ async def test_no_command_changes_the_applications_sessions(
         "ALTER TABLE walferry_inbox SET (fillfactor = 10); INSERT INTO walferry_inbox"
         " SELECT 'billing', n, '2020-01-01' FROM generate_series(1, 50000) n"
     )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["slot", "polling"])
+async def test_no_command_changes_the_applications_sessions(
+    source_of, receiver, tmp_path, kind
+):
+    source = await source_of()
+    await with_old_inbox_and_time_zone(source)
     slot, other, ran = f"{source.slot}_a", f"{source.slot}_b", {"cdc run", "cdc status"}
     async with pooler(source) as pooled, passing_replication(pooled, source.dsn) as dsn:
         before = await application_sessions(pooled)
