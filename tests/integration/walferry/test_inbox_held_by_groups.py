@@ -14,12 +14,16 @@ from tests.services.kafka_consumers import EFFECTS, TABLES, apply, send, subscri
 from tests.services.patterns import returns
 from tests.services.queues import Redis
 from walferry import Inbox, hold
+from walferry.__main__ import main
 from walferry.inbox import RedisStream
 
 pytestmark = pytest.mark.postgres
 STORED = "SELECT count(*) FROM walferry_inbox_failed"
 HOLDERS = """
 SELECT sum(regexp_count(headers::text, 'held by')) FROM walferry_inbox_failed
+"""
+AGE = """
+UPDATE walferry_inbox_failed SET failed_at = now() - %s::interval WHERE event_id = %s
 """
 
 
@@ -35,17 +39,22 @@ def broker(request):
     return request.getfixturevalue("kafka")
 
 
+async def publish(broker, topic, name):
+    if isinstance(broker, str):
+        Redis(broker, topic).send(name)
+    else:
+        async with AIOKafkaProducer(bootstrap_servers=broker.bootstrap_servers) as own:
+            await (await send(own, topic, name))
+
+
 @pytest.fixture
 async def group(database, broker, topic):
     """Sends one event, and returns a function that runs a group during a block."""
     await database.execute(TABLES)
-    if is_redis := isinstance(broker, str):
-        Redis(broker, topic).send("a1")
-    else:
+    if not (is_redis := isinstance(broker, str)):
         async with Topics(broker.bootstrap_servers, "none to delete") as topics:
             await topics.create(topic)
-        async with AIOKafkaProducer(bootstrap_servers=broker.bootstrap_servers) as own:
-            await (await send(own, topic, "a1"))
+    await publish(broker, topic, "a1")
 
     def run(inbox, name, handler, stop):
         with ExitStack() as stack:
@@ -88,3 +97,46 @@ async def test_held_event_is_deleted_only_once_no_group_wants_it(
         await returns(database, STORED, 0)
 
     assert await database.value(EFFECTS) == ["a1"] * is_wanted
+
+
+async def test_group_that_ignores_a_held_event_does_not_put_off_its_retry(
+    database, group, broker, topic
+):
+    async with group("b", hold):
+        await returns(database, HOLDERS, 1)
+    await publish(broker, topic, "b1")
+    async with group("a", hold):
+        await returns(database, HOLDERS, 3)
+    await database.execute(AGE, "-1 hour", "b1")
+
+    async with group("a", None):
+        await returns(database, HOLDERS, 2)
+        # Retries go by age, so a1 has had its turn once b1 is gone.
+        await database.execute(AGE, "2 hours", "a1")
+        await database.execute(AGE, "1 hour", "b1")
+        await returns(database, STORED, 1)
+
+    is_due = "SELECT failed_at < now() - interval '1 hour' FROM walferry_inbox_failed"
+    assert await database.value(is_due)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("way", ["replay", "retry"])
+async def test_group_that_has_ignored_a_held_event_can_get_it_again(
+    database, group, broker, topic, way
+):
+    for count, name in enumerate("ab", 1):
+        async with group(name, hold):
+            await returns(database, HOLDERS, count)
+    async with group("a", None):
+        await returns(database, HOLDERS, 1)
+
+    if way == "replay":
+        await publish(broker, topic, "a1")
+    else:
+        command = ["inbox", "retry", "shop", "a1", "--dsn", database.dsn]
+        await asyncio.to_thread(main, command)
+    async with group("a", apply):
+        await returns(database, STORED, 0)
+
+    assert await database.value(EFFECTS) == ["a1"]

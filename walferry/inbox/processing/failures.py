@@ -427,6 +427,9 @@ def give_up(store: Store, arrival: Arrival) -> Steps[bool]:
             for mark in (one for one in own if one in stored):
                 values = *row, f", {mark}", ""
                 yield Query(store.sql(_REPLACE_MARK), values, has_rows=False)
+            if (ignored := states.ignored_mark(store.queue, store.group)) not in stored:
+                values = *row, *states.held_marks(ignored)
+                yield Query(store.sql(_REPLACE_MARK), values, has_rows=False)
             return False
     yield Query(store.sql(_DELETE), row, has_rows=False)
     return True

@@ -20,6 +20,7 @@ lazy from walferry.inbox.message import Arrival
 lazy from walferry.inbox.processing.failures import ParkedMessage
 lazy from walferry.inbox.processing.single import Processor
 lazy from walferry.inbox.status import Stored
+lazy from walferry.inbox.tables import Store
 
 SUSPECTS: Final = ""
 """The key of the due messages during whose tries the process has died repeatedly.
@@ -98,6 +99,12 @@ _HELD_TYPES: Final = f"""
 SELECT DISTINCT {states.held_type("f")} FROM {{failed}} AS f
 WHERE consumer = $1 AND {_stays_held(2)} AND {_is_in_scope(4)} ORDER BY 1 LIMIT 100
 """
+# Each try restarts a row's pause, so trying one that this queue or group has left to
+# others could keep it from ever being due for them. A replay makes it a holder again.
+_IS_LEFT: Final = f"""(
+    {states.has_mark("f", "$14")} AND NOT {states.has_mark("f", "$15")}
+    AND {states.is_requested("f")} IS NOT TRUE
+)"""
 # The due messages that wait for no other. Those with attempts left go first. Those that
 # may kill the process get the key SUSPECTS.
 _LIST_DUE: Final = f"""
@@ -107,7 +114,8 @@ FROM (
     SELECT event_id, ordered_by, attempts, failed_at, number,
         {_UNFINISHED} AS unfinished, {_HAS_NOT_FAILED} AS has_not_failed,
         {_IS_RETRYING} AS is_retrying,
-        NOT {_stays_held(12)} AND {_IS_DUE} AND {_is_in_scope(7)} AS is_due,
+        NOT {_stays_held(12)} AND {_IS_DUE} AND {_is_in_scope(7)}
+            AND NOT {_IS_LEFT} AS is_due,
         lag({_IS_RETRYING} OR CAST($5 AS boolean))
             OVER (PARTITION BY ordered_by ORDER BY number) AS is_behind
     FROM {{failed}} AS f WHERE consumer = $1 AND {states.is_stored("f")}
@@ -269,9 +277,10 @@ class StoredMessages:
 
     async def list_due(self, limit: int) -> list[Due]:
         """Return the messages that are due. This reads all stored messages."""
-        by_key, scope = self._processor.store.by_key, self._scope.parameters()
+        store, scope = self._processor.store, self._scope.parameters()
         held = handlers.held_types(self._processor.handler)
-        rows = await self._run(_LIST_DUE, *self._due(), by_key, limit, *scope, *held)
+        values = *self._due(), store.by_key, limit, *scope, *held, *_marks_of(store)
+        rows = await self._run(_LIST_DUE, *values)
         await self._report_held()
         return [Due(*row) for row in rows]
 
@@ -341,6 +350,15 @@ class StoredMessages:
         store = self._processor.store
         query = Query(store.sql(sql), (store.consumer, *values))
         return await committed(self._processor.database, _rows(query))
+
+
+def _marks_of(store: Store) -> tuple[str, str]:
+    """Return what marks the rows that a loop has left to others, and those it holds."""
+    queue, group = store.queue, store.group
+    own = (
+        states.group_mark(queue, group) if group else states.queue_marks(queue or "")[0]
+    )
+    return states.ignored_mark(queue, group), own
 
 
 def _rows(query: Query) -> Steps[Rows]:
