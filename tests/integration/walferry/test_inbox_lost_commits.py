@@ -40,6 +40,19 @@ AS 'BEGIN PERFORM pg_advisory_xact_lock(1); RETURN NEW; END';
 CREATE TRIGGER delay BEFORE INSERT ON walferry_inbox
 FOR EACH ROW WHEN (NEW.event_id = 'a3') EXECUTE FUNCTION delay()
 """
+# The trigger runs as the claim commits, and so before the transaction that parks.
+LOSE_ALL_AFTER_FATAL_CLAIM = """
+UPDATE walferry_inbox_failed
+SET is_parked = false, error = 'Unfinished (unfinished tries: 3)';
+CREATE FUNCTION lose_all() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN
+    DELETE FROM walferry_inbox_failed;
+    ALTER TABLE walferry_inbox RENAME TO lost;
+    CREATE TABLE walferry_inbox (LIKE lost INCLUDING ALL);
+    RETURN NULL;
+END';
+CREATE CONSTRAINT TRIGGER lose_all AFTER UPDATE ON walferry_inbox_failed
+INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION lose_all()
+"""
 slow = pytest.mark.slow
 on_redis = pytest.mark.parametrize(
     "queue", [pytest.param("redis", marks=MARKS["redis"])], indirect=True
@@ -149,6 +162,19 @@ async def test_interrupted_retry_does_not_store_a_lost_event_again(
         if concurrency > 1:
             await waits_for_operator(shop.inbox)
         is_restored.set()
+        await waits_for_operator(shop.inbox)
+
+    assert await database.value("SELECT count(*) FROM walferry_inbox_failed") == 0
+
+
+@on_redis
+async def test_lost_event_is_not_parked_for_its_unfinished_tries(shop, queue):
+    database = shop.database
+    async with shop.running(queue):
+        queue.send("a2")
+        queue.send("a3", value=b"invalid")
+        await returns(database, RECORDED, 2)
+        await database.execute(LOSE_ALL_AFTER_FATAL_CLAIM)
         await waits_for_operator(shop.inbox)
 
     assert await database.value("SELECT count(*) FROM walferry_inbox_failed") == 0
