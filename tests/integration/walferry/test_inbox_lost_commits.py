@@ -2,6 +2,7 @@
 
 import json
 import threading
+import time
 from contextlib import AsyncExitStack
 
 import psycopg
@@ -165,6 +166,44 @@ async def test_interrupted_retry_does_not_store_a_lost_event_again(
         await waits_for_operator(shop.inbox)
 
     assert await database.value("SELECT count(*) FROM walferry_inbox_failed") == 0
+
+
+@on_redis
+async def test_interrupted_retries_do_not_shorten_the_wait_for_other_instances(
+    shop, queue
+):
+    """The manual gives the instance that has lost commits four seconds to say so."""
+    database, backends, is_restored = shop.database, [], threading.Event()
+    names, parked, called_at = ["a1", "b1", "c1"], set(), []
+
+    def handler(connection, event):
+        if event.id == "d1":
+            called_at.append(time.monotonic())
+        elif event.id not in parked:
+            parked.add(event.id)
+            raise PermanentError
+        elif not is_restored.is_set():
+            backends.append(connection.info.backend_pid)
+            is_restored.wait(60)
+            time.sleep(0.5 * names.index(event.id))  # they end one after the other
+        return apply(connection, event)
+
+    async with shop.running(queue, handler, concurrency=9):
+        queue.send(*names)
+        await returns(database, RECORDED, len(names))
+        for name in names:
+            await operate(database, "retry", "billing", name)
+        await eventually(lambda: len(backends) == len(names), 60)
+        for backend in backends:
+            await database.execute(f"SELECT pg_terminate_backend({backend})")
+        await back_up(database)
+        before_restore = time.monotonic()
+        await restore(database)
+        is_restored.set()
+        queue.send("d1")
+        await eventually(lambda: called_at, 60)
+
+    assert called_at[0] - before_restore >= 4
 
 
 @on_redis

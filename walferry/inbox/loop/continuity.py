@@ -201,7 +201,8 @@ class Continuity:
         if found.lost:
             text = "the database of consumer %r has lost its commits of %s"
             _log.warning(text, self._store.consumer, sorted(found.lost))
-        self._unsettled_looks = max(self._unsettled_looks - 1, 0)
+        if time.monotonic() >= self._look_at:  # an early look leaves the others no time
+            self._unsettled_looks = max(self._unsettled_looks - 1, 0)
         is_new = server.name not in {None, found.server}
         if self._keeper and (is_new or found.lost):
             self._keeper.start_over(has_lost_ids=bool(found.lost))
