@@ -169,6 +169,37 @@ async def test_interrupted_retry_does_not_store_a_lost_event_again(
 
 
 @on_redis
+async def test_retry_that_a_restart_interrupts_counts_if_its_event_survives(
+    shop, queue
+):
+    """Otherwise, a handler that takes the database down would never back off."""
+    database, backends, retries = shop.database, [], threading.Semaphore(0)
+
+    def handler(connection, event):
+        backends.append(connection.info.backend_pid)
+        if len(backends) == 1:
+            raise PermanentError
+        retries.acquire(timeout=60)
+        return apply(connection, event)
+
+    async with shop.running(queue, handler):
+        queue.send("a1")
+        await returns(database, RECORDED, 1)
+        await operate(database, "retry", "billing", "a1")
+        await eventually(lambda: len(backends) == 2, 60)
+        await database.execute(f"SELECT pg_terminate_backend({backends[1]})")
+        await back_up(database)
+        await restore(database)
+        retries.release()
+        await eventually(lambda: len(backends) == 3, 60)
+        attempts = await database.value("SELECT attempts FROM walferry_inbox_failed")
+        retries.release()
+        await has_effects(database, "a1")
+
+    assert attempts == 2
+
+
+@on_redis
 async def test_interrupted_retries_do_not_shorten_the_wait_for_other_instances(
     shop, queue
 ):

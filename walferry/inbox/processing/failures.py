@@ -376,6 +376,12 @@ def _share_if_held(store: Store, event_id: str) -> Steps[None]:
             yield Query(store.sql(_REPLACE_MARK), (*row, *marks), has_rows=False)
 
 
+def lock_row(store: Store, arrival: Arrival) -> Steps[bool]:
+    """Lock a message's row, and return whether it has one."""
+    row = store.consumer, arrival.event_id
+    return bool((yield Query(store.sql(_LOCK_HEADERS), row)))
+
+
 def release(store: Store, arrival: Arrival) -> Steps[bool]:
     """Claim a stored message for a retry; return whether the caller should apply it.
 

@@ -15,7 +15,6 @@ from walferry.connections import Query, Rows, Steps
 from walferry.inbox import states
 from walferry.inbox.operating import pausing, stored_messages
 from walferry.inbox.processing import failures, handlers
-from walferry.inbox.processing.deduplication import require_server
 from walferry.transactions import committed
 lazy from walferry.inbox.message import Arrival
 lazy from walferry.inbox.processing.failures import ParkedMessage
@@ -319,9 +318,9 @@ class StoredMessages:
     async def park_fatal(self, arrival: Arrival) -> None:
         processor, error = self._processor, states.unfinished_error(_MAX_UNFINISHED)
         count = failures.count_failure(processor.store, arrival, error, attempts=1)
-        await committed(processor.database, _on_own_server(processor.store, count))
-        names = processor.consumer, arrival.event_id
-        _log.error("consumer %r parked event %r: %s", *names, error)
+        if await committed(processor.database, self._if_stored(arrival, count)):
+            names = processor.consumer, arrival.event_id
+            _log.error("consumer %r parked event %r: %s", *names, error)
 
     async def find_next(self, applied: Row) -> Row | None:
         """Return the message that has waited behind this one."""
@@ -344,7 +343,12 @@ class StoredMessages:
         """Count an error against a message, even a transient one."""
         processor = self._processor
         count = processor.failure_count(arrival, failures.describe(error))
-        await committed(processor.database, _on_own_server(processor.store, count))
+        await committed(processor.database, self._if_stored(arrival, count))
+
+    def _if_stored(self, arrival: Arrival, count: Steps[bool]) -> Steps[bool]:
+        """Count only on an existing row; a lost one would overtake earlier events."""
+        has_row = yield from failures.lock_row(self._processor.store, arrival)
+        return has_row and (yield from count)
 
     def _due(self) -> tuple[object, ...]:
         return self._pauses_s, self._processor.attempts, self._max_pause_s
@@ -362,12 +366,6 @@ def _marks_of(store: Store) -> tuple[str, str]:
         states.group_mark(queue, group) if group else states.queue_marks(queue or "")[0]
     )
     return states.ignored_mark(queue, group), own
-
-
-def _on_own_server(store: Store, count: Steps[bool]) -> Steps[bool]:
-    """Refuse a server that may have lost the row: it would precede earlier events."""
-    yield from require_server(store)
-    return (yield from count)
 
 
 def _rows(query: Query) -> Steps[Rows]:
