@@ -1,5 +1,6 @@
 """Without bookmarks, a running consumer still notices that commits are lost."""
 
+import asyncio
 import json
 import threading
 import time
@@ -37,9 +38,9 @@ SELECT (SELECT count(*) FROM walferry_inbox) + count(*) FROM walferry_inbox_fail
 """
 DELAY_IDS = """
 CREATE FUNCTION delay() RETURNS trigger LANGUAGE plpgsql
-AS 'BEGIN PERFORM pg_advisory_xact_lock(1); RETURN NEW; END';
+AS 'BEGIN PERFORM pg_advisory_xact_lock(ascii(NEW.event_id)); RETURN NEW; END';
 CREATE TRIGGER delay BEFORE INSERT ON walferry_inbox
-FOR EACH ROW WHEN (NEW.event_id = 'a3') EXECUTE FUNCTION delay()
+FOR EACH ROW WHEN (NEW.event_id LIKE '_3') EXECUTE FUNCTION delay()
 """
 # The trigger runs as the claim commits, and so before the transaction that parks.
 LOSE_ALL_AFTER_FATAL_CLAIM = """
@@ -129,7 +130,7 @@ async def test_try_that_began_before_the_check_does_not_commit_after_it(shop, qu
         shop.running(queue, concurrency=2),
         await psycopg.AsyncConnection.connect(shop.database.dsn) as holder,
     ):
-        await holder.execute("SELECT pg_advisory_xact_lock(1)")
+        await holder.execute("SELECT pg_advisory_xact_lock(ascii('a3'))")
         await lose_a2(shop, queue, then=DELAY_IDS)
         await waits_for_operator(shop.inbox)
 
@@ -200,41 +201,35 @@ async def test_retry_that_a_restart_interrupts_counts_if_its_event_survives(
 
 
 @on_redis
-async def test_interrupted_retries_do_not_shorten_the_wait_for_other_instances(
-    shop, queue
-):
+async def test_late_tries_do_not_shorten_the_wait_for_other_instances(shop, queue):
     """The manual gives the instance that has lost commits four seconds to say so."""
-    database, backends, is_restored = shop.database, [], threading.Event()
-    names, parked, called_at = ["a1", "b1", "c1"], set(), []
+    database, delayed, called_at = shop.database, ["a3", "b3", "c3"], []
+    waiting = "SELECT count(*) FROM pg_locks WHERE NOT granted"
 
     def handler(connection, event):
-        if event.id == "d1":
-            called_at.append(time.monotonic())
-        elif event.id not in parked:
-            parked.add(event.id)
-            raise PermanentError
-        elif not is_restored.is_set():
-            backends.append(connection.info.backend_pid)
-            is_restored.wait(60)
-            time.sleep(0.5 * names.index(event.id))  # they end one after the other
+        called_at.append(time.monotonic())
         return apply(connection, event)
 
-    async with shop.running(queue, handler, concurrency=9):
-        queue.send(*names)
-        await returns(database, RECORDED, len(names))
-        for name in names:
-            await operate(database, "retry", "billing", name)
-        await eventually(lambda: len(backends) == len(names), 60)
-        for backend in backends:
-            await database.execute(f"SELECT pg_terminate_backend({backend})")
+    async with (
+        shop.running(queue, handler, concurrency=9),
+        await psycopg.AsyncConnection.connect(database.dsn) as holder,
+    ):
+        queue.send("a1")
+        await has_effects(database, "a1")
         await back_up(database)
+        for name in delayed:
+            await holder.execute("SELECT pg_advisory_lock(ascii(%s))", [name])
         before_restore = time.monotonic()
-        await restore(database)
-        is_restored.set()
-        queue.send("d1")
-        await eventually(lambda: called_at, 60)
+        await restore(database, DELAY_IDS)
+        queue.send(*delayed)
+        await returns(database, waiting, len(delayed))
+        queue.send("d1")  # this one finds the new server
+        for name in delayed:
+            await asyncio.sleep(0.5)  # tries that end together cause only one check
+            await holder.execute("SELECT pg_advisory_unlock(ascii(%s))", [name])
+        await returns(database, RECORDED, 5)
 
-    assert called_at[0] - before_restore >= 4
+    assert called_at[1] - before_restore >= 4
 
 
 @on_redis

@@ -15,6 +15,7 @@ from walferry.connections import Query, Rows, Steps
 from walferry.inbox import states
 from walferry.inbox.operating import pausing, stored_messages
 from walferry.inbox.processing import failures, handlers
+from walferry.inbox.processing.deduplication import require_server
 from walferry.transactions import committed
 lazy from walferry.inbox.message import Arrival
 lazy from walferry.inbox.processing.failures import ParkedMessage
@@ -318,9 +319,9 @@ class StoredMessages:
     async def park_fatal(self, arrival: Arrival) -> None:
         processor, error = self._processor, states.unfinished_error(_MAX_UNFINISHED)
         count = failures.count_failure(processor.store, arrival, error, attempts=1)
-        if await committed(processor.database, self._if_stored(arrival, count)):
-            names = processor.consumer, arrival.event_id
-            _log.error("consumer %r parked event %r: %s", *names, error)
+        await committed(processor.database, _on_own_server(processor.store, count))
+        names = processor.consumer, arrival.event_id
+        _log.error("consumer %r parked event %r: %s", *names, error)
 
     async def find_next(self, applied: Row) -> Row | None:
         """Return the message that has waited behind this one."""
@@ -366,6 +367,12 @@ def _marks_of(store: Store) -> tuple[str, str]:
         states.group_mark(queue, group) if group else states.queue_marks(queue or "")[0]
     )
     return states.ignored_mark(queue, group), own
+
+
+def _on_own_server(store: Store, count: Steps[bool]) -> Steps[bool]:
+    """Refuse a server on which earlier events of the row's key may be open again."""
+    yield from require_server(store)
+    return (yield from count)
 
 
 def _rows(query: Query) -> Steps[Rows]:
