@@ -68,7 +68,10 @@ async def test_under_replicated_topic_delays_no_other_topic_or_start(
         names = [await topics.create(f"{topic}.{name}") for name in "ab"]
         late = event(short, 200)
         async with Relay(settings).leading() as sink:
-            await (await sink.publish(batch(event(short, 100), event(names[0], 101))))
+            await (await sink.publish(batch(event(short, 100))))
+            # This fence waits until Kafka has recorded the first as complete. Until
+            # then, a new coordinator would repeat its marker, which could not succeed.
+            await (await sink.publish(batch(event(names[0], 101))))
             cluster.brokers[3].kill()
             with pytest.raises(SinkUncertain):
                 await (await sink.publish(batch(late)))
