@@ -7,7 +7,8 @@ within a minute of a mass deletion. Two facts can still prove that inserts commi
 - The old rows are all gone, and more rows were deleted than the tables had.
 
 So on a server with rollbacks, a TRUNCATE or a partial DELETE goes unnoticed if an
-ANALYZE follows before the relay has read the statistics.
+ANALYZE follows before the relay has read the statistics. A full DELETE can too, if the
+relay starts before the statistics show it.
 """
 
 from typing import Final

@@ -41,6 +41,12 @@ FURTHER = {
 _ALL = "SELECT ARRAY(SELECT id::text FROM outbox)"
 _SESSION_HAS_ENDED = "SELECT NOT EXISTS (SELECT FROM pg_stat_activity WHERE pid = %s)"
 
+# Postgres 14 serves statistics from a file that can be half a second old.
+_STATISTICS_FOLLOW = """
+SELECT coalesce(pg_stat_get_snapshot_timestamp() > %s, true)
+FROM pg_stat_get_tuples_inserted('outbox'::regclass)
+"""
+
 
 def jobs():
     for name, job in (COMMON | FURTHER).items():
@@ -91,6 +97,8 @@ async def test_only_committed_rows_that_no_poll_has_seen_are_reported(
     await run_until_compared(relay)
     for statement in (*statements, EMIT):
         await run_and_report(source, statement)
+    ended = await source.value("SELECT now()")
+    await eventually(lambda: source.value(_STATISTICS_FOLLOW, ended))
 
     await run_until_compared(relay)
 
