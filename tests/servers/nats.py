@@ -33,8 +33,8 @@ def api(url, name, body=None, *, timeout_s=10, **access):
         return thread.submit(asyncio.run, call()).result()
 
 
-def run_as_printed(url, command):
-    """Run a command of NATS's own tool, which Go builds on first use, and confirm."""
+def tool_folder():
+    """Return the folder of NATS's own tool. Its first build takes minutes."""
 
     def build(folder):
         module = f"github.com/nats-io/natscli/nats@v{_CLI_VERSION}"
@@ -43,10 +43,14 @@ def run_as_printed(url, command):
             environment={"GOBIN": str(folder), "CGO_ENABLED": "0"},
         )
 
-    folder = cached(f"natscli-{_CLI_VERSION}", build)
+    return cached(f"natscli-{_CLI_VERSION}", build)
+
+
+def run_as_printed(url, command):
+    """Run a command of NATS's own tool, and confirm."""
     with tempfile.TemporaryDirectory() as home:
         own = {
-            "PATH": f"{folder}{os.pathsep}{os.defpath}",
+            "PATH": f"{tool_folder()}{os.pathsep}{os.defpath}",
             "HOME": home,
             "NATS_URL": url,
         }

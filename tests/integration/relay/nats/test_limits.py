@@ -11,13 +11,14 @@ from tests.guides import blocks
 from tests.integration.slots.webhook_receiver import WebhookReceiver
 from tests.relays.nats import NatsRelay, change
 from tests.servers.alert_services import TOKEN
-from tests.servers.nats import run_as_printed
+from tests.servers.nats import run_as_printed, tool_folder
 from tests.waiting import eventually
 from walferry_base.units import parse_bytes
 
 pytestmark = [pytest.mark.nats, pytest.mark.postgres]
 
 slow = pytest.mark.slow
+may_build_tool = pytest.mark.timeout(1800)
 UNHEALTHY = 8
 QUICK = {"CDC_STATUS_INTERVAL_S": "0.2", "CDC_ALARMS__INTERVAL_S": "1"}
 
@@ -76,7 +77,16 @@ def subjects_in(server):
     return found["stream_detail"][0]["state"].get("num_subjects", 0) - 1
 
 
-@pytest.mark.parametrize("run", [request_as, pytest.param(run_tool, marks=slow)])
+@pytest.fixture(
+    params=[request_as, pytest.param(run_tool, marks=[slow, may_build_tool])]
+)
+def run(request):
+    """Build the tool first: a stream that stays full is announced a second time."""
+    if request.param is run_tool:
+        tool_folder()
+    return request.param
+
+
 async def test_relay_warns_and_then_waits_until_the_printed_command(
     shop, private_nats, run, tmp_path
 ):
@@ -113,6 +123,7 @@ async def test_relay_warns_and_then_waits_until_the_printed_command(
 
 
 @slow
+@may_build_tool
 async def test_manuals_command_keeps_what_the_relay_needs(shop, private_nats):
     shop.url = private_nats(jetstream="max_file_store: 30GB").url
     await shop.init()
