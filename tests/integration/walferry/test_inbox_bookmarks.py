@@ -348,7 +348,9 @@ async def test_services_that_start_together_in_a_new_group_are_refused(shop):
             ]
 
             def has_stopped():
-                return any(task.done() for task in tasks)
+                # Cancelling a run that is already closing would leave its client open.
+                ending = [inbox.status().state == "stopped" for inbox in inboxes]
+                return any(ending) and ending == [task.done() for task in tasks]
 
             await eventually(lambda: has_stopped() or has_divided(), 60)
             await shop.send("a1", partition=0)
