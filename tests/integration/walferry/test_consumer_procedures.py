@@ -27,7 +27,7 @@ DELETE FROM walferry_inbox WHERE event_id >= 'order-2'
 """
 KAFKA_REWIND, REDIS_REWIND = re.findall(
     r"(?s)```sh\n(.*?)```",
-    section("docs/operating-a-consumer.md", "Without a bookmark"),
+    section("docs/restoring-a-consumer.md", "Without a bookmark"),
 )
 HOUR_MS = 3_600_000
 NOW_MS = int(datetime.now(UTC).timestamp() * 1000)

@@ -47,7 +47,7 @@ both_clients = pytest.mark.parametrize(
 )
 REWIND = re.findall(
     r"(?m)^\$ walferry inbox (rewind billing)$",
-    section("docs/operating-a-consumer.md", "After a restore"),
+    section("docs/restoring-a-consumer.md", "Restoring a consumer's database"),
 )[0].split()
 
 

@@ -21,7 +21,7 @@ from walferry import Inbox
 
 pytestmark = [pytest.mark.postgres, pytest.mark.slow]
 
-SECTION = section("docs/operating-a-consumer.md", "If the outbox was restored too")
+SECTION = section("docs/restoring-a-consumer.md", "If the outbox was restored too")
 RECOVER, KAFKA_TO_END, REDIS_TO_END, REPLAY = (
     block.replace("\\\n", "").strip()
     for block in re.findall(r"(?s)```sh\n(.*?)```", SECTION)
