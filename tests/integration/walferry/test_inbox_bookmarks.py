@@ -47,7 +47,7 @@ both_clients = pytest.mark.parametrize(
 )
 REWIND = re.findall(
     r"(?m)^\$ walferry inbox (rewind billing)$",
-    section("docs/restoring-a-consumer.md", "Restoring a consumer's database"),
+    section("docs/restoring-a-consumer.md", "After a restore"),
 )[0].split()
 
 
