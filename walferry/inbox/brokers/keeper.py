@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Final
 
 lazy from walferry.connections import Steps
+lazy from walferry.inbox.message import Message
 lazy from walferry.inbox.operating.loss import Loss
 lazy from walferry.inbox.tables import Store
 
@@ -46,6 +47,9 @@ class Keeper(ABC):
 
     async def follow(self) -> None:  # noqa: B027 - optional
         """Make the requests to the broker that come before or after a chore."""
+
+    def note_try(self, message: Message) -> None:  # noqa: B027 - optional
+        """Take in that the database has a message, before the receiver finishes it."""
 
     def note_decision(self) -> None:  # noqa: B027 - optional
         """Take in that an operator has ended the wait."""
