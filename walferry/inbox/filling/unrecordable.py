@@ -92,9 +92,9 @@ async def wait_for_consumer(database: Any, store: Store, newest: Rows) -> None:
             raise UsageError(
                 f"consumer {store.consumer!r} has not received {len(lacking)} of the"
                 f" newest events, such as {lacking[-1]}. It is stopped or behind, has"
-                f" another name, ignores one of the types, or has lost them; or the"
-                f" relay has not published them, as 'cdc trace {lacking[-1]}' shows."
-                f" {_OVERRIDE}"
+                " another name, ignores one of the types, skips them as older than its"
+                " since=, or has lost them; or the relay has not published them, as"
+                f" 'cdc trace {lacking[-1]}' shows. {_OVERRIDE}"
             )
         await sleep(database, _POLL_S)
 

@@ -1,7 +1,8 @@
 """Applies messages in a transaction, for ``process()`` and for the loop.
 
-- ``identifying.py`` identifies a message, ``deduplication.py`` tracks the ids, and
-  ``versions.py`` the versions of aggregates.
+- ``start.py`` skips a message that is too old, and ``identifying.py`` identifies the
+  others. ``deduplication.py`` tracks the ids, and ``versions.py`` the versions of
+  aggregates.
 - ``single.py`` tries a message once, and ``batches.py`` a batch, whose events
   ``batch_boundary.py`` and ``django_callbacks.py`` separate. ``repeating.py`` repeats
   them for ``process()``, with the waits of ``backoff.py``.

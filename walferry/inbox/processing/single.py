@@ -40,6 +40,7 @@ from walferry.transactions import (
 )
 lazy from walferry.inbox.processing.identifying import Identifier
 lazy from walferry.inbox.processing.rivals import Call
+lazy from walferry.inbox.processing.start import Start
 lazy from walferry.inbox.status import Totals
 
 Outcome = Literal["applied", "duplicate", "parked", "skipped"]
@@ -75,15 +76,19 @@ class Processor:
     schema: str = SCHEMA
     stores_failures: bool = False
     call: Call | None = None
+    start: Start | None = None
 
     @property
     def consumer(self) -> str:
         return self.store.consumer
 
     def admit(self, message: Message) -> Arrival | None:
-        """Identify a message; count it and return None if its type is ignored."""
+        """Identify a message; count it and return None if it is ignored or too old."""
         if isinstance(message, ParkedMessage):
             return self.identifier.arrival(message)
+        if self.start and self.start.skips(message):
+            self.totals.count("skipped")
+            return None
         if (handler := handlers.look_up(self.handler, message)) is None:
             key = handlers.key_of(self.handler, message)
             if key == handlers.OTHERS and self.totals.is_first("skipped", message.type):

@@ -12,7 +12,10 @@ from walferry_base.postgres import Target, connect
 lazy from cdc.outbox import Event
 lazy from cdc.relay.config import RelayConfig
 
-OURS = {"cdc.position", "cdc.xid", "cdc.last", "cdc.committed", "cdc.replay"}
+OURS = {
+    *("cdc.position", "cdc.xid", "cdc.last", "cdc.committed"),
+    *("cdc.created", "cdc.replay"),
+}
 
 
 @asynccontextmanager

@@ -26,7 +26,8 @@ _RULES: Final = {
     "auto.offset.reset": _Rule(
         value="earliest",
         spellings=("earliest", "smallest", "beginning"),
-        risk="does not read a partition from its start if the group has no offset",
+        risk="does not read a partition from its start if the group has no offset (to"
+        " leave out old events, give the Inbox a since=)",
     ),
 }
 

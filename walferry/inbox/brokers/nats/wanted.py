@@ -148,7 +148,8 @@ def _defects(config: Mapping[str, Any], stream: Mapping[str, Any]) -> list[str]:
         "instances would split a key's events, unless its priority_policy is"
         f" pinned_client, for the group {GROUP}": pinning != ("pinned_client", [GROUP]),
         "its ack_policy is not explicit": get("ack_policy") != "explicit",
-        "its deliver_policy is not all": get("deliver_policy") != "all",
+        "its deliver_policy is not all (to leave out old events, give the Inbox a"
+        " since=)": get("deliver_policy") != "all",
         "max_deliver makes it drop events": get("max_deliver", -1) > 0,
         "headers_only omits the payloads": get("headers_only"),
         "inactive_threshold deletes it": get("inactive_threshold", imposed) != imposed,
