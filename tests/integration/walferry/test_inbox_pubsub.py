@@ -9,6 +9,7 @@ import logging
 import threading
 import time
 from collections import defaultdict
+from contextlib import asynccontextmanager
 
 import grpc
 import pytest
@@ -65,6 +66,14 @@ class Requests(grpc.UnaryUnaryClientInterceptor):
             for message in one.result().received_messages
         ]
 
+    def renewals(self):
+        """Return the event ids in each request that has extended a deadline."""
+        sent = [
+            one for one in self.sent["ModifyAckDeadline"] if one.ack_deadline_seconds
+        ]
+        ids = {one.ack_id: one.message.attributes["id"] for one in self.delivered()}
+        return [{ids[ack_id] for ack_id in one.ack_ids} for one in sent]
+
     def acknowledged(self):
         return [ack_id for one in self.sent["Acknowledge"] for ack_id in one.ack_ids]
 
@@ -91,6 +100,24 @@ class Shop:
 
         return await eventually(are_enough, 60)
 
+    @asynccontextmanager
+    async def hanging(self, *names, **options):
+        """Run an instance whose handlers hang on these events until the block ends."""
+        hung, may_end = set(), threading.Event()
+
+        def handler(connection, event):
+            if event.id in names:
+                hung.add(event.id)
+                may_end.wait(120)
+            return apply(connection, event)
+
+        async with self.running(handler, **options):
+            try:
+                await eventually(lambda: hung == {*names}, 60)
+                yield
+            finally:
+                may_end.set()
+
     def waits_for(self, text):
         return eventually(lambda: text in (self.inbox.status().error or ""), 60)
 
@@ -110,6 +137,11 @@ async def shop(database, pubsub, topic, is_async):
     shop = Shop(database, pubsub, topic, is_async)
     yield shop
     shop.queue.delete()
+
+
+@pytest.fixture
+def soon_stuck(monkeypatch):
+    monkeypatch.setattr("walferry.inbox.brokers.pubsub.leases._STUCK_S", 2.0)
 
 
 def failing_while(is_failing):
@@ -184,6 +216,66 @@ async def test_message_stays_with_a_handler_that_outlasts_the_ack_deadline(shop)
         finally:
             may_end.set()
         assert await shop.effects(1) == ["a1"]
+
+
+@pytest.mark.usefixtures("soon_stuck")
+@pytest.mark.parametrize(
+    ("waiting", "kept"),
+    [("b1", {"a1"}), pytest.param("a2", {"a1", "a2"}, marks=pytest.mark.slow)],
+)
+async def test_stuck_consumer_renews_only_the_key_of_its_hung_handler(
+    shop, waiting, kept
+):
+    queue = shop.subscribe(ack_deadline_seconds=10, enable_message_ordering=False)
+    queue.options["allow_unordered"] = True  # or the fake delivers one message per key
+    queue.send("a1")
+
+    async with shop.hanging("a1"):
+        queue.send(waiting)
+        await eventually(lambda: len(shop.requests.delivered()) == 2)
+        before = len(shop.requests.renewals())
+
+        await eventually(lambda: kept in shop.requests.renewals()[before:], 30)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("soon_stuck")
+@pytest.mark.parametrize(
+    ("hung", "options"), [(["a1"], {}), (["a1", "b1"], {"concurrency": 2})]
+)
+async def test_other_instance_gets_all_keys_but_those_of_the_hung_handlers(
+    shop, hung, options
+):
+    """A hung event would stop that instance too, because its id is locked."""
+    queue, others = shop.subscribe(ack_deadline_seconds=10), [*"cdefghij"]
+    queue.send(*hung)
+
+    async with shop.hanging(*hung, **options):
+        queue.send("a2", *others)
+        await eventually(lambda: len(shop.requests.delivered()) > len(hung))
+        async with shop.running(inbox=Inbox("billing")):
+            assert sorted(await shop.effects(len(others))) == others
+            queue.send("z")
+            assert (await shop.effects(len(others) + 1))[-1] == "z"
+    async with shop.running():
+        everything = sorted([*hung, "a2", *others, "z"])
+        assert by_key(await shop.effects(len(everything))) == everything
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("soon_stuck")
+async def test_slow_consumer_keeps_the_messages_that_wait_for_their_turn(shop):
+    names = [*"abcdefghijklmnopqrstuvwxyz"]
+    shop.subscribe(ack_deadline_seconds=10).send(*names)
+
+    def handler(connection, event):
+        time.sleep(0.6)
+        return apply(connection, event)
+
+    async with shop.running(handler):
+        await shop.effects(len(names))
+
+    assert len(shop.requests.delivered()) == len(names)
 
 
 async def test_stalled_consumer_holds_a_bounded_number_of_bytes(shop):

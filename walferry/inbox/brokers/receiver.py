@@ -57,6 +57,9 @@ class Receiver(ABC):
         """Return whether a few more restarts could make the broker drop a message."""
         return False
 
+    def note_start(self, message: Message) -> None:  # noqa: B027 - few brokers care
+        """Note that a try of a message begins, whose transaction may hold locks."""
+
     def finish(self, message: Message) -> None:
         """Acknowledge a message within a second. They may finish in any order."""
         if self._unfinished.pop(id(message), None) is not None:

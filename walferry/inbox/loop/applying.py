@@ -138,6 +138,8 @@ class Applier:
     def next_work(self) -> Work | None:
         limit = next_size(self._processor, self._sizes)
         jobs = self._scheduler.start(time.monotonic(), limit)
+        for job in jobs:
+            self._receiver.note_start(job.message)
         return self._try(jobs, self._continuity.server.name) if jobs else None
 
     async def _try(self, jobs: Sequence[Job], server: str | None) -> Report:

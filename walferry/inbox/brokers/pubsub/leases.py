@@ -2,6 +2,10 @@
 
 A pull stays open until there are messages, or for up to a minute. It is not given less
 time, because the messages of a lost reply block their keys until the ack deadline.
+
+If the loop starts no message for five minutes, as when its handlers hang, the leases
+that only wait are left to expire, so that another instance gets their keys. The keys
+that it has started stay: their transactions hold locks, which would stop that instance.
 """
 
 import logging
@@ -38,6 +42,7 @@ _ACKNOWLEDGE_EVERY_S: Final = 0.02
 _CHECK_EVERY_S: Final = 60.0
 _RETRY_S: Final = 1.0
 _DEFAULT_DEADLINE_S: Final = 10
+_STUCK_S: Final = 300.0
 _log: Final = logging.getLogger("walferry.inbox")
 
 
@@ -52,6 +57,7 @@ class Lease:
     ack_id: str
     ordering_key: str
     size_bytes: int
+    is_started: bool = False
     is_finished: bool = False
 
 
@@ -83,7 +89,7 @@ class Leases:
         self._count, self._max_count = 1, _MIN_COUNT
         self._deadline_s = _DEFAULT_DEADLINE_S
         self._check_at, self._renew_at, self._acknowledge_at = -inf, inf, inf
-        self._retry_at = -inf
+        self._retry_at, self._stuck_at = -inf, inf
         self._may_pull = self._needs_new_pull = self._is_closing = False
         self.has_begun = has_begun
         self.has_answer = False
@@ -116,6 +122,11 @@ class Leases:
                 self._unfinished += len(ready)
                 self._changed.notify_all()
         return ready
+
+    def start(self, lease: Lease) -> None:
+        """Keep a message and its key until it is finished, however long that takes."""
+        with self._changed:
+            lease.is_started, self._stuck_at = True, monotonic() + _STUCK_S
 
     def finish(self, lease: Lease) -> None:
         """Acknowledge a message soon, because its key's next ones wait for that."""
@@ -247,6 +258,8 @@ class Leases:
     def _hold(self, messages: Sequence[Any]) -> None:
         if not messages:
             return
+        if not self._held:  # an idle loop had nothing to start
+            self._stuck_at = monotonic() + _STUCK_S
         before = self._bytes
         for one in messages:
             message = one.message
@@ -278,6 +291,8 @@ class Leases:
             # If an ack keeps failing, a redelivery is the way out.
             finished = {*_finished_in_order(self._held)}
             leases = [one for one in self._held if one not in finished]
+            if monotonic() >= self._stuck_at:
+                leases = _of_started_keys(leases)
         started = monotonic()
         self._set_deadline(leases, self._deadline_s)
         with self._changed:
@@ -313,6 +328,12 @@ class Leases:
                 )
                 if not self._held:
                     return
+
+
+def _of_started_keys(leases: Sequence[Lease]) -> list[Lease]:
+    """Return the started leases, and the others with their ordering keys."""
+    keys = {one.ordering_key for one in leases if one.is_started} - {""}
+    return [one for one in leases if one.is_started or one.ordering_key in keys]
 
 
 def _finished_in_order(leases: Iterable[Lease]) -> list[Lease]:

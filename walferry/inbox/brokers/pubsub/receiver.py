@@ -50,6 +50,10 @@ class PubSubReceiver(QueueReceiver):
             leases.require_no_failure()
         return [(read(message), lease) for message, lease in ready]
 
+    def note_start(self, message: Message) -> None:
+        if self._leases and (lease := self._receipts.get(id(message))):
+            self._leases.start(lease)
+
     def _note_finished(self, message: Message) -> None:
         lease = self._receipts.pop(id(message))
         if self._leases:
