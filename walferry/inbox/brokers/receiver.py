@@ -5,8 +5,10 @@ starting at or before the first that nobody has finished. Two consumers may then
 the same messages, as after a rebalance, because the slower one only finds duplicates.
 """
 
+import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import Iterable
+from collections.abc import Coroutine, Iterable
+from typing import Any
 
 lazy from walferry.inbox.brokers.keeper import Keeper
 lazy from walferry.inbox.message import Message
@@ -118,4 +120,19 @@ class Receiver(ABC):
 
     @abstractmethod
     async def close(self) -> None:
-        """Give the unfinished messages back, in order."""
+        """Give the unfinished messages back, in order, even if this is cancelled."""
+
+
+async def finish_closing(closing: Coroutine[Any, Any, object]) -> None:
+    """Close a client, and only then raise a cancellation that arrives meanwhile.
+
+    An interrupted close cannot be repeated, and would leave the client running, with
+    its partitions or messages. ``closing`` must have its own time limit. A further
+    cancellation ends the wait, but not the closing.
+    """
+    task = asyncio.create_task(closing, name="walferry inbox close")
+    try:
+        await asyncio.shield(task)
+    except asyncio.CancelledError:
+        await asyncio.wait([task])
+        raise

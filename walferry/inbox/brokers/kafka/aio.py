@@ -25,6 +25,7 @@ from walferry.inbox.brokers.kafka.client import (
     Client,
     undecodable,
 )
+from walferry.inbox.brokers.receiver import finish_closing
 from walferry.inbox.message import Message, read
 lazy from walferry.inbox.brokers.kafka.bookkeeper import Commits
 lazy from walferry.inbox.brokers.kafka.jumps import Partition
@@ -279,6 +280,9 @@ class Aiokafka(Client):
             await self._connections.close()
 
     async def close(self) -> None:
+        await finish_closing(self._close())
+
+    async def _close(self) -> None:
         for task in filter(None, [self._fetch, self._commit]):
             task.cancel()
             await asyncio.gather(task, return_exceptions=True)

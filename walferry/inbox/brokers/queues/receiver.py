@@ -10,11 +10,11 @@ import logging
 import random
 import time
 from abc import abstractmethod
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from math import inf
 from typing import Any, Final
 
-from walferry.inbox.brokers.receiver import Receiver
+from walferry.inbox.brokers.receiver import Receiver, finish_closing
 from walferry.inbox.status import SourceStatus, State
 lazy from walferry.inbox.message import Message
 
@@ -109,7 +109,12 @@ class QueueReceiver(Receiver):
         await self._try(self._acknowledge_finished)
 
     async def close(self) -> None:
-        await self._try(lambda: self._close([*self._receipts.values()]))
+        await self._finish_closing(
+            self._try(lambda: self._close([*self._receipts.values()]))
+        )
+
+    async def _finish_closing(self, closing: Coroutine[Any, Any, object]) -> None:
+        await (finish_closing(closing) if self._is_async else closing)
 
     async def let_go(self) -> None:
         # Holding on would not work: RabbitMQ takes a message back after 30 minutes, and
@@ -140,7 +145,7 @@ class QueueReceiver(Receiver):
                 _log.warning("%s; trying again", problem)
             self._error = problem
             self._retry_later()
-            await self._reset()
+            await self._finish_closing(self._reset())
             return False
         return True
 
