@@ -173,6 +173,8 @@ class Applier:
         ids = (str(job.arrival.event_id) for job in jobs)
         self._continuity.note(server, zip(ids, results, strict=False))
         for job, result in zip(jobs, results, strict=False):
+            if keeper := self._receiver.bookkeeper:
+                keeper.note_try(job.message)
             self._receiver.finish(job.message)
             self._pressure.note(job.message.topic, result, now)
         if jobs[0].arrival.is_at_risk:
