@@ -45,7 +45,8 @@ FOR EACH ROW WHEN (NEW.event_id LIKE '_3') EXECUTE FUNCTION delay()
 # The trigger runs as the claim commits, and so before the transaction that parks.
 LOSE_ALL_AFTER_FATAL_CLAIM = """
 UPDATE walferry_inbox_failed
-SET is_parked = false, error = 'Unfinished (unfinished tries: 3)';
+SET is_parked = false, error =
+    'Unfinished: the process has probably died in its handler (unfinished tries: 3)';
 CREATE FUNCTION lose_all() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN
     DELETE FROM walferry_inbox_failed;
     ALTER TABLE walferry_inbox RENAME TO lost;

@@ -252,10 +252,12 @@ def describe(error: object) -> str:
     text = str(error)
     if isinstance(error, BaseException):
         text = f"{type(error).__name__}: {text}"
+    # Postgres cannot store NUL or lone surrogates. This comes first, because removing
+    # characters can uncover a mark.
+    text = text.replace("\0", "")[:_ERROR_LENGTH].encode("utf-8", "replace").decode()
     if is_permanent(error):  # also a subclass, or an error that wraps one
-        text = states.as_permanent(text)
-    # Postgres cannot store NUL or lone surrogates.
-    return text.replace("\0", "")[:_ERROR_LENGTH].encode("utf-8", "replace").decode()
+        return states.as_permanent(text)
+    return text if isinstance(error, states.Held) else states.as_text(text)
 
 
 def count_failure(
@@ -278,11 +280,26 @@ def count_failure(
     """
     if is_transient(error):
         return False
+    limit = 1 if is_permanent(error) else attempts
+    counting = count_described(
+        store, arrival, describe(error), attempts=limit, is_acknowledged=is_acknowledged
+    )
+    return (yield from counting)
+
+
+def count_described(
+    store: Store,
+    arrival: Arrival,
+    error: str,
+    *,
+    attempts: int,
+    is_acknowledged: bool = False,
+) -> Steps[bool]:
+    """Like :func:`count_failure`, for an error in its stored form."""
     message = arrival.message
     is_stored = is_acknowledged or isinstance(message, ParkedMessage)
     stored = _values(store, arrival, awaits_redelivery=not is_stored)
-    values = (*stored, describe(error), 1 if is_permanent(error) else attempts)
-    if rows := (yield from _write(store, message, _COUNT, values)):
+    if rows := (yield from _write(store, message, _COUNT, (*stored, error, attempts))):
         [(is_parked, number, *_)] = rows
         if is_parked and store.by_key:
             later = store.consumer, message.ordered_by, number

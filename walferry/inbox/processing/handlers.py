@@ -18,7 +18,7 @@ lazy from types import TracebackType
 from walferry.errors import PermanentError, UsageError
 from walferry.inbox.message import Message
 from walferry.inbox.processing.failures import ParkedMessage
-from walferry.inbox.states import NO_HANDLER
+from walferry.inbox.states import NO_HANDLER, Held
 from walferry.inbox.tables import SCHEMA
 
 type Handler[T] = Callable[[Any, Message], T]
@@ -36,10 +36,6 @@ _SIGNATURE: Final = "the handler {} must be a function of (connection, event)"
 
 class Misuse(UsageError):
     """A mistake in the call, which must not be counted against the message."""
-
-
-class Held(LookupError):
-    """Only another release can handle the message, so it gets no further attempts."""
 
 
 def hold(_connection: Any, event: Message, /) -> NoReturn:

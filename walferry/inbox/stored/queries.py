@@ -318,7 +318,7 @@ class StoredMessages:
 
     async def park_fatal(self, arrival: Arrival) -> None:
         processor, error = self._processor, states.unfinished_error(_MAX_UNFINISHED)
-        count = failures.count_failure(processor.store, arrival, error, attempts=1)
+        count = failures.count_described(processor.store, arrival, error, attempts=1)
         await committed(processor.database, _on_own_server(processor.store, count))
         names = processor.consumer, arrival.event_id
         _log.error("consumer %r parked event %r: %s", *names, error)
@@ -343,7 +343,10 @@ class StoredMessages:
     async def count_failure(self, arrival: Arrival, error: Exception) -> None:
         """Count an error against a message, even a transient one."""
         processor = self._processor
-        count = processor.failure_count(arrival, failures.describe(error))
+        count = failures.count_described(
+            *(processor.store, arrival, failures.describe(error)),
+            attempts=processor.attempts,
+        )
         await committed(processor.database, self._if_stored(arrival, count))
 
     def _if_stored(self, arrival: Arrival, count: Steps[bool]) -> Steps[bool]:
