@@ -20,37 +20,43 @@ lazy from walferry.inbox.tables import Store, Tables
 
 type Recorded = Literal["applied", "stored", "discarded"] | None
 
+IS_DISCARDED: Final = f"""(
+    SELECT marker.taken_at >= t.taken_at FROM {{taken}} AS marker
+    WHERE marker.consumer = t.consumer
+        AND marker.event_id = '{states.DISCARDED}' || t.event_id
+)"""
+"""Whether the id in the row ``t`` stands for a discard; null if it has no marker.
+
+A discard stores the id and its marker with one time. So an id that is newer than its
+marker was pruned, and its event was then applied.
+"""
+
 _AT_ONCE: Final = 1000
 
 
 def _with_outcomes(ids: str) -> str:
     """Return a query for ``id`` and ``outcome``, given a FROM item with the ids.
 
-    A discard stores the id and its marker with one time. A prune can remove either
-    first, and the event may then have been applied or stored anew. The inbox's own rows
-    are no events. Subqueries, because a join could scan the table for each batch.
+    A prune can remove a discarded id before its marker, and the event may then have
+    been stored anew. The inbox's own rows are no events. Subqueries, because a join
+    could scan the table for each batch.
     """
     return f"""
     SELECT id, CASE
         WHEN id = '{PAUSED_UNTIL}' OR starts_with(id, '{states.DISCARDED}')
             OR starts_with(id, '{LOSS_PREFIX}') THEN NULL
-        WHEN discarded_at >= taken_at THEN 'discarded'
-        WHEN taken_at IS NOT NULL THEN 'applied'
-        WHEN (
-            SELECT {states.is_stored("f")} FROM {{failed}} AS f
-            WHERE {is_event("id")} ORDER BY event_id
-        ) THEN 'stored'
-        WHEN discarded_at IS NOT NULL THEN 'discarded'
+        ELSE coalesce((
+            SELECT CASE WHEN {IS_DISCARDED} THEN 'discarded' ELSE 'applied' END
+            FROM {{taken}} AS t WHERE consumer = $1 AND event_id = id
+        ), (
+            SELECT CASE WHEN {states.is_stored("f")} THEN 'stored' END
+            FROM {{failed}} AS f WHERE {is_event("id")} ORDER BY event_id
+        ), (
+            SELECT 'discarded' FROM {{taken}}
+            WHERE consumer = $1 AND event_id = '{states.DISCARDED}' || id
+        ))
     END AS outcome
-    FROM (
-        SELECT id,
-            (SELECT taken_at FROM {{taken}} WHERE consumer = $1 AND event_id = id),
-            (
-                SELECT taken_at AS discarded_at FROM {{taken}}
-                WHERE consumer = $1 AND event_id = '{states.DISCARDED}' || id
-            )
-        FROM {ids} AS ids (id) OFFSET 0
-    ) AS found"""
+    FROM {ids} AS ids (id)"""
 
 
 OF_ARRAY: Final = _with_outcomes("unnest(CAST($2 AS text[]))")
