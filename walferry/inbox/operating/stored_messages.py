@@ -2,11 +2,13 @@
 
 # ruff: noqa: S608 - statements are composed from constants
 
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
 from walferry.connections import Query, Steps
 from walferry.inbox import states
+from walferry.inbox.message import Message
 from walferry.inbox.status import ParkedEvent, Stored
 from walferry.inbox.tables import BOOKMARKS, Store, Tables
 
@@ -38,6 +40,40 @@ SELECT {_DESCRIPTION} FROM (
     SELECT * FROM {{failed}} AS f WHERE consumer = $1 AND {states.is_stored("f")}
     ORDER BY number LIMIT 1
 ) AS oldest
+"""
+
+
+def blockers(condition: str) -> str:
+    """Return a query for the rows that only wait, in the keys of those that match.
+
+    It selects their ``consumer`` and ``event_id``, the id that each ``waits_for``, and
+    that event's ``error``. With ``park_key=False``, a key's parked rows do not block
+    its retrying ones.
+    """
+    return f"""
+    SELECT consumer, event_id, waits_for, error FROM (
+        SELECT consumer, event_id, attempts,
+            first_value(event_id) OVER of_key AS waits_for,
+            first_value(error) OVER of_key AS error
+        FROM {{failed}} AS f
+        WHERE {states.is_stored("f")} AND (consumer, ordered_by) IN (
+            SELECT consumer, ordered_by FROM {{failed}} WHERE {condition}
+        )
+        WINDOW of_key AS (
+            PARTITION BY consumer, ordered_by, {states.is_retrying("f")} ORDER BY number
+        )
+    ) AS stored WHERE attempts = 0 AND waits_for <> event_id"""
+
+
+_IS_LISTED: Final = """(consumer, event_id) IN (
+    SELECT * FROM unnest(CAST($1 AS text[]), CAST($2 AS text[]))
+)"""
+_CONTENT: Final = f"""
+SELECT consumer, event_id, key, CAST(headers AS text), {states.is_parked("f")}
+FROM {{failed}} AS f WHERE {_IS_LISTED}
+"""
+_BLOCKERS: Final = f"""
+SELECT consumer, event_id, waits_for FROM ({blockers(_IS_LISTED)}) AS waiting
 """
 # A key is on the move if its first message has not failed, or has only lately begun to.
 _COUNT_WAITING: Final = f"""
@@ -148,6 +184,33 @@ def summarize(
         values = consumer, limit, with_retrying
         rows = yield Query(_OLDEST.format(**tables._asdict()), values)
     return Summary(parked, retrying, [*map(_described, rows)])
+
+
+class Details(NamedTuple):
+    """What only an operator sees of a message, since a health route shows no keys."""
+
+    type: str | None
+    key: str | None
+    is_parked: bool
+    waits_for: str | None
+
+
+def details(
+    tables: Tables, events: Sequence[ParkedEvent]
+) -> Steps[list[tuple[ParkedEvent, Details]]]:
+    """Add the details to each of these messages that is still stored."""
+    names = [one.consumer for one in events], [one.event_id for one in events]
+    rows = yield Query(_BLOCKERS.format(**tables._asdict()), names)
+    waits_for = {(consumer, event_id): first for consumer, event_id, first in rows}
+    rows = yield Query(_CONTENT.format(**tables._asdict()), names)
+    found = {}
+    for consumer, event_id, key, stored, is_parked in rows:
+        headers, _ = states.load_headers(stored)
+        message = Message(key=None if key is None else bytes(key), headers=headers)
+        first = waits_for.get(name := (consumer, event_id))
+        found[name] = Details(message.type, message.key_text, is_parked, first)
+    listed = zip(events, zip(*names, strict=True), strict=True)
+    return [(event, found[name]) for event, name in listed if name in found]
 
 
 def survey(store: Store) -> Steps[Stored]:
