@@ -18,6 +18,7 @@ _FOREIGN: Final = {
     "\ufeff": "has the BOM of another file",
 }
 _UUID: Final = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+_HEXADECIMAL: Final = re.compile(r"[0-9a-fA-F]+")
 _ANY_UUID: Final = "0b6f1c52-3d0e-4c1b-9a57-6e2f8d41c7a3"
 _QUOTES: Final = frozenset("\"'\u2018\u2019\u201c\u201d")
 _SEPARATORS: Final = frozenset(",;|\t ")
@@ -59,11 +60,16 @@ def misfits(ids: Iterable[str], known: Sequence[str]) -> Iterator[tuple[str, str
     forms = Counter(map(_form, examples))
     usual = max(examples, key=lambda one: forms[_form(one)])
     unlike = f"is not written like this inbox's ids, such as {usual!r}"
+    has_numbers = any(map(str.isdecimal, examples))
+    # A hexadecimal id can happen to have no letter.
+    hex_lengths = {len(one) for one in examples if _HEXADECIMAL.fullmatch(one)}
     for name in ids:
         if name.startswith(RESERVED):
             yield name, "is not a stored event's id: delete that line"
         elif (form := _form(name)) not in forms:
             yield name, f"{unlike}: {_remedy(name, form)}"
+        elif name.isdecimal() and not has_numbers and len(name) not in hex_lengths:
+            yield name, f"{unlike}: add the prefix that the consumer's id_of= adds"
 
 
 def _form(name: str) -> str | frozenset[str]:

@@ -175,6 +175,43 @@ def test_mistakes_change_nothing_and_are_named(billing):
     billing.discard_file(["orders:2"], name="legacy")
 
 
+@pytest.mark.parametrize("was_mistaken_before", [False, True])
+def test_serial_ids_need_the_prefix_that_the_consumer_adds(
+    billing, was_mistaken_before
+):
+    inbox = Inbox("billing", id_of=lambda message: "orders:" + message.header("id"))
+    billing.receive("101", inbox=inbox)
+    if was_mistaken_before:  # releases before 0.15.0 accepted such a list
+        billing.db.execute(
+            "INSERT INTO walferry_inbox"
+            " VALUES ('billing', '7'), ('billing', 'walferry-discarded-7')"
+        )
+
+    assert "id_of=" in billing.discard_file(["101", "102"], USAGE)[-1]
+    billing.discard_file(["orders:101", "orders:102"], HAS_APPLIED)
+
+    assert billing.receive("102", inbox=inbox) == ["duplicate"]
+
+
+async def test_handler_that_commits_meanwhile_is_listed_at_any_default_level(billing):
+    done, running, coming = new_ids(3)
+    billing.receive(done)
+    billing.db.execute(
+        f'ALTER DATABASE "{billing.db.info.dbname}"'
+        " SET default_transaction_isolation = 'repeatable read'"
+    )
+
+    with psycopg.connect(billing.source.dsn) as handler:
+        INBOX.take(handler, running)
+        command = asyncio.create_task(
+            asyncio.to_thread(billing.discard_file, [running, coming], HAS_APPLIED)
+        )
+        await blocked(billing.source)
+
+    assert (await command)[:-1] == [running]
+    assert billing.receive(coming) == ["duplicate"]
+
+
 @pytest.mark.parametrize("commits", [True, False])
 async def test_running_handler_decides_its_event_and_no_other_is_released(
     billing, monkeypatch, commits
@@ -241,6 +278,19 @@ def test_discard_after_a_prune_of_the_id_is_not_taken_for_an_effect(billing):
 
     assert billing.receive(wrong) == ["duplicate"]
     assert INBOX.outcome(billing.db, wrong) == "discarded"
+
+
+def test_event_that_is_applied_after_a_prune_of_its_id_counts_as_applied(billing):
+    done, wrong = new_ids(2)
+    billing.receive(done)
+    billing.discard_file([wrong])
+    billing.db.execute("DELETE FROM walferry_inbox WHERE event_id = %s", [wrong])
+    assert INBOX.outcome(billing.db, wrong) == "discarded"
+
+    assert billing.receive(wrong) == ["applied"]
+
+    assert INBOX.outcome(billing.db, wrong) == "applied"
+    assert billing.discard_file([wrong], HAS_APPLIED)[:-1] == [wrong]
 
 
 def test_discard_survives_a_crash_of_a_server_that_commits_hastily(hasty_server):

@@ -120,5 +120,7 @@ def stored_of(tables: Tables, consumer: str, event_type: str) -> Steps[list[str]
 
 def sample(tables: Tables, consumer: str) -> Steps[Sample]:
     """Return what shows how the consumer identifies its events."""
-    [row] = yield Query(_SAMPLE.format(**tables._asdict()), (consumer,))
-    return Sample(*row)
+    [(ids, has_offsets)] = yield Query(_SAMPLE.format(**tables._asdict()), (consumer,))
+    # A discarded id may be an operator's mistake, which no event has had.
+    found = yield from outcomes.of_each(tables, consumer, ids)
+    return Sample([one for one in ids if found[one] != "discarded"] or ids, has_offsets)
