@@ -20,7 +20,7 @@ from walferry.__main__ import main
 from walferry.inbox.states import DISCARDED
 
 pytestmark = pytest.mark.postgres
-USAGE, PARKED, IDLE = 2, 3, 4
+USAGE, PARKED, IDLE, LOSS = 2, 3, 4, 5
 HOUR_S = 3600
 UUID7 = "lpad(to_hex((date_part('epoch', at) * 1000)::int8), 12, '0') || '7000'"
 # Wide rows, so that a few ids fill more blocks than the command reads.
@@ -136,6 +136,7 @@ def test_idle_time_excludes_a_pause(operator):
     found = operator.status("--max-idle", "10m", code=IDLE)
     assert [name for name, one in found.items() if one["is_idle"]] == ["billing"]
     operator.status("--max-idle", "2h")
+    operator.status("--max-idle", "1w")
     operator.run("pause", "billing", "--for", "1h")
     operator.status("--max-idle", "10m")
     operator.run("resume", "billing")
@@ -144,6 +145,19 @@ def test_idle_time_excludes_a_pause(operator):
         "UPDATE walferry_inbox SET taken_at = taken_at - interval '11m'"
     )
     operator.status("--consumer", "billing", "--max-idle", "10m", code=IDLE)
+
+
+def test_loss_precedes_idleness_and_both_precede_parked_events(operator):
+    """A heartbeat can thus take the code for parked events as a sign of life."""
+    operator.applied(ago_s=HOUR_S)
+    operator.park("a1")
+    operator.status("--max-idle", "2h", code=PARKED)
+
+    operator.status("--max-idle", "10m", code=IDLE)
+
+    operator.applied(event_id="'walferry-loss-behind'")
+    operator.status("--max-idle", "2h", code=LOSS)
+    operator.status("--max-idle", "10m", code=LOSS)
 
 
 def test_age_outside_the_last_blocks_is_a_bound_until_max_idle_needs_it(operator):
@@ -242,6 +256,21 @@ def test_only_applied_events_of_that_name_are_forgotten(operator, encoding):
     assert operator.status(code=PARKED)["billing"]["paused_for_s"] > 0
     operator.forget("d1", options=["--discarded"])
     assert operator.process("d1") == "applied"
+
+
+def test_forget_takes_arguments_or_several_files(operator, tmp_path):
+    files = []
+    for one in (ids := ["a1", "b1", "c1", "d1", "e1"]):
+        operator.process(one)
+        (path := tmp_path / one).write_text(one)
+        files += ["--ids-from", str(path)]
+
+    operator.run("forget", "billing", "--yes", code=USAGE)
+    operator.run("forget", "billing", "e1", *files, "--yes", code=USAGE)
+    operator.run("forget", "billing", "-y", "c1", "d1", "c1")
+    operator.run("forget", "billing", *files[:4], "--yes")
+
+    assert [operator.process(one) for one in ids] == [*["applied"] * 4, "duplicate"]
 
 
 def test_forgetting_covers_every_batch(operator):

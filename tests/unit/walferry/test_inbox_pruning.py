@@ -24,3 +24,9 @@ def test_duration_is_parsed(text: str, meant: timedelta) -> None:
 def test_invalid_duration_is_rejected(text: str) -> None:
     with pytest.raises(UsageError, match="write 12h, 30d or 8w"):
         duration(text)
+
+
+@pytest.mark.parametrize("text", ["3m", "3M"])
+def test_unit_that_may_mean_months_is_rejected_with_the_reason(text: str) -> None:
+    with pytest.raises(UsageError, match="months or minutes"):
+        duration(text)

@@ -137,5 +137,8 @@ def duration(text: str) -> timedelta:
     """Parse a duration such as ``12h``, ``30d`` or ``8w``, or raise UsageError."""
     found = re.fullmatch(r"(\d{1,5})([hdw])", text)
     if found is None:
-        raise UsageError(f"{text!r} is not a duration: write 12h, 30d or 8w")
+        cause = "is not a duration"
+        if re.fullmatch(r"\d+m", text, re.IGNORECASE):
+            cause = "could mean months or minutes, and deleted ids cannot be restored"
+        raise UsageError(f"{text!r} {cause}: write 12h, 30d or 8w")
     return timedelta(**{_UNITS[found[2]]: int(found[1])})
