@@ -16,6 +16,9 @@ type Config = Mapping[str, Any]
 CEILING: Final = "walferry.max_bytes"
 """The entry in a stream's metadata that holds its ceiling; see ``space``."""
 
+NOT_MEASURED: Final = "unknown"
+"""Its value until ``cdc init`` has measured the free space."""
+
 NS_PER_MS: Final = 1_000_000
 _KEEP_NS: Final = 7 * 86_400_000 * NS_PER_MS
 _ADD_SUBJECT: Final = "run `cdc init`, or add it to the stream's subjects"

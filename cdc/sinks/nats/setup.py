@@ -9,7 +9,13 @@ from cdc.check_result import CheckResult, failure, ok, warning
 from cdc.errors import RequirementMissing
 from cdc.sinks.nats.adoption import adopt
 from cdc.sinks.nats.config import require_ready
-from cdc.sinks.nats.creation import REPLICAS, create, is_unfinished, limit_size
+from cdc.sinks.nats.creation import (
+    REPLICAS,
+    create,
+    is_unfinished,
+    limit_size,
+    require_finished,
+)
 from cdc.sinks.nats.failures import FENCED, StreamMissing
 from cdc.sinks.nats.message import Encoder
 from cdc.sinks.nats.space import nearest_limit
@@ -59,6 +65,7 @@ async def check_stream(
     subjects that those have.
     """
     await stream.refresh()
+    require_finished(stream)
     require_ready(stream.config, subjects)
     await _try_takeover(stream)
     name, replicas = f"stream {stream.name}", stream.config["num_replicas"]

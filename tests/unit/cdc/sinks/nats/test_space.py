@@ -23,6 +23,7 @@ def state(size=0, messages=0):
     [
         (PLAIN, state(GB, GB), None),
         ({**PLAIN, "metadata": {CEILING: "unknown"}}, state(GB), None),
+        ({**PLAIN, "metadata": {CEILING: "1GB"}}, state(GB), ("ceiling", True)),
         (WITH_CEILING, state(899), None),
         (WITH_CEILING, state(900), ("ceiling", False)),
         (WITH_CEILING, state(999), ("ceiling", False)),
@@ -55,6 +56,11 @@ def test_relay_enforces_only_the_ceiling():
     require_space(WITH_CEILING | {"max_bytes": 1000}, state(1000))
     with pytest.raises(SinkUnavailable, match="full"):
         require_space(WITH_CEILING, state(1000))
+
+
+def test_ceiling_that_is_no_size_stops_delivery():
+    with pytest.raises(SinkUnavailable, match="LIMIT"):
+        require_space({**PLAIN, "metadata": {CEILING: "LIMIT"}}, state())
 
 
 def test_streams_name_stays_one_word_of_the_command():
