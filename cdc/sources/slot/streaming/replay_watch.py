@@ -39,25 +39,28 @@ _NOT_REPLAYING: Final = (
 class ReplayWatch:
     """Follows the replay of the server that the relay streams from.
 
-    ``streamed`` has the addresses of the standbys that were seen streaming. The watch
-    adds to it, and the next session's watch needs it too.
+    It outlasts a session, so that a reconnect does not end the alarm.
 
     Attributes:
         problem: set while the replay has stood still for long, and for a reason.
 
     """
 
-    def __init__(self, streamed: set[tuple[str, int]]) -> None:
-        self._streamed = streamed
+    def __init__(self) -> None:
         self.problem: Problem | None = None
+        self._streamed: set[tuple[str, int]] = set()  # the standbys seen receiving WAL
         self._replayed: str | None = None
         self._receiver: int | None = None
-        self._healthy_at = 0.0
+        self._healthy_at = self._looked_at = 0.0
+
+    def stalled_s(self) -> float:
+        """Return how long events may have waited on the primary; 0 if all is well."""
+        return self._looked_at - self._healthy_at if self.problem else 0.0
 
     async def look(self, connection: Connection, now_s: float) -> None:
         """Read the state of the replay; ``now_s`` is a monotonic time."""
         if not is_on_standby(connection):
-            self.problem = None
+            self.problem = self._replayed = None
             return
         ((replayed, is_behind, receiver, has_archive),) = await connection.rows(_REPLAY)
         # A receiver that the primary turns away can be seen once, but not twice.
@@ -69,10 +72,12 @@ class ReplayWatch:
         if replayed != self._replayed or (is_fed and not is_behind):
             self._healthy_at = now_s
         self._replayed, self._receiver, self.problem = replayed, receiver, None
+        self._looked_at = now_s
         if (still_s := now_s - self._healthy_at) > _PATIENCE_S:
             cause, remedy = _NOT_REPLAYING if is_fed else _NOT_RECEIVING
             self.problem = Problem(
                 f"the standby that the relay streams from {cause}, and has not"
-                f" advanced for {show_seconds(still_s)}",
+                f" advanced for {show_seconds(still_s)}, so events may wait on the"
+                " primary",
                 remedy,
             )

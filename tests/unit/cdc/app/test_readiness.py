@@ -6,6 +6,7 @@ lazy from collections.abc import Sequence
 
 import pytest
 
+from cdc.app.alerting.delivery import DeliveryWatch
 from cdc.app.service import Service
 from cdc.local import PortLease
 from cdc.position.window import SentBatch, Window
@@ -184,3 +185,19 @@ async def test_lasting_failure_to_monitor_the_slot_reaches_cdc_status(
     assert beat["ready"]
     assert str(unused.port) in beat["reason"]
     assert beat["problems"] == [{"reason": beat["reason"], "remedy": beat["remedy"]}]
+
+
+def test_stalled_standby_pages_without_claiming_that_an_event_exists(runtime):
+    reports, watch = service(runtime).reports, DeliveryWatch(180, 0)
+    runtime.window, runtime.standby_stalled_s = Window(100), lambda: 300.0
+
+    for now_s in range(1, 181):
+        watch.observe(reports.observation().sample, now_s)
+        assert not watch.is_delivering
+
+    assert "may have been waiting" in watch.incident.headline
+    metric = reports.metrics.registry.get_sample_value
+    assert metric("walferry_oldest_unacked_seconds") == 300
+    assert reports.status()["oldest_unacked_s"] == 0
+    runtime.detach_window()  # as when another process becomes the leader
+    assert metric("walferry_oldest_unacked_seconds") == 0

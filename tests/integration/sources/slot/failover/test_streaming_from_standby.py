@@ -2,7 +2,10 @@
 
 import asyncio
 import json
+import re
+import time
 from contextlib import AsyncExitStack, ExitStack
+from datetime import datetime
 from functools import partial
 from itertools import count
 
@@ -12,6 +15,7 @@ from pydantic import SecretStr
 
 from cdc.sources.slot.streaming.replay_watch import ReplayWatch
 from tests.integration.audit.stage import UNHEALTHY
+from tests.ordinary.on_call import OnCall
 from tests.relays.to_file import FileRelay
 from tests.servers.postgres import connect
 from tests.servers.postgres_copies import promote, standby_of
@@ -21,6 +25,8 @@ from walferry_base.lsn import Lsn
 
 pytestmark = pytest.mark.postgres
 slow = pytest.mark.slow
+
+END_WALSENDERS = "SELECT pg_terminate_backend(active_pid) FROM pg_replication_slots"
 
 
 async def ask(server, query):
@@ -71,6 +77,9 @@ class Cluster:
         """Stop the primary, promote the successor, and let the standby follow it."""
         await self.source.disconnect()
         await asyncio.to_thread(self.primary.stop)
+        await self.follow(successor)
+
+    async def follow(self, successor):
         await asyncio.to_thread(promote, successor)
         self.primary, self.source.dsn = successor, successor.dsn(self.source.database)
         self.standby.set(primary_conninfo=successor.dsn())
@@ -146,7 +155,7 @@ async def test_move_to_the_new_primary_stops_only_after_a_loss(cluster, is_lossy
 
 
 async def test_still_replay_is_a_problem_only_with_a_cause(cluster):
-    standby, watch, minutes = cluster.standby, ReplayWatch(set()), count(step=60)
+    standby, watch, minutes = cluster.standby, ReplayWatch(), count(step=60)
     target = postgres.Target(dsn=SecretStr(cluster.dsn_of(standby)))
 
     async def change(**settings):
@@ -174,32 +183,58 @@ async def test_still_replay_is_a_problem_only_with_a_cause(cluster):
         await change(primary_conninfo=make_conninfo(cluster.primary.dsn(), user="gone"))
         assert "primary_conninfo" in (await eventually(problem)).remedy
         await change(primary_conninfo="", restore_command="false")
-        watch = ReplayWatch(set())
+        watch = ReplayWatch()
         await eventually(is_healthy, what="only an archive may feed it")
 
 
 async def test_archive_does_not_hide_that_a_standby_has_lost_its_primary(cluster):
-    standby, minutes = cluster.standby, count(step=60)
+    standby, watch, minutes = cluster.standby, ReplayWatch(), count(step=60)
     standby.set(restore_command="false")
     standby.reload()
     target = postgres.Target(dsn=SecretStr(cluster.dsn_of(standby)))
 
     async with await postgres.connect(target) as connection:
 
-        async def problem(watch):
+        async def problem():
             for _ in range(5):
                 await watch.look(connection, next(minutes))
             return watch.problem
 
-        streamed = set()
-        first = ReplayWatch(streamed)
-        assert await problem(first) is None
+        assert await problem() is None
         await cluster.source.disconnect()
         await asyncio.to_thread(cluster.primary.stop)
 
-        for watch in first, ReplayWatch(streamed):  # as after a reconnect
-            found = await eventually(partial(problem, watch))
-            assert "primary_conninfo" in found.remedy
+        assert "primary_conninfo" in (await eventually(problem)).remedy
+        assert watch.stalled_s() > 120
+
+
+async def test_restart_and_switchover_of_an_idle_primary_are_no_stall(cluster):
+    """The watch's clock runs for 100 s of each outage, and for ten minutes after it."""
+    standby, watch, clock = cluster.standby, ReplayWatch(), count(step=10)
+    successor = await cluster.new_standby()
+    target = postgres.Target(dsn=SecretStr(cluster.dsn_of(standby)))
+    is_fed = "SELECT count(*) FROM pg_stat_wal_receiver WHERE status = 'streaming'"
+
+    async with await postgres.connect(target) as connection:
+
+        async def is_calm_for(seconds):
+            for _ in range(seconds // 10):
+                await watch.look(connection, next(clock))
+                assert watch.stalled_s() == 0
+
+        async def outage_until(repair):
+            await cluster.source.disconnect()
+            await asyncio.to_thread(cluster.primary.stop)
+            await is_calm_for(100)
+            await repair()
+            await replayed(standby, cluster.primary)
+            await eventually(lambda: ask(standby, is_fed), 60)
+            await is_calm_for(600)
+
+        await is_calm_for(600)
+        await outage_until(partial(asyncio.to_thread, cluster.primary.start))
+        await replayed(successor, cluster.primary)
+        await outage_until(partial(cluster.follow, successor))
 
 
 async def test_check_demands_both_walsenders_that_the_relay_needs(cluster):
@@ -229,21 +264,49 @@ async def test_check_demands_both_walsenders_that_the_relay_needs(cluster):
 
 
 @slow
-async def test_status_fails_while_the_standby_gets_no_wal(cluster):
+@pytest.mark.timeout(900)
+async def test_cut_off_standby_pages_and_a_switchover_does_not(cluster):
     shop, standby = cluster.shop, cluster.standby
+    successor = await cluster.new_standby()
 
     async def status_is(code):
         return (await shop.cdc("status"))[0] == code
 
-    async with shop.process() as relay:
-        await relay.streaming()
-        await eventually(lambda: status_is(0))
-        standby.set(primary_conninfo=make_conninfo(cluster.primary.dsn(), user="gone"))
-        standby.reload()
-        await eventually(lambda: status_is(UNHEALTHY), 240)
-        assert "primary_conninfo" in await shop.output("status", code=UNHEALTHY)
+    async def paging_age_s():
+        _, page = await relay.get("/metrics")
+        return float(
+            re.search(r"(?m)^walferry_oldest_unacked_seconds\S* (.*)", page)[1]
+        )
 
-        standby.set(primary_conninfo=cluster.primary.dsn())
-        standby.reload()
-        await shop.has(await cluster.source.insert_event())
-        await eventually(lambda: status_is(0), 60)
+    def beats_after(moment):
+        return any(at > moment for at in on_call.heartbeats)
+
+    with OnCall(speedup=6).serving() as on_call:
+        async with shop.process(**on_call.settings) as relay:
+            await relay.streaming()
+            await cluster.switch_to(successor)
+            await eventually(partial(beats_after, time.time() + 130), 200)
+            assert not on_call.raised("critical", since=0)
+            assert await paging_age_s() == 0
+            assert await status_is(0)
+
+            standby.set(primary_conninfo=make_conninfo(successor.dsn(), user="gone"))
+            standby.reload()
+            await eventually(lambda: on_call.open("critical"), 240)
+            (page,) = on_call.raised("critical", since=0)
+            assert "may have been waiting" in page["text"]
+            assert "primary_conninfo" in page["remedy"]
+            assert await paging_age_s() > 120
+            assert "primary_conninfo" in await shop.output("status", code=UNHEALTHY)
+
+            await ask(standby, END_WALSENDERS)
+            await relay.shows("walferry_sessions_started_total", 2)
+            await eventually(paging_age_s)
+            assert not beats_after(datetime.fromisoformat(page["at"]).timestamp())
+
+            standby.set(primary_conninfo=successor.dsn())
+            standby.reload()
+            await shop.has(await cluster.source.insert_event())
+            await eventually(partial(beats_after, time.time()), 60)
+            await eventually(lambda: not on_call.open("critical"), 60)
+            await eventually(lambda: status_is(0), 60)
