@@ -132,3 +132,28 @@ async def test_relay_keeps_the_pollers_partitions_and_is_not_its_own_witness(
         return len(records) == 120 and records
 
     assert len({(one.key, one.partition) for one in await eventually(both)}) == 60
+
+
+async def test_absent_record_is_not_missing_if_the_topic_may_be_compacted(
+    poller, topics, kafka_security
+):
+    user = f"User:{kafka_security.user}"
+    login = {
+        "CDC_KAFKA__BOOTSTRAP_SERVERS": kafka_security.sasl,
+        "CDC_KAFKA__SECURITY_PROTOCOL": "SASL_PLAINTEXT",
+        "CDC_KAFKA__SASL__USERNAME": kafka_security.user,
+        "CDC_KAFKA__SASL__PASSWORD": kafka_security.password,
+    }
+    await topics.allow(poller.topic, user, "Read")
+    await topics.allow(poller.topic, "User:ANONYMOUS", "Write")
+    first, _absent, last = await poller.write(3)
+    poller.publish(first)
+    poller.publish(last)
+
+    _, unknown = await poller.shadow("--json", **login)
+    _, known = await poller.shadow(
+        "--json", **login, CDC_KAFKA__UNCOMPACTED_TOPICS=poller.topic
+    )
+
+    assert unknown["counts"] == {"equal": 2, "expired": 1}
+    assert known["counts"] == {"equal": 2, "missing": 1}
