@@ -70,7 +70,8 @@ def published_ids(reader, known, *, gaps=(), reread=None, **options):
 
 async def omits(published, row, xid):
     decision = await published.judge(Candidate("outbox", row, xid))
-    return {Decision.OMIT: True, Decision.SEND: False}[decision]
+    assert decision in (Decision.OMIT, Decision.OMIT_UNSEEN, Decision.SEND)
+    return decision is not Decision.SEND
 
 
 def event(event_id, topic="t", key=b"k", value=b"v"):
@@ -166,6 +167,15 @@ async def test_newer_record_in_a_compacted_topic_supersedes_missed_rows_of_its_k
     assert not await omits(published, event("2", key=b"other"), 5)
 
 
+async def test_row_that_a_compacted_topic_lacks_is_not_taken_for_present(known):
+    published = published_ids(Topic(RANDOM, is_compacted=True), known, gaps=[Gap(0, 7)])
+
+    assert [
+        await published.judge(Candidate("outbox", event(one), 5))
+        for one in ("1", RANDOM)
+    ] == [Decision.OMIT_UNSEEN, Decision.OMIT]
+
+
 async def test_unknown_policy_withholds_only_a_missing_row_behind_a_newer_record(known):
     topic = Topic(RANDOM, is_compacted=None)
     topic.held.append(topic.held[0]._replace(event_id="8", key=None))
@@ -187,7 +197,7 @@ async def test_unknown_policy_withholds_only_a_missing_row_behind_a_newer_record
     ("reason", "is_compacted", "decision"),
     [
         (OUTDATED_IF_COMPACTED, None, Decision.OMIT_IF_COMPACTED),
-        (OUTDATED_IF_COMPACTED, True, Decision.OMIT),
+        (OUTDATED_IF_COMPACTED, True, Decision.OMIT_UNSEEN),
         (OUTDATED_IF_COMPACTED, False, Decision.SEND),
         (ORDER_AND_POLICY_UNKNOWN, None, Decision.UNDECIDED_IF_COMPACTED),
         (ORDER_AND_POLICY_UNKNOWN, True, Decision.UNDECIDED),
