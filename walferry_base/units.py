@@ -20,7 +20,10 @@ DAY_S: Final = 86_400
 _SIZES: Final = {"": 1, "b": 1, "kb": KB, "mb": MB, "gb": GB, "tb": TB} | {
     "k": KB, "m": MB, "g": GB, "t": TB, "kib": KB, "mib": MB, "gib": GB, "tib": TB,
 }  # fmt: skip
-_TIMES: Final = {"": 1, "s": 1, "min": MINUTE_S, "h": HOUR_S, "d": DAY_S, "m": MINUTE_S}
+_TIMES: Final = {
+    "": 1, "s": 1, "m": MINUTE_S, "min": MINUTE_S, "h": HOUR_S, "d": DAY_S,
+    "w": 7 * DAY_S,
+}  # fmt: skip
 _COUNTS: Final = {"": 1, "k": 1000, "m": 1_000_000}
 _NUMBER: Final = re.compile(r"(\d+(?:\.\d+)?)\s*([a-zA-Z]*)")
 _MANY: Final = 100

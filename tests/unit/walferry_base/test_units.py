@@ -19,6 +19,7 @@ from walferry_base.units import GB, MB
         (units.parse_seconds, "5min", 300),
         (units.parse_seconds, "6h", 21600),
         (units.parse_seconds, "2d", 172800),
+        (units.parse_seconds, "2w", 1209600),
         (units.parse_seconds, "3", 3),
         (units.parse_share, "80%", 0.8),
         (units.parse_share, "0.8", 0.8),

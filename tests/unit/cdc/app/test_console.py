@@ -23,6 +23,7 @@ from cdc.runtime.relay_states import OPERATOR, State
 LEVELS = {"debug", "info", "warning", "error", "critical", "exception"}
 DYNAMIC: dict[str, set[str]] = {
     # The possible values of each expression that is used as an event name.
+    "self._event": {"resnapshot", "replay"},
     "state.value": {State.WAITING, State.STANDBY},
     "self.state.value": {State.WAITING, State.RETRYING, State.STUCK},
     "name": {"topic_missing", "topic_denied", "topic_stalled", "topic_not_fenced"},
