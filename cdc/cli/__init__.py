@@ -2,7 +2,11 @@
 
 import sys
 
-lazy from walferry_base.errors import remedy_for_missing
+from walferry_base.errors import hiding_problem, remedy_for_missing
+
+if _problem := hiding_problem("slots"):
+    sys.stderr.write(f"cdc: {_problem}\n")
+    raise SystemExit(3)
 
 try:
     from cdc.cli.command import app, main

@@ -1,6 +1,9 @@
 """Runs the relay inside an application. Start at ``relay``."""
 
-lazy from walferry_base.errors import remedy_for_missing
+from walferry_base.errors import hiding_problem, remedy_for_missing
+
+if _problem := hiding_problem("slots"):
+    raise ImportError(_problem, name="slots")
 
 try:
     from cdc.embedded.relay import EmbeddedRelay
