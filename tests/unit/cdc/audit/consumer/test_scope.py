@@ -31,13 +31,27 @@ def test_topic_is_unread_until_any_of_its_events_is_recorded():
         (["OrderPlaced"], ["views"], [False, False]),
     ],
 )
-def test_row_must_match_both_options(types, topics, selected):
+def test_unrecorded_row_must_match_both_options(types, topics, selected):
     scope = Scope(types, topics)
 
-    found = [scope.select(route, is_recorded=True) for route in (PLACED, VIEWED)]
+    found = [scope.select(route, is_recorded=False) for route in (PLACED, VIEWED)]
 
     assert found == selected
-    assert scope.has_ids == any(selected)
+    assert not scope.has_ids
+
+
+@pytest.mark.parametrize(
+    ("topics", "unaudited"),
+    [([], []), (["views"], [PLACED]), (["refunds"], [PLACED, VIEWED])],
+)
+def test_recorded_row_needs_only_its_topic(topics, unaudited):
+    scope = Scope(["OrderPlaced"], topics)
+
+    left = [one for one in (PLACED, VIEWED) if not scope.select(one, is_recorded=True)]
+
+    assert left == scope.unaudited() == unaudited
+    assert scope.has_ids == (topics != ["refunds"])
+    assert "--topic views" not in misspelt(scope)
 
 
 def test_name_without_rows_is_rare_until_the_consumer_records_other_events():
