@@ -1,11 +1,10 @@
 """Records the bookmarks, the label and the loss that a release's Kafka consumer stores.
 
-    python -m tests.released.bookmarks CHECKOUT NAME
-
 ``commit`` is the group's offset and metadata after the events a1 and a2. The databases:
 
 - ``backup`` has a1, and ``current`` has both;
 - ``waiting`` is the backup, after the consumer has noticed its loss;
+- ``accepted`` is the backup, after an operator has accepted its loss beforehand;
 - ``held`` has an event that the group ``shop`` holds, and the group ``other`` ignores.
 """
 
@@ -13,12 +12,11 @@ import asyncio
 import json
 import subprocess
 import sys
-from pathlib import Path
 
 import psycopg
 
 from cdc.local import LocalKafka, LocalPostgres
-from tests.released.capture import HERE, dump
+from tests.released.capture import dump, python, write_json
 from tests.servers.kafka import Topics
 from tests.services.kafka_consumers import TABLES
 
@@ -61,7 +59,7 @@ HAS_NOTE = "SELECT true FROM walferry_inbox_failed WHERE headers::text ~ '{}'"
 MAKE_DUE = "UPDATE walferry_inbox_failed SET failed_at = '2000-01-01'"
 
 
-def record(checkout, postgres, servers):
+def play(checkout, postgres, servers):
     def consume(dsn, *arguments):
         command = [sys.executable, "-P", "-c", CONSUME, dsn, servers, *arguments]
         env = {"PYTHONPATH": checkout}
@@ -84,6 +82,10 @@ def record(checkout, postgres, servers):
     dsn = database("restored", found["backup"])
     consume(dsn, *applying, HAS_ID.format("walferry-loss-"))
     found["waiting"] = dump(dsn)
+    dsn = database("accepting", found["backup"])
+    accept = "inbox", "rewind", "billing", "--accept-loss", "--dsn", dsn
+    python("-P", "-m", "walferry", *accept, env={"PYTHONPATH": checkout})
+    found["accepted"] = dump(dsn)
     dsn = database("holding")
     consume(dsn, "refunds", "shop", "hold", HAS_NOTE.format("held by"), "h1")
     execute(dsn, MAKE_DUE)
@@ -91,16 +93,14 @@ def record(checkout, postgres, servers):
     return found | {"held": dump(dsn)}
 
 
-async def main(checkout):
+async def on_new_servers(checkout):
     with LocalPostgres("15") as postgres, LocalKafka() as kafka:
         servers = kafka.bootstrap_servers
         async with Topics(servers, "orders") as topics:
             for name in "orders", "refunds":
                 await topics.create(name, partitions=1)
-            return await asyncio.to_thread(record, checkout, postgres, servers)
+            return await asyncio.to_thread(play, checkout, postgres, servers)
 
 
-if __name__ == "__main__":
-    recording = asyncio.run(main(Path(sys.argv[1]).resolve()))
-    text = json.dumps(recording, indent=1) + "\n"
-    (HERE / sys.argv[2] / "bookmarks.json").write_text(text, "utf-8")
+def record(checkout, folder):
+    write_json(folder / "bookmarks.json", asyncio.run(on_new_servers(checkout)))

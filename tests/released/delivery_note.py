@@ -1,20 +1,16 @@
 """Records the delivery note that a release stores at a graceful stop.
 
-    python -m tests.released.delivery_note CHECKOUT NAME
-
 The recording also has what the receiver saw, which is what the note has to say.
 """
 
 import asyncio
-import json
 import os
 import sys
-from pathlib import Path
 
 import psycopg
 
 from cdc.local import LocalPostgres
-from tests.released.capture import HERE, position
+from tests.released.capture import position, write_json
 from tests.released.carried_over import INSERT, KEYS, respond
 from tests.servers.receiver import Receiver
 from tests.waiting import eventually
@@ -22,7 +18,7 @@ from tests.waiting import eventually
 NAME = "noting"
 
 
-async def record(checkout, dsn, database):
+async def play(checkout, dsn, database):
     async def cdc(*arguments):
         env = settings | {"PATH": os.environ["PATH"], "PYTHONPATH": str(checkout)}
         return await asyncio.create_subprocess_exec(
@@ -59,12 +55,10 @@ async def record(checkout, dsn, database):
     }
 
 
-if __name__ == "__main__":
+def record(checkout, folder):
     with (
         LocalPostgres("15") as postgres,
         psycopg.connect(postgres.dsn(), autocommit=True) as connection,
     ):
-        release = Path(sys.argv[1]).resolve()
-        recording = asyncio.run(record(release, postgres.dsn(), connection))
-    path = HERE / sys.argv[2] / "delivery_note.json"
-    path.write_text(json.dumps(recording, indent=1) + "\n")
+        recording = asyncio.run(play(checkout, postgres.dsn(), connection))
+    write_json(folder / "delivery_note.json", recording)

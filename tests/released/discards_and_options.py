@@ -1,14 +1,10 @@
-"""Records a discarded inbox event, and a task with its own options and typed headers.
-
-python -m tests.released.discards_and_options CHECKOUT NAME
-"""
+"""Records a discarded inbox event, and a task with options and typed headers."""
 
 import subprocess
 import sys
-from pathlib import Path
 
 from cdc.local import LocalPostgres
-from tests.released.capture import HERE, dump
+from tests.released.capture import dump
 from tests.servers.postgres import OUTBOX
 
 STORE = r"""
@@ -41,10 +37,10 @@ with psycopg.connect(dsn) as db, tasks_in(db):
     )
 """
 
-if __name__ == "__main__":
-    release = Path(sys.argv[1]).resolve()
+
+def record(checkout, folder):
     with LocalPostgres("15") as postgres:
         command = [sys.executable, "-P", "-c", STORE, postgres.dsn(), OUTBOX]
-        subprocess.check_call(command, env={"PYTHONPATH": release}, timeout=120)
+        subprocess.check_call(command, env={"PYTHONPATH": checkout}, timeout=120)
         text = dump(postgres.dsn())
-    (HERE / sys.argv[2] / "discards_and_options.sql").write_text(text, "utf-8")
+    (folder / "discards_and_options.sql").write_text(text, "utf-8")

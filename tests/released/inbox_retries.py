@@ -1,12 +1,7 @@
-"""Records each state of the inbox's table of failures, as a release writes it.
-
-python -m tests.released.inbox_retries CHECKOUT > tests/released/NAME/inbox.sql
-"""
+"""Records each state of the inbox's table of failures, as a release writes it."""
 
 import subprocess
 import sys
-from contextlib import closing
-from pathlib import Path
 
 from cdc.local import LocalPostgres
 from tests.released.capture import dump
@@ -36,10 +31,10 @@ with psycopg.connect(sys.argv[1], autocommit=True) as db:
     inbox.process(db, event("d1", has_id=False), print)
 """
 
-if __name__ == "__main__":
-    checkout = Path(sys.argv[1]).resolve()
-    with closing(LocalPostgres("15")) as server:
-        server.start()
-        command = [sys.executable, "-c", STORE, server.dsn()]
-        subprocess.run(command, cwd=checkout, env={"PYTHONPATH": checkout}, check=True)
-        sys.stdout.write(dump(server.dsn()))
+
+def record(checkout, folder):
+    with LocalPostgres("15") as postgres:
+        command = [sys.executable, "-P", "-c", STORE, postgres.dsn()]
+        subprocess.check_call(command, env={"PYTHONPATH": checkout}, timeout=120)
+        text = dump(postgres.dsn())
+    (folder / "inbox.sql").write_text(text, "utf-8")

@@ -1,15 +1,11 @@
-"""Records the events that a release's ``Inbox.run()`` has acknowledged and will retry.
-
-python -m tests.released.inbox_retrying CHECKOUT NAME
-"""
+"""Records the events that ``Inbox.run()`` has acknowledged and will retry."""
 
 import asyncio
 import subprocess
 import sys
-from pathlib import Path
 
 from cdc.local import LocalKafka, LocalPostgres
-from tests.released.capture import HERE, dump
+from tests.released.capture import dump
 from tests.servers.kafka import Topics
 
 STORE = r"""
@@ -44,7 +40,7 @@ assert main(["inbox", "retry", "billing", "--dsn", dsn]) == 0
 """  # noqa: E501
 
 
-async def record(checkout, dsn, servers):
+async def play(checkout, dsn, servers):
     async with Topics(servers, "orders") as topics:
         await topics.create("orders")
         command = [sys.executable, "-P", "-c", STORE, dsn, servers]
@@ -53,9 +49,8 @@ async def record(checkout, dsn, servers):
         )
 
 
-if __name__ == "__main__":
+def record(checkout, folder):
     with LocalPostgres("15") as postgres, LocalKafka() as kafka:
-        release = Path(sys.argv[1]).resolve()
-        asyncio.run(record(release, postgres.dsn(), kafka.bootstrap_servers))
+        asyncio.run(play(checkout, postgres.dsn(), kafka.bootstrap_servers))
         text = dump(postgres.dsn())
-    (HERE / sys.argv[2] / "inbox_retrying.sql").write_text(text, "utf-8")
+    (folder / "inbox_retrying.sql").write_text(text, "utf-8")

@@ -1,11 +1,7 @@
-"""Records the position of a relay that has lost its earlier one, and has found rows.
-
-python -m tests.released.inherited_rows CHECKOUT NAME
-"""
+"""Records the position of a relay that has lost its earlier one, and has found rows."""
 
 import json
 import os
-import sys
 import tempfile
 from contextlib import chdir
 from pathlib import Path
@@ -13,7 +9,7 @@ from pathlib import Path
 import psycopg
 
 from cdc.local import LocalPostgres
-from tests.released.capture import HERE, INSERT, python, run_until
+from tests.released.capture import INSERT, python, run_until, write_json
 
 EVENTS, POSITION = Path("events.jsonl"), Path("events.jsonl.position")
 
@@ -27,7 +23,7 @@ def publish(env, key):
     return txid
 
 
-def record(checkout, source):
+def play(checkout, source):
     with (
         LocalPostgres("15") as postgres,
         tempfile.TemporaryDirectory() as folder,
@@ -51,8 +47,6 @@ def record(checkout, source):
     return {"inherited_txid": inherited, "position": stored}
 
 
-if __name__ == "__main__":
-    release = Path(sys.argv[1]).resolve()
-    recording = {source: record(release, source) for source in ("slot", "polling")}
-    path = HERE / sys.argv[2] / "inherited_rows.json"
-    path.write_text(json.dumps(recording, indent=1) + "\n")
+def record(checkout, folder):
+    recording = {source: play(checkout, source) for source in ("slot", "polling")}
+    write_json(folder / "inherited_rows.json", recording)

@@ -1,30 +1,19 @@
 """Records a release's NATS stream, with its relay's position and a consumer's ids.
 
-    python -m tests.released.nats_stream CHECKOUT NAME
-
 ``nats.tar.gz`` is the server's store, which keeps the times that the position and the
 consumer's checkpoint refer to. The consumer has applied only the first event.
 """
 
 import os
-import sys
 import tarfile
 import tempfile
 from contextlib import chdir
-from pathlib import Path
 
 import psycopg
 
 from cdc.local import LocalNats, LocalPostgres
-from tests.released.capture import (
-    HERE,
-    TWO_EVENTS,
-    dump,
-    named,
-    position,
-    python,
-    run_until,
-)
+from tests.released.archives import anonymous
+from tests.released.capture import TWO_EVENTS, dump, named, position, python, run_until
 from tests.servers.nats import api
 
 # NATS would take these names for its own, or could not carry them.
@@ -64,19 +53,14 @@ def fill(server, dsn, checkout):
     python("-c", CONSUME, env=env)
 
 
-def anonymous(member):
-    return member.replace(uid=0, gid=0, uname="", gname="", deep=False)
-
-
-if __name__ == "__main__":
-    release, folder = Path(sys.argv[1]).resolve(), HERE / sys.argv[2]
+def record(checkout, folder):
     with (
         LocalPostgres("15") as postgres,
         LocalNats() as nats,
         tempfile.TemporaryDirectory() as empty,
         chdir(empty),
     ):
-        fill(nats, postgres.dsn(), release)
+        fill(nats, postgres.dsn(), checkout)
         nats.stop()
         (folder / "nats.sql").write_text(dump(postgres.dsn()), "utf-8")
         with tarfile.open(folder / "nats.tar.gz", "w:gz") as archive:

@@ -1,19 +1,15 @@
 """Records a position topic that is long enough for a release to index it.
 
-    python -m tests.released.position_index CHECKOUT NAME
-
 The recording lists every record from offset 0, as key, value and number of repetitions.
 """
 
 import asyncio
-import json
 import subprocess
 import sys
 from itertools import groupby
-from pathlib import Path
 
 from cdc.local import LocalKafka
-from tests.released.capture import HERE
+from tests.released.capture import write_json
 from tests.servers.kafka import Topics
 
 TOPIC = "walferry.positions"
@@ -37,7 +33,7 @@ asyncio.run(write("shop", 4, 900))
 """
 
 
-async def record(checkout, servers):
+async def play(checkout, servers):
     async with Topics(servers, TOPIC) as topics:
         await topics.create(TOPIC, configs={"cleanup.policy": "compact"})
         command = [sys.executable, "-P", "-c", STORE, servers]
@@ -50,9 +46,7 @@ async def record(checkout, servers):
     return [[*pair, len(list(same))] for pair, same in groupby(pairs)]
 
 
-if __name__ == "__main__":
+def record(checkout, folder):
     with LocalKafka() as kafka:
-        release = Path(sys.argv[1]).resolve()
-        recording = asyncio.run(record(release, kafka.bootstrap_servers))
-    path = HERE / sys.argv[2] / "position_index.json"
-    path.write_text(json.dumps(recording, indent=1) + "\n")
+        recording = asyncio.run(play(checkout, kafka.bootstrap_servers))
+    write_json(folder / "position_index.json", recording)

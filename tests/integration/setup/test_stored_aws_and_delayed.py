@@ -12,10 +12,13 @@ from tests.released.capture import TWO_EVENTS
 from walferry import cancel
 from walferry.inbox.message import read
 
-pytestmark = [
-    pytest.mark.postgres,
-    pytest.mark.parametrize("release", [one for one in STORED if "sqs" in STORED[one]]),
-]
+RELEASES = [one for one in STORED if "sqs" in STORED[one]]
+pytestmark = pytest.mark.postgres
+
+
+@pytest.fixture(params=RELEASES)
+def release(request):
+    return request.param
 
 
 @pytest.mark.parametrize("sink", ["sqs", "sns"])
@@ -28,7 +31,7 @@ def test_inbox_reads_recorded_messages(release, sink):
 
 @pytest.mark.aws
 @pytest.mark.parametrize("sink", ["sqs", "sns"])
-async def test_relay_sends_the_same_messages(release, sink, project):
+async def test_relay_sends_the_same_messages(sink, project):
     with local_queue(sink) as (settings, received):
         project.settings |= settings
         await project.cdc("init", "--yes")
@@ -37,10 +40,11 @@ async def test_relay_sends_the_same_messages(release, sink, project):
             await relay.shows("walferry_events_published_total", 2)
         sent = received()
 
-    for old, new in zip(STORED[release][sink], sent, strict=True):
-        assert old["Body"] == new["Body"]
-        assert old["MessageAttributes"].keys() <= new["MessageAttributes"].keys()
-        assert_kept(*(lasting(dict(read(one).headers)) for one in (old, new)))
+    for release in RELEASES:
+        for old, new in zip(STORED[release][sink], sent, strict=True):
+            assert old["Body"] == new["Body"]
+            assert old["MessageAttributes"].keys() <= new["MessageAttributes"].keys()
+            assert_kept(*(lasting(dict(read(one).headers)) for one in (old, new)))
 
 
 async def test_waiting_events_are_published_when_due_and_can_be_cancelled(

@@ -1,11 +1,14 @@
 """A release's bookmarks, labels, losses and held events keep their meaning."""
 
 import json
+import tarfile
 
 import pytest
 from psycopg_pool import AsyncConnectionPool
 
 from tests.integration.setup.recordings import FOLDER
+from tests.released.archives import LIBRARY, previous_release
+from tests.released.capture import python
 from tests.services.fake_group import FIRST, Group, Member
 from tests.services.kafka_consumers import EFFECTS
 from tests.services.lost_commits import WAITS, operate
@@ -16,7 +19,13 @@ RECORDED = {
     file.parent.name: json.loads(file.read_bytes())
     for file in sorted(FOLDER.glob("*/bookmarks.json"))
 }
-pytestmark = [pytest.mark.postgres, pytest.mark.parametrize("release", RECORDED)]
+ACCEPTING = [one for one in RECORDED if "accepted" in RECORDED[one]]
+pytestmark = pytest.mark.postgres
+
+
+@pytest.fixture(params=RECORDED)
+def release(request):
+    return request.param
 
 
 @pytest.fixture
@@ -68,6 +77,30 @@ async def test_recorded_loss_waits_for_a_rewind_to_its_bookmark(start, database)
     await (await start()).work()
 
     assert await database.value(EFFECTS) == ["a1", "a2", "a3"]
+
+
+@pytest.mark.parametrize("release", ACCEPTING)
+@pytest.mark.parametrize("state", ["accepted"])
+async def test_restored_acceptance_is_void_and_is_no_loss(start, database):
+    await operate(database, "status")
+
+    assert (await start()).continuity.loss == Loss.BEHIND
+
+
+@pytest.mark.parametrize("release", [previous_release()])
+@pytest.mark.parametrize("state", ["backup"])
+async def test_loss_that_the_previous_release_accepted_stops_nothing(
+    start, database, tmp_path
+):
+    """An acceptance names its server and transaction, so no recording can show this."""
+    with tarfile.open(FOLDER / previous_release() / LIBRARY) as archive:
+        archive.extractall(tmp_path, filter="data")
+    accept = "inbox", "rewind", "billing", "--accept-loss", "--dsn", database.dsn
+    python("-P", "-m", "walferry", *accept, env={"PYTHONPATH": tmp_path})
+
+    await (await start()).work()
+
+    assert await database.value(EFFECTS) == ["a1", "a3"]
 
 
 @pytest.mark.parametrize("state", ["held"])

@@ -8,6 +8,7 @@ import pytest
 from psycopg_pool import AsyncConnectionPool
 
 from cdc.local import LocalNats
+from cdc.sinks.nats.space import ceiling_of
 from tests.integration.setup.recordings import (
     FOLDER,
     assert_kept,
@@ -20,18 +21,24 @@ from tests.relays.process import RelayProcess
 from tests.released.capture import TWO_EVENTS
 from tests.released.nats_stream import ODD_HEADERS
 from tests.servers.nats import api
+from tests.services.lost_commits import waits_for_operator
 from tests.waiting import eventually
 from walferry import Inbox, UsageError
 from walferry.inbox import NatsStream
 
 RELEASES = sorted(file.parent.name for file in FOLDER.glob("*/nats.tar.gz"))
-pytestmark = [
-    pytest.mark.postgres,
-    pytest.mark.nats,
-    pytest.mark.parametrize("release", RELEASES),
-]
+pytestmark = [pytest.mark.postgres, pytest.mark.nats]
 SUBJECT = "outbox.event.order"
+# 0.13.0 stored neither a bookmark nor a ceiling.
+since_0_14 = pytest.mark.parametrize(
+    "release", [one for one in RELEASES if not one.startswith("0.13.")]
+)
 OF_THE_MESSAGE = {"id": "", "nats-expected-last-subject-sequence": ""}
+
+
+@pytest.fixture(params=RELEASES)
+def release(request):
+    return request.param
 
 
 @pytest.fixture
@@ -87,6 +94,44 @@ async def test_consumer_goes_on_with_its_durable_and_reads_the_events(url, proje
     assert (odd.header("Nats-Rollup"), odd.header("größe")) == ("all", "a\r\nb")
     assert status.duplicates == 0
     assert api(url, "CONSUMER.NAMES.outbox")["consumers"] == ["billing"]
+
+
+@since_0_14
+async def test_consumer_continues_its_bookmark(url, project):
+    origins = "SELECT array_agg(last_id) FROM walferry_inbox_offsets"
+    number = "SELECT epoch FROM walferry_inbox_offsets"
+    recorded = [await project.source.value(query) for query in (origins, number)]
+
+    await consume(project, NatsStream(url), 2)
+
+    assert await project.source.value(origins) == recorded[0]
+    assert await project.source.value(number) > recorded[1] > 0
+
+
+@since_0_14
+async def test_recorded_label_reveals_a_restore(url, project):
+    await project.sql("UPDATE walferry_inbox_offsets SET epoch = epoch - 1")
+    inbox, stop, events = Inbox("billing"), asyncio.Event(), []
+
+    async def note(_connection, event):
+        events.append(event)
+
+    async with (
+        AsyncConnectionPool(project.source.dsn, min_size=1, open=False) as pool,
+        asyncio.TaskGroup() as group,
+    ):
+        group.create_task(inbox.run(NatsStream(url), pool, note, stop=stop))
+        await waits_for_operator(inbox)
+        stop.set()
+
+    assert events == []
+
+
+@since_0_14
+def test_recorded_ceiling_is_in_force(url):
+    config = api(url, "STREAM.INFO.outbox")["config"]
+
+    assert ceiling_of(config) == int(config["metadata"]["walferry.max_bytes"])
 
 
 async def test_recorded_checkpoint_reveals_deleted_events(url, project):
