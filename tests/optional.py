@@ -16,8 +16,8 @@ REMEDIES = {
     " apt repository",
     "PgBouncer": "install pgbouncer",
     "Pgpool-II": "install pgpool2",
-    "the C extensions": "install a C compiler and Python's headers, on Debian gcc"
-    " libc6-dev python3-dev, and run `make clean test`",
+    "the C extensions": "install GCC 14 or Clang 19, or later, and Python's headers,"
+    " and run `make clean test`",
     "Maven": "install maven",
 }
 HAS_WAL2JSON = has_wal2json() or "WALFERRY_TEST_PG15_DSN" in os.environ

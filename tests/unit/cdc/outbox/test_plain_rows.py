@@ -2,11 +2,12 @@
 
 import os
 import runpy
+import shlex
 import shutil
+import subprocess
 import sys
 import sysconfig
 from dataclasses import replace
-from pathlib import Path
 lazy from collections.abc import Iterator
 
 import pytest
@@ -45,10 +46,16 @@ LATE_LSN = 2**64 - 200
 @pytest.mark.skipif(
     bool(os.environ.get("WALFERRY_PURE")), reason="WALFERRY_PURE is set"
 )
-def test_c_extension_is_built_if_a_compiler_exists() -> None:
-    compiler = os.environ.get("CC") or shutil.which("cc") or shutil.which("gcc")
-    headers = Path(sysconfig.get_path("include"), "Python.h")
-    require("the C extensions", compiler and headers.exists())
+def test_c_extension_is_built_if_a_c23_compiler_exists() -> None:
+    compiler = os.environ.get("CC") or shutil.which("cc") or "gcc"
+    headers = shlex.quote(sysconfig.get_path("include"))
+    probe = subprocess.run(
+        ["sh", "-c", f"{compiler} -std=c23 -fsyntax-only -I{headers} -x c -"],
+        input=b"#include <Python.h>\nconstexpr int one = 1;",
+        timeout=60,
+        check=False,
+    )
+    require("the C extensions", probe.returncode == 0)
 
     assert IS_COMPILED, "make clean, then make setup: the last one had no compiler"
 
