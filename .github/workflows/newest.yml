@@ -30,4 +30,5 @@ jobs:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
           persist-credentials: false
+      - run: sh tests/servers/toolchain.sh >>"$GITHUB_PATH"
       - run: make test-all SHARD=${{ matrix.shard }}
