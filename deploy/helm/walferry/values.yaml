@@ -15,7 +15,8 @@ relays: []
 #    secretFiles:
 #      CDC_POSTGRES__PASSWORD_FILE: {name: orders-db, key: password}
 
-# Required: the image that you built from the Dockerfile, with its tag.
+# The image, with its tag. A published chart names its release's image. With the chart of a
+# checkout, name the one that you built from the Dockerfile.
 image: ""
 imagePullPolicy: ""
 imagePullSecrets: []
