@@ -48,9 +48,10 @@ async def create(client: Client, topic: str, path: str) -> list[str]:
         expiration_policy={},  # without one, it is deleted after 31 idle days
     ):
         return [*created, f"created subscription {path}, ordered and never expiring"]
-    if not is_attached(await client.call("GetSubscription", subscription=path), topic):
+    found = await client.call("GetSubscription", subscription=path)
+    if not is_attached(found, topic):
         raise SettingsError(
-            f"--queue: {path} exists, but does not receive the events of {topic}",
+            f"--queue: {_describe_unattached(found, topic)}",
             hint="choose another name, or delete that subscription once it is empty",
         )
     return created
@@ -137,12 +138,20 @@ async def _check_subscription(
     except Denied as exc:
         return warning(_SUBSCRIPTION, f"not checked: {exc}", exc.hint)
     if not is_attached(found, topic):
-        detail = f"{path} does not receive the events of {topic}"
-        return unattached(_SUBSCRIPTION, detail, _REPLACE)
+        return unattached(_SUBSCRIPTION, _describe_unattached(found, topic), _REPLACE)
     if faults := dict(_faults(found)):
         detail = f"{path} {', and '.join(faults)}"
         return warning(_SUBSCRIPTION, detail, "; ".join(faults.values()))
     return ok(_SUBSCRIPTION, f"{path} is ordered, and never expires")
+
+
+def _describe_unattached(subscription: Any, topic: str) -> str:
+    cause = (
+        "it is detached"
+        if subscription.detached
+        else f"its topic is {subscription.topic}"
+    )
+    return f"{subscription.name} does not receive the events of {topic}: {cause}"
 
 
 def _faults(subscription: Any) -> Iterator[tuple[str, str]]:

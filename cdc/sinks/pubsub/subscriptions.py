@@ -1,6 +1,9 @@
 """Keeps events from a topic without a subscription, where Pub/Sub would discard them.
 
 Pub/Sub acknowledges such events all the same, so the relay has to ask beforehand.
+
+Those lookups share a quota with all programs in the project, and publishing does not.
+While it is exhausted, Pub/Sub's last answer stands.
 """
 
 import asyncio
@@ -10,6 +13,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from cdc.errors import SinkUnavailable
+from cdc.sinks.failures import RateLimited
 from cdc.sinks.pubsub.errors import Denied, Invalid, Missing
 from cdc.sinks.sender import MAX_TOPICS
 lazy from cdc.sinks.pubsub.client import Client
@@ -42,9 +46,11 @@ def is_attached(subscription: Any, topic: str) -> bool:
 
     It stops for good if it is detached, or if the topic is deleted and created again.
     """
-    # One path may have the project's id, and the other its number.
-    is_named = subscription.topic.split("/")[2:] == topic.split("/")[2:]
-    return is_named and not subscription.detached
+    theirs, ours = str(subscription.topic).split("/"), topic.split("/")
+    if subscription.detached or theirs[2:] != ours[2:]:
+        return False
+    # A project's id cannot be compared with its number, and either may be in a path.
+    return theirs[1] == ours[1] or theirs[1].isdecimal() != ours[1].isdecimal()
 
 
 async def require_subscription(client: Client, topic: str) -> None:
@@ -57,7 +63,8 @@ async def require_subscription(client: Client, topic: str) -> None:
                     return
         except Denied:  # it may belong to another project
             return
-    await client.call("GetTopic", topic=topic)
+    with suppress(RateLimited):  # this only tells which of the two is missing
+        await client.call("GetTopic", topic=topic)
     raise NoSubscription(topic)
 
 
@@ -66,6 +73,14 @@ class _Answer:
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     expires_at: float = 0.0
     error: SinkUnavailable | None = None
+    has_subscription: bool = False  # when Pub/Sub last said
+
+    def update(self, problem: SinkUnavailable | None) -> None:
+        """Take in the result of a lookup, which is None if it found a subscription."""
+        if problem is None or isinstance(problem, NoSubscription | Missing):
+            self.has_subscription = problem is None
+        stands = self.has_subscription and isinstance(problem, RateLimited)
+        self.error = None if stands else problem
 
 
 class Subscriptions:
@@ -84,7 +99,7 @@ class Subscriptions:
         answer, asked_at = self._answers[topic], time.monotonic()
         async with answer.lock:  # concurrent requests share one answer, even a failure
             if asked_at >= answer.expires_at:
-                answer.error = await self._problem(topic)
+                answer.update(await self._problem(topic))
                 trust_s = RECHECK_S * max(1, len(self._answers) / _TOPICS_PER_RECHECK)
                 answer.expires_at = time.monotonic() + (0 if answer.error else trust_s)
         if answer.error:

@@ -421,6 +421,46 @@ async def test_deleted_subscription_is_awaited_and_its_replacement_is_checked(sh
         await shop.consumes()
 
 
+async def test_exhausted_quota_for_lookups_stops_only_the_first_check(
+    shop, monkeypatch
+):
+    monkeypatch.setattr("walferry.inbox.brokers.pubsub.leases._CHECK_EVERY_S", 0.1)
+    queue, errors, sent = shop.subscribe(), shop.requests.errors, shop.requests.sent
+    errors["GetSubscription"] = grpc.StatusCode.RESOURCE_EXHAUSTED
+
+    async with shop.running():
+        await shop.waits_for("RESOURCE_EXHAUSTED")
+        assert not sent["Pull"]
+        errors.clear()
+        await shop.consumes()
+        errors["GetSubscription"] = grpc.StatusCode.RESOURCE_EXHAUSTED
+        count = len(sent["GetSubscription"])
+        await eventually(lambda: len(sent["GetSubscription"]) > count + 1)
+        queue.send("a1", "a2", "a3", "a4", "a5", "a6")  # more than open pulls can get
+
+        assert len(await shop.effects(6)) == 6
+        assert shop.inbox.status().state == "consuming"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("pubsub", ["fake"], indirect=True)
+async def test_replaced_subscription_is_not_read_before_the_quota_allows_a_check(shop):
+    queue, errors, sent = shop.subscribe(), shop.requests.errors, shop.requests.sent
+
+    async with shop.running():
+        await shop.consumes()
+        queue.delete()
+        await shop.waits_for("does not exist")
+        errors["GetSubscription"] = grpc.StatusCode.RESOURCE_EXHAUSTED
+        shop.subscribe(enable_message_ordering=False).send("a1")
+        count = len(sent["GetSubscription"])
+        await eventually(lambda: len(sent["GetSubscription"]) > count + 1)
+        errors.clear()
+        await shop.waits_for("allow_unordered")
+
+    assert not shop.requests.delivered()
+
+
 async def test_backlog_of_a_deleted_topic_is_applied_before_the_consumer_waits(shop):
     shop.subscribe().send("a1", "a2")
     with shop.server.publisher() as client:

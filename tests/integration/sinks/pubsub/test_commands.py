@@ -56,6 +56,22 @@ async def test_init_rejects_what_would_not_receive_the_events(relay, new_reader,
     assert "3 to 255" in short
 
 
+@pytest.mark.usefixtures("reader")
+async def test_a_subscription_to_another_project_s_topic_is_rejected(
+    relay, pubsub, topic
+):
+    staging = f"projects/staging/topics/{topic}"
+    path = f"projects/billing/subscriptions/{topic}"
+    with pubsub.publisher() as publisher, pubsub.subscriber() as subscriber:
+        publisher.create_topic(name=staging)
+        subscriber.create_subscription(name=path, topic=staging)
+
+    assert staging in await relay.output("init", "--queue", path, code=USAGE)
+    [(status, detail, _)] = await findings(relay, "--queue", path)
+    assert status == "failure"
+    assert staging in detail
+
+
 @pytest.mark.parametrize("setting", ["CDC_PUBSUB__TOPIC", "CDC_PUBSUB__REGION"])
 async def test_the_topic_and_the_region_are_required(relay, setting):
     assert setting in await relay.output("run", code=USAGE, **{setting: ""})

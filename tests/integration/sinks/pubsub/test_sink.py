@@ -156,6 +156,53 @@ async def test_events_wait_once_the_last_subscription_is_gone(
     assert len(gateway.published) == 1
 
 
+def exhausted_except(*methods):
+    return lambda name, _: name not in {"Publish", *methods} and "RESOURCE_EXHAUSTED"
+
+
+async def test_an_exhausted_quota_for_lookups_stops_only_a_topic_without_an_answer(
+    gateway, new_reader, topic, monkeypatch
+):
+    monkeypatch.setattr(subscriptions, "RECHECK_S", 0)
+    known, unknown = new_reader(f"{topic}-known"), new_reader(f"{topic}-unknown")
+    events = [event(topic="known") for _ in range(3)]
+
+    async with pubsub_sink(topic + "-{topic}") as sink:
+        await deliver(sink, events[0])
+        gateway.reject = lambda _method, _request: "UNAVAILABLE"  # that is no answer
+        delivery = await sink.publish(batch_of([events[1]]))
+        await eventually(lambda: sink.troubles)
+        gateway.reject = exhausted_except()
+        await asyncio.wait_for(delivery, 30)
+        await deliver(sink, events[2])
+        await sink.publish(batch_of([event(topic="unknown")]))
+        await eventually(lambda: any("-unknown" in one for one in sink.troubles))
+
+    assert (await known.ids(), await unknown.ids()) == (ids(events), [])
+
+
+async def test_an_empty_list_of_subscriptions_outlasts_an_exhausted_quota(
+    pubsub, gateway, reader, new_reader, topic, monkeypatch
+):
+    monkeypatch.setattr(subscriptions, "RECHECK_S", 0)
+    waiting = event()
+
+    async with pubsub_sink(topic) as sink:
+        await deliver(sink, event())
+        gateway.reject = exhausted_except("ListTopicSubscriptions")
+        with pubsub.subscriber() as subscriber:
+            subscriber.delete_subscription(subscription=reader.path)
+        delivery = await sink.publish(batch_of([waiting]))
+        assert "no subscription" in (await eventually(lambda: sink.troubles))[0]
+        gateway.reject, calls = exhausted_except(), len(gateway.calls)
+        await eventually(lambda: delivery.done() or len(gateway.calls) > calls + 1)
+        successor = new_reader(topic)
+        gateway.reject = lambda _method, _request: None
+        await asyncio.wait_for(delivery, 30)
+
+    assert await successor.ids() == [waiting.event_id]
+
+
 @pytest.mark.usefixtures("reader")
 async def test_a_topic_that_was_missing_is_asked_about_again(pubsub, gateway, topic):
     async with pubsub_sink(topic) as sink:

@@ -61,18 +61,32 @@ class Lease:
     is_finished: bool = False
 
 
+@dataclass(slots=True)
+class Checks:
+    """What the checks of a subscription have found. It outlasts an operator's pause.
+
+    Attributes:
+        has_passed: whether any has passed. A defect that appears later can be repaired
+            while the consumer waits.
+        last_answer: the subscription as Pub/Sub last described it; None if Pub/Sub
+            has since said that it does not exist.
+
+    """
+
+    has_passed: bool = False
+    last_answer: Any = None
+
+
 class Leases:
     """The thread runs until :meth:`close`. Only that and :meth:`wait` block.
 
     Attributes:
-        has_begun: whether the subscription has passed a check. A defect that appears
-            later can be repaired while the consumer waits.
         has_answer: whether this thread's first check has passed or failed.
 
     """
 
     def __init__(
-        self, client: Any, path: str, *, allow_unordered: bool, has_begun: bool
+        self, client: Any, path: str, checks: Checks, *, allow_unordered: bool
     ) -> None:
         self._client, self._path, self._allow_unordered = client, path, allow_unordered
         # Unlike client.pull(), this can be cancelled, and does not wrap each message.
@@ -91,7 +105,7 @@ class Leases:
         self._check_at, self._renew_at, self._acknowledge_at = -inf, inf, inf
         self._retry_at, self._stuck_at = -inf, inf
         self._may_pull = self._needs_new_pull = self._is_closing = False
-        self.has_begun = has_begun
+        self._checks = checks
         self.has_answer = False
         self._fatal: Exception | None = None
         self._problem, self._problem_until = "", -inf
@@ -188,6 +202,8 @@ class Leases:
     def _fail(self, error: Exception) -> None:
         """Pull nothing until the subscription has passed another check."""
         with self._changed:
+            if isinstance(error, exceptions.NotFound):  # its successor may differ
+                self._checks.last_answer = None
             self._may_pull, self._count = False, 1
             self._check_at = self._retry_at = monotonic() + _RETRY_S
             self._problem, self._problem_until = self._explain(error), inf
@@ -207,18 +223,27 @@ class Leases:
             )
         return str(error)
 
+    def _look_up(self) -> Any:
+        try:
+            found = self._checks.last_answer = self._client.get_subscription(
+                subscription=self._path, retry=None, timeout=_REQUEST_S
+            )
+        except exceptions.ResourceExhausted:
+            # Lookups share a quota with all programs in the project, and pulls do not.
+            if (found := self._checks.last_answer) is None:
+                raise
+        return found
+
     def _check(self) -> None:
-        found = self._client.get_subscription(
-            subscription=self._path, retry=None, timeout=_REQUEST_S
-        )
+        found, has_passed = self._look_up(), self._checks.has_passed
         if defect := subscription.defect(found, allow_unordered=self._allow_unordered):
-            raise PubSubError(defect) if self.has_begun else UsageError(defect)
-        if not self.has_begun and (expiry := subscription.expiry(found)):
+            raise PubSubError(defect) if has_passed else UsageError(defect)
+        if not has_passed and (expiry := subscription.expiry(found)):
             _log.warning("%s", expiry)
         with self._changed:
             self._deadline_s = found.ack_deadline_seconds or _DEFAULT_DEADLINE_S
             self._check_at = monotonic() + _CHECK_EVERY_S
-            self._may_pull = self.has_begun = self.has_answer = True
+            self._may_pull = self._checks.has_passed = self.has_answer = True
             self._needs_new_pull = True
             if problem := subscription.deleted_topic(found):
                 self._problem, self._problem_until = problem, inf

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from walferry.errors import UsageError
-from walferry.inbox.brokers.pubsub.leases import Leases, PubSubError
+from walferry.inbox.brokers.pubsub.leases import Checks, Leases, PubSubError
 from walferry.inbox.brokers.queues.receiver import Deliveries, QueueReceiver
 from walferry.inbox.message import Message, read
 
@@ -33,14 +33,14 @@ class PubSubReceiver(QueueReceiver):
         super().__init__(found[1], (PubSubError,), is_async=is_async)
         self._client, self._path, self._allow_unordered = client, path, allow_unordered
         self._leases: Leases | None = None
-        self._has_begun = False
+        self._checks = Checks()
 
     async def _receive(self, limit: int, timeout_s: float) -> Deliveries:
         leases = self._leases = self._leases or Leases(
             self._client,
             self._path,
+            self._checks,
             allow_unordered=self._allow_unordered,
-            has_begun=self._has_begun,
         )
         if not (ready := leases.take(limit)) and (timeout_s or not leases.has_answer):
             # Only the wait is in a thread, so a cancellation loses no message.
@@ -65,7 +65,6 @@ class PubSubReceiver(QueueReceiver):
     async def _close(self, receipts: Sequence[Any]) -> None:  # noqa: ARG002
         leases, self._leases = self._leases, None
         if leases:
-            self._has_begun = leases.has_begun
             await self._call(leases.close)
 
     async def _call(self, blocking: Callable[..., None], *arguments: float) -> None:
