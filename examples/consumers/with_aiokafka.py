@@ -35,6 +35,7 @@ async def main() -> None:
         group_id="billing",
         enable_auto_commit=False,  # would commit unprocessed records
         auto_offset_reset="earliest",  # "latest" skips earlier events
+        isolation_level="read_committed",  # the default reads aborted records too
     )
     # run() starts the consumer, because start() would fail on a missing topic.
     handlers = {"OrderPlaced": bill, "OrderShipped": None, "*": hold}

@@ -32,6 +32,7 @@ async def lifespan(_app: FastAPI) -> AsyncIterator[None]:
         group_id="billing",
         enable_auto_commit=False,  # would commit unprocessed records
         auto_offset_reset="earliest",  # "latest" skips earlier events
+        isolation_level="read_committed",  # the default reads aborted records too
     )
     handlers = {"OrderPlaced": bill, "OrderShipped": None, "*": hold}
     running = inbox.run(consumer, engine, handlers)

@@ -50,6 +50,7 @@ async def retry() -> None:
     group_id="billing",
     ack_policy=AckPolicy.NACK_ON_ERROR,  # the default acknowledges before the work
     auto_offset_reset="earliest",  # the default skips earlier events
+    isolation_level="read_committed",  # the default reads aborted records too
     decoder=lambda message: message.body,  # lets a malformed payload be parked
 )
 async def handle(message: KafkaMessage) -> None:

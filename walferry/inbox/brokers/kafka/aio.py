@@ -16,6 +16,7 @@ from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
 from aiokafka import TopicPartition
+from aiokafka.consumer.fetcher import PartitionRecords
 from aiokafka.errors import KafkaConnectionError, KafkaError
 
 from walferry.errors import UsageError
@@ -32,6 +33,20 @@ lazy from walferry.inbox.brokers.kafka.jumps import Partition
 
 _BOOKMARK_S: Final = 2.0
 _log: Final = logging.getLogger("walferry.inbox")
+_plain_contains_abort_marker: Final = PartitionRecords._contains_abort_marker
+
+
+def _contains_abort_marker(records: Any, control_batch: Any) -> bool:
+    """Pass a control batch that compaction has emptied, as Java's client does.
+
+    With ``read_committed``, aiokafka would raise there at every start. The relay's
+    fencing leaves such batches on a compacted topic.
+    """
+    markers = [*control_batch]
+    return bool(markers) and _plain_contains_abort_marker(records, iter(markers))
+
+
+PartitionRecords._contains_abort_marker = _contains_abort_marker
 
 
 class _Failure(NamedTuple):
@@ -85,7 +100,8 @@ class Aiokafka(Client):
         if consumer._enable_auto_commit or consumer._group_id is None:
             raise UsageError(
                 "run() commits an offset only after its event is applied: create the"
-                " consumer with enable_auto_commit=False and a group_id"
+                " consumer with a group_id, enable_auto_commit=False,"
+                ' auto_offset_reset="earliest" and isolation_level="read_committed"'
             )
         if consumer._auto_offset_reset.lower() == "latest":
             raise UsageError(
