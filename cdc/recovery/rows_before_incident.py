@@ -1,4 +1,12 @@
-"""Finds :mod:`cdc.position.rows_before_incident` in the outbox's partitions."""
+"""Builds the filter by which a recovery leaves out rows that predate its incident.
+
+For example, an outbox has rows with xids up to 500 when ``cdc init`` runs, and its slot
+is lost at xid 9,000. The first rows are unproven like the missed ones, but an old
+poller may have published them, so only ``--all`` replays them.
+
+:mod:`cdc.position.rows_before_incident` finds such ranges for each table. A query sees
+the oid of a row's partition, so this repeats them for each partition.
+"""
 
 from cdc.table.catalog.partitions import read_partitions
 from cdc.table.snapshot.bounds import Older

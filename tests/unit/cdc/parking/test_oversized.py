@@ -56,7 +56,7 @@ def test_known_limit_parks_further_events_with_the_same_remedy():
         "stop", limits=known.limits, remedies=known.remedies, parks_oversized=True
     )
 
-    large, behind, other = refusals.sort([event(1, size=10), event(2), event(3, b"o")])
+    large, behind, other = refusals.mark([event(1, size=10), event(2), event(3, b"o")])
 
     assert cause_and_remedy(large.reason)[1] == "raise LIMIT"
     assert behind.is_behind

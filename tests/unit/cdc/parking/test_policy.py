@@ -39,7 +39,7 @@ def told(refusals: Refusals, *events: Event) -> dict[int, str | None]:
         int(dict(one.headers)["cdc.position"][-8:], 16): one.reason  # type: ignore[index]
         if isinstance(one, RejectedEvent)
         else None
-        for one in refusals.sort(events)
+        for one in refusals.mark(events)
     }
 
 
@@ -136,7 +136,7 @@ def test_event_without_a_key_blocks_nothing() -> None:
 def test_skipped_event_is_marked_and_blocks_nothing() -> None:
     refusals = Refusals("skip", refused={at(2): "too large"})
 
-    first, second, third = refusals.sort([bad_row(refusals, 1), event(2), event(3)])
+    first, second, third = refusals.mark([bad_row(refusals, 1), event(2), event(3)])
 
     assert isinstance(first, RejectedEvent)
     assert isinstance(second, RejectedEvent)

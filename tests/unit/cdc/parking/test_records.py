@@ -274,7 +274,7 @@ def test_parked_event_blocks_its_key_in_all_topics_that_share_an_order():
     log.take(log.key_of(at(1)), document_of(rejected(1, topic="order.Paid")))
     refusals = Refusals("park", parked=log.events, scope=log.scope)
 
-    blocked, free = refusals.sort([plain(2, "order.Shipped"), plain(3, "user.Paid")])
+    blocked, free = refusals.mark([plain(2, "order.Shipped"), plain(3, "user.Paid")])
     assert (blocked.reason, free.topic) == (BEHIND, "user.Paid")
 
 
