@@ -30,7 +30,8 @@ lazy from walferry.inbox.processing.single import Processor, Result
 _LOOK_EVERY_S: Final = 2.0
 _REMEMBERED: Final = 32
 # Unless bookmarks judge, only the instance whose commits are lost can tell. On a new
-# server, the others leave it the time of this many looks to say so.
+# server, the others leave it the time of this many looks to say so. So does one that
+# has started during the outage.
 _LOOKS_TO_SETTLE: Final = 2
 _ANY_TIME_MS: Final = 2**62
 
@@ -85,12 +86,14 @@ class Continuity:
         self.loss: Loss | None = None
         self._commits: dict[str, _Commit] = {}
         self._unsettled_looks = 0
+        self._started_at = time.monotonic()
         self._look_at = self._no_bookmarks_until = -inf
         self._look_error: str | None = None
         self._bookmark_error: str | None = None
 
     def allows_handlers(self) -> bool:
-        if self.server.is_in_doubt or self.loss or self._unsettled_looks:
+        must_settle = self._unsettled_looks and not self._keeper_judges()
+        if self.server.is_in_doubt or self.loss or must_settle:
             return False
         return not self._keeper or self._keeper.allows_handlers()
 
@@ -207,7 +210,9 @@ class Continuity:
         if self._keeper and (is_new or found.lost):
             self._keeper.start_over(has_lost_ids=bool(found.lost))
             self._no_bookmarks_until = -inf
-        if is_new and not self._keeper_judges():
+        # A pool can wait out a failover without an error, so only the delay shows it.
+        is_late = time.monotonic() >= self._started_at + _LOOK_EVERY_S
+        if is_new or (server.name is None and is_late):
             self._unsettled_looks = _LOOKS_TO_SETTLE
         self._commits = {
             event_id: one._replace(server=found.server) if event_id in asked else one
