@@ -70,14 +70,15 @@ class Bookkeeper(Keeper):
     """
 
     def __init__(self, client: Member) -> None:
-        self._client = client
+        self._client, self._inbox = client, ""
         self.has_bookmarks: bool | None = None
         self.blocking: set[Partition] = set()
         self.unsent: Commits = {}
         self._unverified: set[Partition] = set()
         self._waiting: set[Partition] = set()  # for an operator
         self._verified: dict[Partition, Bookmark | None] = {}
-        self._noted: dict[Partition, int] = {}  # the last offset that became unsent
+        # The last offset that became unsent; negative while the group has none.
+        self._noted: dict[Partition, int] = {}
         self._finished: dict[Partition, int] = {}  # to be bookmarked
         self._uncommitted: dict[Partition, int] = {}  # the lowest that it has read
         self._rewinds: Commits = {}
@@ -112,6 +113,7 @@ class Bookkeeper(Keeper):
         }
         if self.has_bookmarks:
             self._finished = moved
+            self._label_starts()
         else:
             self._noted |= moved
             self.unsent |= {one: (at, "") for one, at in moved.items()}
@@ -160,11 +162,13 @@ class Bookkeeper(Keeper):
             self._client.note_answer()
             for partition, (offset, _) in sent.items() & self.unsent.items():
                 del self.unsent[partition]
+                if self._noted[partition] < 0:
+                    self._noted[partition] = offset
                 if partition in self._uncommitted:
                     self._uncommitted[partition] = offset
 
     def has_chore(self) -> bool:
-        return bool(self._survey or self._finished)
+        return bool(self._survey or self._due())
 
     def chore(self, store: Store) -> Steps[Report]:
         if survey := self._survey:
@@ -173,7 +177,25 @@ class Bookkeeper(Keeper):
 
     async def last_chore(self, store: Store) -> Steps[Report] | None:
         await self._client.note_progress()
-        return self._advance(store, self._take_successors()) if self._finished else None
+        if self._has_news:
+            await self.commit()
+        return self._advance(store, self._take_successors()) if self._due() else None
+
+    def _label_starts(self) -> None:
+        """Commit where the reading of a partition began, if the group has no offset.
+
+        Only then may its bookmark advance. After an interrupted first commit, it would
+        look like a copy of another group's, and get an origin that no backup has.
+        """
+        for partition, offset in self._finished.items():
+            if self._noted[partition] < 0 and (row := self._verified[partition]):
+                row = row._replace(offset=self._uncommitted.get(partition, offset))
+                self.unsent[partition] = row.offset, row.label(self._inbox)
+                self._has_news = True
+
+    def _due(self) -> list[Partition]:
+        """Return the partitions whose bookmarks can advance."""
+        return [one for one in self._finished if self._noted[one] >= 0]
 
     def _note_assignment(self) -> None:
         assigned = self._client.assignment()
@@ -235,6 +257,7 @@ class Bookkeeper(Keeper):
     def _note_comparison(
         self, inbox: str, survey: Survey, found: Comparison | None
     ) -> None:
+        self._inbox = inbox
         unmarked = Loss.NO_BOOKMARK if self._has_lost_ids else None
         self._loss = found.loss if found else unmarked
         self.has_bookmarks, self._has_lost_ids = bool(found), False
@@ -254,10 +277,10 @@ class Bookkeeper(Keeper):
                 self._unverified.discard(partition)
                 self.blocking.discard(partition)
                 if row and row.offset == group.offset and row != group.label:
-                    self._send(inbox, partition, row)
+                    self._send(partition, row)
 
     def _take_successors(self) -> dict[Partition, Bookmark]:
-        finished, self._finished = self._finished, {}
+        finished = {one: self._finished.pop(one) for one in self._due()}
         return {
             partition: row._replace(number=row.number + 1, offset=offset)
             for partition, offset in finished.items()
@@ -274,15 +297,15 @@ class Bookkeeper(Keeper):
             for partition in rows.keys() & self._verified.keys():
                 if row := stored.get(keys[partition]):
                     self._verified[partition] = row
-                    self._send(store.consumer, partition, row)
+                    self._send(partition, row)
                 else:
                     self._unverify([partition])
 
         return report
 
-    def _send(self, inbox: str, partition: Partition, row: Bookmark) -> None:
+    def _send(self, partition: Partition, row: Bookmark) -> None:
         self._noted[partition], self._has_news = row.offset, True
-        self.unsent[partition] = row.offset, row.label(inbox)
+        self.unsent[partition] = row.offset, row.label(self._inbox)
 
     async def _rewind(self) -> None:
         """Seek and commit. The next comparison finds whether that has worked."""
