@@ -17,6 +17,7 @@ from math import inf
 from typing import Final, NamedTuple
 
 from walferry.connections import Query, Steps
+from walferry.inbox.brokers import takeover
 from walferry.inbox.loop.read_only import ReadOnlyLimit
 from walferry.inbox.operating import recorded_losses
 from walferry.inbox.operating.loss import Loss, worst
@@ -184,6 +185,8 @@ class Continuity:
 
     def _steps(self, commits: dict[str, _Commit]) -> Steps[Look]:
         store, times = self._store, [one.time_ms for one in commits.values()]
+        if self.server.name is None:  # at the start
+            yield from takeover.check_queue(store)
         query = Query(store.sql(_LOOK), (store.consumer, [*commits], times))
         [(server, _, losses, missing)] = yield query
         lost = frozenset(one for one in missing if commits[one].server != server)

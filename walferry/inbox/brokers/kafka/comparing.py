@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 
 from walferry.connections import Query, Steps
 from walferry.errors import UsageError
+from walferry.inbox.brokers import takeover
 from walferry.inbox.brokers.kafka import bookmark_rows, bookmarks
 from walferry.inbox.brokers.kafka.bookmark_rows import Key
 from walferry.inbox.operating import recorded_losses
@@ -53,8 +54,10 @@ def compare(
         return None
     keys = {one: Key(store.consumer, survey.group, *one) for one in survey.offsets}
     groups = {keys[one]: group for one, group in survey.offsets.items()}
-    yield from _require_no_other_service(store, groups)
     old = yield from bookmark_rows.read(store, groups)
+    new_topics = {topic for topic, _ in survey.own} - {key.topic for key in old}
+    yield from _require_none_overtaken(store, survey.group, new_topics)
+    yield from _require_no_other_service(store, groups)
     is_accepted = yield from recorded_losses.is_accepted(store)
     has_lost_ids = has_lost_ids and not is_accepted
     rows = {
@@ -88,6 +91,17 @@ def _judged(row: Bookmark, group: GroupOffset, *, is_accepted: bool) -> Bookmark
     return row._replace(state=bookmarks.ACCEPT) if is_covered else row
 
 
+def _require_none_overtaken(store: Store, group: str, topics: set[str]) -> Steps[None]:
+    """Raise for another inbox's stored events, if its bookmarks name this group."""
+    if not (group and topics):
+        return
+    rows = yield from takeover.stored_by_others(store, topics)
+    keys = [Key(other, group, topic, 0) for other, topic in rows]
+    if keys and (found := (yield from bookmark_rows.read(store, keys))):
+        other = min(found).inbox
+        raise UsageError(takeover.explain(other, store.consumer, "group", group))
+
+
 def _require_no_other_service(
     store: Store, groups: dict[Key, GroupOffset]
 ) -> Steps[None]:
@@ -104,8 +118,10 @@ def _require_no_other_service(
             raise UsageError(
                 f"the inbox {key.inbox!r} reads {key.topic!r} with the Kafka group"
                 f" {key.group!r}, so it and {store.consumer!r} would each miss the"
-                " other's events: give this service its own group.id. To take the group"
-                " over, stop all its members, and run: kafka-consumer-groups.sh"
+                " other's events: give this service its own group.id. If it was only"
+                f" renamed, keep Inbox({key.inbox!r}). To take the group over without"
+                " that inbox's ids and stored events, stop all its members, and run:"
+                " kafka-consumer-groups.sh"
                 ' --bootstrap-server "$KAFKA" --group "$GROUP" --all-topics'
                 " --reset-offsets --to-current --execute"
             )
