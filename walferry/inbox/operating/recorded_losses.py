@@ -40,8 +40,9 @@ _ACCEPTED: Final = f"{LOSS_PREFIX}accepted"
 _IS_ACCEPTANCE: Final = (
     f"consumer = $1 AND event_id > '{_ACCEPTED} ' AND event_id < '{_ACCEPTED}!'"
 )
+# The database's folder is named after its OID. Shared servers often hide pg_database.
 _PLACE: Final = f"""'{_ACCEPTED}', {STARTED},
-(SELECT oid FROM pg_catalog.pg_database WHERE datname = pg_catalog.current_database())
+split_part(pg_catalog.pg_relation_filepath('pg_catalog.pg_class'), '/', -2)
 """
 _ACCEPT: Final = f"""
 WITH earlier AS (DELETE FROM {{taken}} WHERE {_IS_ACCEPTANCE})
