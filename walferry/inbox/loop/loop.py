@@ -166,10 +166,7 @@ class Loop:
                 await self._follow_pause()
                 await self._follow_database()
                 await self._start_work()
-            if work := await self._continuity.last_chore():
-                await workers.start(work)
-                while workers.running:
-                    await workers.collect(_POLL_S)
+            await self._bookmark_finished()
         except Exception as error:
             if isinstance(error, EventsDeleted):
                 error.advise_audit(self._consumer, handled_types(self._handlers))
@@ -182,6 +179,13 @@ class Loop:
             raise
         finally:
             await workers.close()
+
+    async def _bookmark_finished(self) -> None:
+        """Let the broker's position pass all finished messages, before letting go."""
+        if work := await self._continuity.last_chore():
+            await self._workers.start(work)
+            while self._workers.running:
+                await self._workers.collect(_POLL_S)
 
     async def _wait(self) -> None:
         """Return once work may start, or a short time has passed.
@@ -323,6 +327,7 @@ class Loop:
             self._is_resting = False
             _log.warning("consumer %r resumes", self._consumer)
         elif self._pause.is_paused and not (self._is_resting or self._workers.running):
+            await self._bookmark_finished()
             await self._receiver.let_go()
             self._applier.schedule_arrivals()
             self._is_resting = True
