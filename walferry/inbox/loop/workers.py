@@ -1,7 +1,8 @@
 """Runs the loop's transactions: in its own thread, in other threads, or in tasks.
 
-Work never changes the loop's state. It returns a report, which is a function that does,
-and which is called in the loop's thread.
+Work returns a *report*: a function that changes the loop's state, and is called in the
+loop's thread. Only ``Server.require()`` changes that state at once, so that no further
+handler starts after another server has answered.
 """
 
 import asyncio
