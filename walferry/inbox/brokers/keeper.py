@@ -10,6 +10,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import Final
 
+from walferry.inbox.processing.transient import causes
 lazy from walferry.connections import Steps
 lazy from walferry.inbox.message import Message
 lazy from walferry.inbox.operating.loss import Loss
@@ -20,8 +21,22 @@ type Report = Callable[[], None]
 
 NO_BOOKMARKS: Final = (
     "consumer %r keeps no bookmarks, so it cannot notice a restore while it is stopped:"
-    " it needs SELECT, INSERT and UPDATE on the table %s"
+    " it needs SELECT, INSERT and UPDATE on the table %s, and any row level security"
+    " there must permit them"
 )
+_INSUFFICIENT_PRIVILEGE: Final = "42501"
+
+
+def is_denial(error: Exception) -> bool:
+    """Return whether a privilege was missing, or row level security has objected.
+
+    Only a write can tell the latter, because a policy may be any expression.
+    """
+    return any(
+        getattr(cause, name, None) == _INSUFFICIENT_PRIVILEGE
+        for cause in causes(error)
+        for name in ("sqlstate", "pgcode")
+    )
 
 
 class Keeper(ABC):
@@ -29,10 +44,12 @@ class Keeper(ABC):
 
     Attributes:
         error: why the broker's labels could not be read.
+        is_denied: whether Postgres has denied a chore. It then keeps no bookmarks.
 
     """
 
     error: str | None = None
+    is_denied = False
     _loss: Loss | None = None
 
     @property
@@ -56,6 +73,10 @@ class Keeper(ABC):
 
     def note_failure(self, retry_at: float) -> None:  # noqa: B027 - optional
         """Take in that a chore has failed."""
+
+    def note_denial(self) -> None:
+        """Go on without bookmarks, after an error for which :func:`is_denial` holds."""
+        self.is_denied = True
 
     @abstractmethod
     def allows_handlers(self) -> bool:

@@ -18,13 +18,13 @@ from typing import Final, NamedTuple
 
 from walferry.connections import Query, Steps
 from walferry.inbox.brokers import takeover
+from walferry.inbox.brokers.keeper import Keeper, is_denial
 from walferry.inbox.loop.read_only import ReadOnlyLimit
 from walferry.inbox.operating import recorded_losses
 from walferry.inbox.operating.loss import Loss, worst
 from walferry.inbox.processing.handlers import handled_types
 from walferry.inbox.server import Server, milliseconds
 from walferry.transactions import committed
-lazy from walferry.inbox.brokers.keeper import Keeper
 lazy from walferry.inbox.loop.workers import Report, Work
 lazy from walferry.inbox.processing.single import Processor, Result
 
@@ -154,6 +154,8 @@ class Continuity:
         try:
             note = await committed(self._processor.database, steps)
         except Exception as error:  # noqa: BLE001 - raised again, unless it is transient
+            if is_denial(error) and not keeper.is_denied:
+                return keeper.note_denial
             await self._processor.tolerate(error)
             return partial(self._note_bookmark_error, keeper, error)
 

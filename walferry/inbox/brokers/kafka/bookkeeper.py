@@ -143,6 +143,10 @@ class Bookkeeper(Keeper):
     def note_failure(self, retry_at: float) -> None:
         self._survey, self._survey_at = None, retry_at
 
+    def note_denial(self) -> None:
+        super().note_denial()
+        self._unverify([*self._verified])
+
     async def follow(self) -> None:
         """Act on the results of the chores, and prepare the next comparison."""
         if self._rewinds:
@@ -249,7 +253,9 @@ class Bookkeeper(Keeper):
     def _compare(
         self, store: Store, survey: Survey, *, has_lost_ids: bool
     ) -> Steps[Report]:
-        found = yield from compare(store, survey, has_lost_ids=has_lost_ids)
+        found = yield from compare(
+            store, survey, has_lost_ids=has_lost_ids, is_denied=self.is_denied
+        )
         if not found and self.has_bookmarks is not False:
             _log.warning(NO_BOOKMARKS, store.consumer, store.tables.offsets)
         return partial(self._note_comparison, store.consumer, survey, found)

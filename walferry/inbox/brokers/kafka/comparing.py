@@ -44,11 +44,11 @@ class Comparison(NamedTuple):
 
 
 def compare(
-    store: Store, survey: Survey, *, has_lost_ids: bool
+    store: Store, survey: Survey, *, has_lost_ids: bool, is_denied: bool
 ) -> Steps[Comparison | None]:
     """Update the bookmarks, and record any loss; None if there can be no bookmarks."""
     yield from bookmark_rows.begin(store)
-    if not (yield from bookmark_rows.are_possible(store)):
+    if is_denied or not (yield from bookmark_rows.are_possible(store)):
         if has_lost_ids:
             yield from recorded_losses.record(store, Loss.NO_BOOKMARK)
         return None

@@ -66,7 +66,7 @@ class Bookkeeper(Keeper):
         progress, (label, before) = series.progress, series.bookmarked
         loss = None
         yield from bookmark_rows.begin(store)
-        if (yield from bookmark_rows.are_possible(store)):
+        if not self.is_denied and (yield from bookmark_rows.are_possible(store)):
             step = progress.messages != before.messages
             label, loss = yield from _advance(store, label, step)
         elif not self._has_warned:
