@@ -81,16 +81,25 @@ class Member:
         self._receive()
         partition, offset = record = self._received[0]
         name = self._broker.records[partition][offset]
-        message = Message(topic=partition[0], headers=(("id", name.encode()),))
+        topic, number = partition
+        headers = (("id", name.encode()),)
+        message = Message(topic=topic, partition=number, offset=offset, headers=headers)
         server = self.continuity.server.name
         result = await self._processor.attempt(self._processor.admit(message))
         self._received.remove(record)
 
         def report():
             self.continuity.note(server, [(name, result)])
+            self._keeper.note_try(message)
             self._finished[partition] = offset + 1
 
         return report
+
+    def ignore(self):
+        """Finish the next record as the loop does if its type has no handler."""
+        self._receive()
+        partition, offset = self._received.pop(0)
+        self._finished[partition] = offset + 1
 
     def _receive(self):
         broker = self._broker

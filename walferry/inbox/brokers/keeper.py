@@ -1,9 +1,10 @@
 """What ``loop/continuity.py`` needs from a broker that can remember a bookmark.
 
 A *bookmark* is a row in the consumer's database with a count, which grows as events are
-finished. The broker gets that count with the consumer's position, as its *label*. A
-database whose count is below the label has lost commits, and that still shows after a
-restart of the consumer.
+applied or stored. The broker gets that count with the consumer's position, as its
+*label*. A database whose count is below the label has lost commits, and that still
+shows after a restart of the consumer. Ignored events do not count, as they leave
+nothing that a database could lose.
 """
 
 from abc import ABC, abstractmethod
@@ -65,9 +66,6 @@ class Keeper(ABC):
     async def follow(self) -> None:  # noqa: B027 - optional
         """Make the requests to the broker that come before or after a chore."""
 
-    def note_try(self, message: Message) -> None:  # noqa: B027 - optional
-        """Take in that the database has a message, before the receiver finishes it."""
-
     def note_decision(self) -> None:  # noqa: B027 - optional
         """Take in that an operator has ended the wait."""
 
@@ -77,6 +75,10 @@ class Keeper(ABC):
     def note_denial(self) -> None:
         """Go on without bookmarks, after an error for which :func:`is_denial` holds."""
         self.is_denied = True
+
+    @abstractmethod
+    def note_try(self, message: Message) -> None:
+        """Take in that the database has a message, before the receiver finishes it."""
 
     @abstractmethod
     def allows_handlers(self) -> bool:

@@ -23,6 +23,7 @@ from walferry.inbox.brokers.keeper import NO_BOOKMARKS, Keeper, Report
 from walferry.inbox.operating.loss import Loss
 lazy from walferry.connections import Steps
 lazy from walferry.inbox.brokers.kafka.jumps import Partition
+lazy from walferry.inbox.message import Message
 lazy from walferry.inbox.tables import Store
 
 type Commits = dict[Partition, tuple[int, str]]
@@ -80,6 +81,7 @@ class Bookkeeper(Keeper):
         # The last offset that became unsent; negative while the group has none.
         self._noted: dict[Partition, int] = {}
         self._finished: dict[Partition, int] = {}  # to be bookmarked
+        self._tried: dict[Partition, int] = {}  # the highest that was not ignored
         self._uncommitted: dict[Partition, int] = {}  # the lowest that it has read
         self._rewinds: Commits = {}
         self._survey: Survey | None = None
@@ -102,6 +104,10 @@ class Bookkeeper(Keeper):
         if partition not in self._verified:
             self.blocking.add(partition)
             self._unverified.add(partition)
+
+    def note_try(self, message: Message) -> None:
+        partition, offset = (message.topic, message.partition or 0), message.offset or 0
+        self._tried[partition] = max(offset, self._tried.get(partition, 0))
 
     def note_finished(self, offsets: dict[Partition, int]) -> None:
         """Take in the offsets below which all is finished, and the assignment."""
@@ -177,13 +183,13 @@ class Bookkeeper(Keeper):
     def chore(self, store: Store) -> Steps[Report]:
         if survey := self._survey:
             return self._compare(store, survey, has_lost_ids=self._has_lost_ids)
-        return self._advance(store, self._take_successors())
+        return self._advance_due(store)
 
     async def last_chore(self, store: Store) -> Steps[Report] | None:
         await self._client.note_progress()
         if self._has_news:
             await self.commit()
-        return self._advance(store, self._take_successors()) if self._due() else None
+        return self._advance_due(store) if self._due() else None
 
     def _label_starts(self) -> None:
         """Commit where the reading of a partition began, if the group has no offset.
@@ -285,19 +291,24 @@ class Bookkeeper(Keeper):
                 if row and row.offset == group.offset and row != group.label:
                     self._send(partition, row)
 
-    def _take_successors(self) -> dict[Partition, Bookmark]:
+    def _advance_due(self, store: Store) -> Steps[Report]:
         finished = {one: self._finished.pop(one) for one in self._due()}
-        return {
-            partition: row._replace(number=row.number + 1, offset=offset)
+        rows = {
+            partition: row._replace(offset=offset)
             for partition, offset in finished.items()
             if (row := self._verified[partition])
         }
+        tried = {one for one in rows if self._tried.get(one, -1) >= self._noted[one]}
+        return self._advance(store, rows, tried)
 
-    def _advance(self, store: Store, rows: dict[Partition, Bookmark]) -> Steps[Report]:
+    def _advance(
+        self, store: Store, rows: dict[Partition, Bookmark], tried: set[Partition]
+    ) -> Steps[Report]:
         keys = {one: Key(store.consumer, self._client.group, *one) for one in rows}
         yield from bookmark_rows.begin(store)
         given = {keys[one]: row for one, row in rows.items()}
-        stored = yield from bookmark_rows.advance(store, given)
+        counting = {keys[one] for one in tried}
+        stored = yield from bookmark_rows.advance(store, given, counting)
 
         def report() -> None:
             for partition in rows.keys() & self._verified.keys():

@@ -42,8 +42,11 @@ _RETURNING: Final = f"RETURNING {_COLUMNS}, {FORCE_DURABLE_COMMIT}"
 _REPLACE: Final = f"""{_UPSERT}
 epoch = greatest(f.epoch, EXCLUDED.epoch), last_id = EXCLUDED.last_id {_RETURNING}
 """
-_ADVANCE: Final = f"""{_UPSERT} epoch = f.epoch + 1
-WHERE f.last_id = EXCLUDED.last_id AND f.epoch + 1 >= EXCLUDED.epoch {_RETURNING}
+_STEP: Final = """CAST((f.topic, f.partition, true) IN (
+    SELECT * FROM unnest(CAST($1 AS text[]), CAST($2 AS int[]), CAST($6 AS boolean[]))
+) AS int)"""
+_ADVANCE: Final = f"""{_UPSERT} epoch = f.epoch + {_STEP}
+WHERE f.last_id = EXCLUDED.last_id AND f.epoch + {_STEP} >= EXCLUDED.epoch {_RETURNING}
 """
 _HAS_LOSS: Final = f"""
 consumer = '{BOOKMARKS}' AND starts_with(topic, CAST($2 AS text))
@@ -92,12 +95,18 @@ def replace(store: Store, rows: Mapping[Key, Bookmark]) -> Steps[dict[Key, Bookm
     return _write(store, _REPLACE, rows)
 
 
-def advance(store: Store, rows: Mapping[Key, Bookmark]) -> Steps[dict[Key, Bookmark]]:
-    """Store the successors of bookmarks, and return them as stored.
+def advance(
+    store: Store, rows: Mapping[Key, Bookmark], counting: Collection[Key]
+) -> Steps[dict[Key, Bookmark]]:
+    """Store new offsets, count up those in ``counting``, and return all as stored.
 
     It leaves out a row that has another origin or state by now, or an older number.
     """
-    return _write(store, _ADVANCE, rows)
+    successors = {
+        key: row._replace(number=row.number + (key in counting))
+        for key, row in rows.items()
+    }
+    return _write(store, _ADVANCE, successors, [key in counting for key in rows])
 
 
 def decide(store: Store, decision: str) -> Steps[dict[Key, Bookmark]]:
@@ -111,7 +120,7 @@ def decide(store: Store, decision: str) -> Steps[dict[Key, Bookmark]]:
 
 
 def _write(
-    store: Store, sql: str, rows: Mapping[Key, Bookmark]
+    store: Store, sql: str, rows: Mapping[Key, Bookmark], *further: object
 ) -> Steps[dict[Key, Bookmark]]:
     if not rows:
         return {}
@@ -121,6 +130,7 @@ def _write(
         [row.number for row in rows.values()],
         [row.offset for row in rows.values()],
         [f"{row.origin} {row.since} {row.state}".strip() for row in rows.values()],
+        *further,
     )
     return _loaded((yield Query(store.sql(sql), values)))
 

@@ -1,8 +1,9 @@
 """Tells whether a consumer's database is older than its Kafka group. Does no I/O.
 
 Before each commit of an offset, the partition's *bookmark* in the database stores that
-offset, and counts up. The count then goes into the offset's metadata, as its *label*.
-A bookmark whose count is below its label's has lost commits.
+offset, and counts up unless it has only passed ignored records. The count then goes
+into the offset's metadata, as its *label*. A bookmark whose count is below its label's
+has lost commits.
 
 Only counts are compared, because other clients, resets, mirrors and frozen instances
 move offsets on ordinary days. Without a label there is nothing to compare, and the
@@ -29,7 +30,7 @@ class Bookmark(NamedTuple):
 
     Attributes:
         origin: random, so that a recreated database is not taken for an outdated one.
-        number: how often it has been written.
+        number: its count.
         since: the number at which it last adopted another offset. The offsets of older
             bookmarks may be those of another cluster, or of a deleted topic.
         offset: all records below it are applied, stored or ignored.

@@ -1,6 +1,6 @@
 """Ties the cursor of a durable consumer to a bookmark in its database.
 
-At most once a second, the bookmark counts up for the messages that have been finished.
+At most once a second, the bookmark counts up if messages have been applied or stored.
 Only then may the cursor pass them, and it is stored together with that count. A
 takeover thus either reads a lost event again, or finds a label that is too high.
 
@@ -24,6 +24,7 @@ from walferry.inbox.brokers.nats.series import Bookmarked, Series
 from walferry.inbox.operating import recorded_losses
 from walferry.inbox.operating.loss import Loss
 lazy from walferry.connections import Steps
+lazy from walferry.inbox.message import Message
 lazy from walferry.inbox.tables import Store
 
 _COUNT_EVERY_S: Final = 1.0
@@ -48,6 +49,10 @@ class Bookkeeper(Keeper):
         self._compared: Series | None = None
         self._count_at = -inf
         self._has_warned = False
+        self._tries = self._counted_tries = 0
+
+    def note_try(self, message: Message) -> None:  # noqa: ARG002 - one count covers all
+        self._tries += 1
 
     def allows_handlers(self) -> bool:
         return self.series in {None, self._compared}
@@ -63,11 +68,11 @@ class Bookkeeper(Keeper):
         if (series := self.series) is None:
             return lambda: None
         # First, so that the count commits after all that it stands for.
-        progress, (label, before) = series.progress, series.bookmarked
-        loss = None
+        progress, tries = series.progress, self._tries
+        label, loss = series.bookmarked.label, None
         yield from bookmark_rows.begin(store)
         if not self.is_denied and (yield from bookmark_rows.are_possible(store)):
-            step = progress.messages != before.messages
+            step = tries != self._counted_tries
             label, loss = yield from _advance(store, label, step)
         elif not self._has_warned:
             self._has_warned = True
@@ -75,7 +80,7 @@ class Bookkeeper(Keeper):
 
         def report() -> None:
             series.bookmarked = Bookmarked(label, progress)
-            self._compared, self._loss = series, loss
+            self._compared, self._loss, self._counted_tries = series, loss, tries
             self._count_at = monotonic() + _COUNT_EVERY_S
 
         return report
