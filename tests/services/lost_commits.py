@@ -3,6 +3,8 @@
 import asyncio
 import sys
 
+from psycopg.conninfo import make_conninfo
+
 from tests.services.kafka_consumers import EFFECTS
 from tests.services.transactions import uri
 from tests.waiting import eventually
@@ -27,6 +29,16 @@ async def restore(database, then="SELECT"):
     )
     begin = "DROP TABLE walferry_inbox", Inbox.create_table()
     await database.execute(";".join([*begin, *copies, then]))
+
+
+async def ordinary_role(database):
+    """Return the DSN of a role that may use all tables, and owns none."""
+    role = database.slot
+    await database.execute(
+        f"CREATE ROLE {role} LOGIN; GRANT ALL ON effect_n_seq TO {role};"
+        f" GRANT ALL ON ALL TABLES IN SCHEMA public TO {role}"
+    )
+    return make_conninfo(database.dsn, user=role)
 
 
 async def operate(database, *words, code=0):

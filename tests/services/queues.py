@@ -49,13 +49,13 @@ class Nats:
         parts = filter(None, [request, self.stream, consumer])
         return api(self.url, ".".join(parts), body)
 
-    def send(self, *names, value=b"{}", subject=None):
+    def send(self, *names, value=b"{}", subject=None, headers=()):
         async def publish():
             async with await Connection.open(Access(self.url)) as connection:
                 for name in names:
-                    pairs = [("id", name.encode()), ("type", b"Placed")]
-                    headers = encode(key_of(name).encode(), pairs)
-                    await connection.ask(subject or self.name, value, headers)
+                    pairs = {"id": name.encode(), "type": b"Placed"} | dict(headers)
+                    encoded = encode(key_of(name).encode(), [*pairs.items()])
+                    await connection.ask(subject or self.name, value, encoded)
 
         with ThreadPoolExecutor(1) as thread:
             thread.submit(asyncio.run, publish()).result()
@@ -149,6 +149,7 @@ class Rabbit:
 class Redis:
     def __init__(self, url, name, **options):
         self.url, self.name, self.options = url, name, options
+        self.group = None
 
     def client(self):
         return redis.Redis.from_url(self.url)
@@ -168,10 +169,10 @@ class Redis:
     async def source(self, *, is_async):
         if is_async:
             async with redis.asyncio.Redis.from_url(self.url, **self.options) as client:
-                yield RedisStream(client, self.name)
+                yield RedisStream(client, self.name, self.group)
         else:
             with redis.Redis.from_url(self.url, **self.options) as client:
-                yield RedisStream(client, self.name)
+                yield RedisStream(client, self.name, self.group)
 
 
 class Sqs:

@@ -1,5 +1,6 @@
 """``rewind --accept-loss`` covers the database as it is, and no later loss."""
 
+import asyncio
 import json
 import re
 import shlex
@@ -7,13 +8,21 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 from types import SimpleNamespace
 
+import psycopg
 import pytest
 from psycopg.conninfo import make_conninfo
 from psycopg_pool import AsyncConnectionPool
 
 from tests.services.fake_group import PARTITIONS, Group, Member
 from tests.services.kafka_consumers import EFFECTS, TABLES
-from tests.services.lost_commits import USAGE, WAITS, back_up, operate, restore
+from tests.services.lost_commits import (
+    USAGE,
+    WAITS,
+    back_up,
+    operate,
+    ordinary_role,
+    restore,
+)
 from tests.waiting import eventually
 from walferry import Inbox
 from walferry.inbox.operating.loss import Loss
@@ -25,6 +34,14 @@ ROWS_ONLY = ";".join(
     f"DELETE FROM {table}; INSERT INTO {table} TABLE backup.{table}"
     for table in ("walferry_inbox", "walferry_inbox_offsets", "effect")
 )
+ACCEPT_AS_IN_0_14 = """
+INSERT INTO walferry_inbox (consumer, event_id) VALUES ('billing', concat_ws(' ',
+    'walferry-loss-accepted',
+    CAST(date_part('epoch', pg_postmaster_start_time()) * 1000 AS int8),
+    (SELECT oid FROM pg_database WHERE datname = current_database()),
+    CAST(pg_current_xact_id() AS xid)
+))
+"""
 with_and_without_bookmarks = pytest.mark.parametrize("has_bookkeeper", [True, False])
 
 
@@ -32,8 +49,8 @@ class Shop:
     def __init__(self, database, stack):
         self.database, self.group, self._stack = database, Group(), stack
 
-    async def start(self, *, has_bookkeeper=True):
-        pool = AsyncConnectionPool(self.database.dsn, min_size=1, open=False)
+    async def start(self, *, has_bookkeeper=True, dsn=None):
+        pool = AsyncConnectionPool(dsn or self.database.dsn, min_size=1, open=False)
         await self._stack.enter_async_context(pool)
         member = Member(
             self.group, pool, PARTITIONS, "billing", has_bookkeeper=has_bookkeeper
@@ -153,6 +170,38 @@ async def test_role_of_a_consumer_without_bookmarks_can_accept(shop):
     await operate(SimpleNamespace(dsn=make_conninfo(database.dsn, user=role)), *ACCEPT)
 
     await operate(database, "status")
+
+
+async def test_role_that_cannot_list_the_databases_can_accept_and_consume(shop):
+    await shop.lose_a2()
+    dsn = await ordinary_role(shop.database)
+    await shop.database.execute("REVOKE SELECT ON pg_database FROM PUBLIC")
+
+    await operate(SimpleNamespace(dsn=dsn), *ACCEPT)
+
+    await shop.consume(await shop.start(dsn=dsn), "a3")
+    assert await shop.database.value(EFFECTS) == ["a1", "a3"]
+
+
+async def test_acceptance_that_an_earlier_release_stored_counts(shop):
+    await shop.lose_a2()
+
+    await shop.database.execute(ACCEPT_AS_IN_0_14)
+
+    await shop.consume(await shop.start(), "a3")
+    assert await shop.database.value(EFFECTS) == ["a1", "a3"]
+
+
+async def test_acceptance_is_durable_on_a_server_that_commits_lazily(hasty_server):
+    """No loss is recorded here, so no later statement of the command flushes it."""
+    await operate(SimpleNamespace(dsn=hasty_server.dsn()), *ACCEPT)
+
+    await asyncio.to_thread(hasty_server.kill)
+    await asyncio.to_thread(hasty_server.start)
+
+    with psycopg.connect(hasty_server.dsn()) as connection:
+        rows = connection.execute("SELECT consumer FROM walferry_inbox").fetchall()
+    assert rows == [("billing",)]
 
 
 async def test_acceptance_is_no_applied_event_and_outlasts_pruning(shop):

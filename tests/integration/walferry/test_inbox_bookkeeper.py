@@ -10,7 +10,7 @@ from tests.servers.postgres_copies import base_backup
 from tests.servers.proxy import Proxy
 from tests.services.fake_group import FIRST, PARTITIONS, SECOND, Group, Member
 from tests.services.kafka_consumers import EFFECTS, TABLES
-from tests.services.lost_commits import USAGE, back_up, operate, restore
+from tests.services.lost_commits import USAGE, back_up, operate, ordinary_role, restore
 from tests.waiting import eventually
 from walferry import Inbox, TransientError, UsageError
 from walferry.inbox.operating.loss import Loss
@@ -188,6 +188,43 @@ async def test_failed_commit_is_repeated_and_is_no_loss(start, consume, group):
     assert ((await start()).continuity.loss, group.offset()) == (None, 1)
 
 
+async def test_interrupted_first_commit_hides_no_later_restore(
+    start, consume, group, database
+):
+    member = await start()
+    await back_up(database)
+    group.is_down = True
+    await consume(member, "a1")
+    group.is_down = False
+    await consume(await start(), "a2")
+
+    await restore(database)
+
+    assert (await start()).continuity.loss == Loss.BEHIND
+
+
+@pytest.mark.usefixtures("before_the_restore")
+async def test_restore_that_lacks_only_ignored_events_is_no_loss(
+    start, consume, group, database
+):
+    member = await start()
+    await consume(member, "b1", partition=SECOND)
+    await consume(member, "a3")
+    await back_up(database)
+    for partition in PARTITIONS:
+        group.send("viewed", partition=partition)
+        member.ignore()
+        await member.work()
+    assert [*map(group.offset, PARTITIONS)] == [4, 2]
+    await restore(database)
+
+    await consume(await start(), "a4")
+    assert await database.value(EFFECTS) == ["a1", "a2", "b1", "a3", "a4"]
+
+    await restore(database)
+    assert (await start()).continuity.loss == Loss.BEHIND
+
+
 async def test_offset_of_a_revoked_partition_is_not_committed(start, consume, group):
     member = await start()
     group.is_down = True
@@ -253,6 +290,27 @@ async def test_offsets_are_committed_without_the_table_of_bookmarks(
 
 
 @pytest.mark.parametrize(
+    ("policy", "has_label"), [("consumer = 'billing'", False), ("true", True)]
+)
+@pytest.mark.parametrize("is_running", [False, True])
+async def test_row_level_security_decides_only_whether_there_are_bookmarks(  # noqa: PLR0917
+    start, consume, group, database, caplog, policy, has_label, is_running
+):
+    dsn = await ordinary_role(database)
+    member = is_running and await start(dsn=dsn)
+    await database.execute(
+        "ALTER TABLE walferry_inbox_offsets ENABLE ROW LEVEL SECURITY;"
+        f" CREATE POLICY own ON walferry_inbox_offsets USING ({policy})"
+    )
+
+    await consume(member or await start(dsn=dsn), "a1")
+
+    offset, label = group.commits[FIRST]
+    assert (offset, bool(label)) == (1, has_label)
+    assert ("keeps no bookmarks" in caplog.text) != has_label
+
+
+@pytest.mark.parametrize(
     ("sql", "effects"), [("SELECT", ["a1", "a2", "a3"]), (OUTBOX, ["a1"])]
 )
 async def test_commit_that_is_reported_during_the_check_of_a_new_server_is_checked_too(
@@ -294,6 +352,29 @@ async def test_without_bookmarks_an_instance_leaves_the_others_time_to_report_a_
 
     assert other.continuity.loss == Loss.NO_BOOKMARK
     assert await database.value(EFFECTS) == []
+
+
+@pytest.mark.parametrize("has_bookkeeper", [False, True])
+async def test_start_in_an_outage_waits_for_the_others_unless_bookmarks_judge(
+    group, database, has_bookkeeper
+):
+    """The loop sees no error. The pool's third attempt is after three seconds."""
+    group.send("a1")
+    async with Proxy("127.0.0.1", database.server.port) as proxy:
+        await proxy.cut()
+        dsn = database.dsn_through(proxy)
+        async with AsyncConnectionPool(dsn, min_size=1, open=False) as pool:
+            member = Member(
+                group, pool, PARTITIONS, "billing", has_bookkeeper=has_bookkeeper
+            )
+            await eventually(lambda: pool.get_stats().get("connections_errors", 0) > 1)
+            await proxy.restore()
+            await pool.wait()
+
+            await member.work()
+
+    assert member.continuity.server.name
+    assert await database.value(EFFECTS) == ["a1"] * has_bookkeeper
 
 
 async def test_lagging_standby_is_not_taken_for_a_loss(

@@ -348,7 +348,7 @@ async def test_services_that_start_together_in_a_new_group_are_refused(shop):
             ]
 
             def has_stopped():
-                # Cancelling a run that is already closing would leave its client open.
+                # Cancelling a run that is already closing would hide its error.
                 ending = [inbox.status().state == "stopped" for inbox in inboxes]
                 return any(ending) and ending == [task.done() for task in tasks]
 

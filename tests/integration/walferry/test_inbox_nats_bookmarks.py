@@ -11,18 +11,20 @@ from psycopg.conninfo import make_conninfo
 from tests.servers.nats import NatsCluster
 from tests.servers.postgres_copies import dump
 from tests.servers.postgres_copies import restore as load
-from tests.services.kafka_consumers import EFFECTS, TABLES
+from tests.services.kafka_consumers import EFFECTS, TABLES, apply
 from tests.services.lost_commits import (
     WAITS,
     back_up,
     has_effects,
     operate,
+    ordinary_role,
     restore,
     waits_for_operator,
 )
 from tests.services.queues import Nats, consuming
 from tests.waiting import eventually
 from walferry import Inbox
+from walferry.inbox.operating.pausing import PAUSED_UNTIL
 
 pytestmark = [pytest.mark.postgres, pytest.mark.nats]
 slow = pytest.mark.slow
@@ -129,7 +131,6 @@ async def test_accepted_loss_stops_nothing_and_hides_no_later_one(shop):
         await waits_for_operator(inbox)
 
 
-@slow
 async def test_instance_that_has_applied_nothing_notices_a_restore(shop):
     await shop.start_and_bill()
     await back_up(shop.database)
@@ -142,6 +143,58 @@ async def test_instance_that_has_applied_nothing_notices_a_restore(shop):
         await waits_for_operator(inbox)
 
     assert await shop.database.value(EFFECTS) == ["a1"]
+
+
+async def test_restore_that_lacks_only_skipped_events_is_no_loss(shop):
+    """Events before ``since`` take the path of an ignored type."""
+    await shop.start_and_bill()
+    await back_up(shop.database)
+    shop.stream.send("b1", headers={"type": b"Viewed"})
+    shop.stream.send("c1", headers={"cdc.committed": b"2020-01-01T00:00:00Z"})
+    inbox = Inbox("billing", since="2021-01-01T00:00Z")
+    async with consuming(inbox, shop.stream, shop.dsn, is_async=False):
+        await eventually(lambda: shop.stream.left() == 0, 60)
+    await restore(shop.database)
+
+    await shop.start_and_bill()
+
+    assert await shop.database.value(EFFECTS) == ["a1", "a2"]
+
+
+async def test_pause_stores_a_cursor_past_every_applied_event(shop):
+    """The last events before a pause have no bookmark yet when the loop notices it."""
+    shop.stream.send(*(f"b{number}" for number in range(200)))
+
+    def slowly(connection, event):
+        connection.execute("SELECT pg_sleep(0.1)")
+        return apply(connection, event)
+
+    inbox = Inbox("billing")
+    async with consuming(inbox, shop.stream, shop.dsn, slowly, is_async=False):
+        await eventually(lambda: inbox.status().applied, 60)
+        await shop.database.execute(
+            "INSERT INTO walferry_inbox VALUES ('billing', %s, now() + interval '1 h')",
+            PAUSED_UNTIL,
+        )
+        await eventually(lambda: inbox.status().state == "paused", 60)
+    applied = inbox.status().applied
+    shop.stream.api("STREAM.PURGE", {"seq": applied + 1})
+    await operate(shop.database, "resume", "billing")
+
+    await shop.start_and_bill()
+
+    assert len(await shop.database.value(EFFECTS)) == 201
+
+
+async def test_row_level_security_on_the_bookmarks_only_warns(shop, caplog):
+    shop.dsn = await ordinary_role(shop.database)
+    await shop.database.execute(
+        "ALTER TABLE walferry_inbox_offsets ENABLE ROW LEVEL SECURITY"
+    )
+
+    await shop.start_and_bill()
+
+    assert caplog.text.count("keeps no bookmarks") == 1
 
 
 async def test_event_without_a_bookmark_is_read_again_after_a_restore(shop):
