@@ -28,7 +28,7 @@ def add_to(commands: Commands) -> list[ArgumentParser]:
         "--accept-loss",
         action="store_true",
         help="go on from the broker's position instead; this works with any broker,"
-        " and also before the consumer has noticed the loss",
+        " and for lost commits also before the consumer has noticed them",
     )
     rewind.add_argument(
         "-y",

@@ -5,6 +5,7 @@ every two seconds. Those that the same server lacks were pruned or forgotten. Th
 another server lacks are lost. Duplicates are not remembered, as ``fill()`` may have
 recorded them. On Kafka, the bookmarks then tell whether any of that was acknowledged.
 A restore while the loop was stopped shows only in bookmarks: see ``brokers/keeper.py``.
+So does one that leaves the tables missing for a moment, because that ends the loop.
 """
 
 # ruff: noqa: S608 - statements are composed from constants

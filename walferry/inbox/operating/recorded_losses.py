@@ -5,7 +5,9 @@ standby that is merely behind refuses the write, and so stops nobody.
 
 An operator's *acceptance* is such an id too. It covers the commits that the database
 lacks, whether or not the consumer has noticed that yet. A backup may contain it, so it
-names the server, the database and its own transaction, and is void in any copy.
+names the server, the database and its own transaction, and is void in any copy. In the
+database itself it lasts until Postgres restarts, so it also hides what that database
+lacks when a consumer switches back to it from another.
 """
 
 # ruff: noqa: S608 - statements are composed from constants
