@@ -27,6 +27,7 @@ from walferry.inbox.processing.transient import (
     is_read_only,
     is_transient,
 )
+from walferry.inbox.states import Held
 from walferry.inbox.tables import SCHEMA, Store
 from walferry.tracing import consumer_span, is_tracing
 from walferry.transactions import (
@@ -182,7 +183,7 @@ class Processor:
         """Return the queries that count a failure, and say if no attempts are left."""
         return failures.count_failure(
             *(self.store, arrival, error),
-            attempts=1 if isinstance(error, handlers.Held) else self.attempts,
+            attempts=1 if isinstance(error, Held) else self.attempts,
             is_acknowledged=self.stores_failures,
         )
 
@@ -251,7 +252,7 @@ class Processor:
 
     async def _count_failure(self, arrival: Arrival, error: Exception) -> Result:
         names = self.consumer, arrival.event_id
-        if not (is_held := isinstance(error, handlers.Held)):
+        if not (is_held := isinstance(error, Held)):
             details = type(error), error, handlers.own_traceback(error)
             _log.warning("consumer %r failed on event %r", *names, exc_info=details)
             self.totals.count("failed")
