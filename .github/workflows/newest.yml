@@ -30,5 +30,9 @@ jobs:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
           persist-credentials: false
+      - uses: actions/setup-go@d8cbb8045d7f43706b9177cceb36c1f91a6644d5 # v7.1.0
+        with:
+          go-version-file: examples/consumers/go/go.mod
+          cache: false
       - run: sh tests/servers/toolchain.sh >>"$GITHUB_PATH"
       - run: make test-all SHARD=${{ matrix.shard }}
