@@ -2,6 +2,7 @@
 
 import re
 import shlex
+import textwrap
 
 from docs.lists import ROOT
 from tests.relays.process import program
@@ -25,6 +26,12 @@ def section(page, heading):
     _, found, rest = text.partition(f"# {heading}\n")
     assert found, f"{page} has no heading {heading!r}"
     return re.split(r"(?m)^##+ ", rest)[0]
+
+
+def shell_blocks(page, heading):
+    """Return the blocks of commands under a heading."""
+    found = re.findall(r"(?s)```(?:sh|console)\n(.*?) *```", section(page, heading))
+    return [textwrap.dedent(block) for block in found]
 
 
 def first_consumer(ending_with=None):

@@ -74,7 +74,8 @@ def test_documented_tests_pass_with_pytest_django(database, tmp_path, vendor):
     blocks = re.findall(r"(?ms)^```python\n(.*?)^```", page)
     examples = [block for block in blocks if "place_order(" in block]
     if vendor == "postgres":
-        (tmp_path / "conftest.py").write_text(blocks[-2])
+        (conftest,) = (block for block in blocks if "pytest_plugins" in block)
+        (tmp_path / "conftest.py").write_text(conftest)
     example = "".join(examples if vendor == "postgres" else examples[:1])
     (tmp_path / "test_shop.py").write_text(
         "import pytest\nfrom django.db import transaction\nfrom shop import place\n"

@@ -1,128 +1,37 @@
 """Each command of the guide to operating a consumer works as it is printed."""
 
 import asyncio
-import os
 import re
-import sys
-import textwrap
-from contextlib import asynccontextmanager
-from dataclasses import dataclass
 from datetime import UTC, datetime
-from pathlib import Path
+from functools import partial
 
 import psycopg
 import pytest
 from psycopg_pool import ConnectionPool
 
-from tests.guides import blocks, is_shown, section
+from tests.guides import blocks, section, shell_blocks
 from tests.relays.harness import Relay
 from tests.servers.rabbitmq import Queues
-from tests.servers.redis import redis_server
+from tests.services.operated_shop import BILLED, RedisRelay, Shop, open_shop
 from tests.services.patterns import traffic
 from tests.services.queues import Redis
 from tests.services.transactions import uri
 from tests.waiting import eventually
-from walferry import Inbox, PermanentError, emit
+from walferry import Inbox, emit
 from walferry.testing import make_message
 
 pytestmark = [pytest.mark.postgres, pytest.mark.redis]
 
 PAGE = "docs/operating-a-consumer.md"
-BILLED = "SELECT coalesce(array_agg(total ORDER BY number), '{}') FROM invoice"
 
 
-def commands(heading):
-    found = re.findall(r"(?s)```(?:sh|console)\n(.*?) *```", section(PAGE, heading))
-    return [textwrap.dedent(block) for block in found]
-
-
-@dataclass(kw_only=True)
-class RedisRelay(Relay):
-    url: str
-
-    def sink_settings(self):
-        return {"CDC_SINK": "redis", "CDC_REDIS__URL": self.url}
-
-
-class Shop:
-    """An outbox, a relay, and billing's database."""
-
-    def __init__(self, relay, folder):
-        self.relay, self.database, self._folder = relay, relay.source, folder
-        self.broken = set()
-
-    @property
-    def stream(self):
-        return Redis(self.relay.url, "outbox.event.order")
-
-    async def type_in(self, block, code=0, **variables):
-        """Run a block in a shell, and compare the output that it shows."""
-        command, shown = block, None
-        if block.startswith("$ "):
-            command, _, shown = block[2:].partition("\n")
-        programs = sys.executable, self.database.server._path("pg_dump")
-        folders = [str(Path(program).parent) for program in programs]
-        variables |= {
-            "DATABASE_URL": uri(self.database.dsn),
-            "PATH": os.pathsep.join([*folders, os.environ["PATH"]]),
-        }
-        process = await asyncio.create_subprocess_shell(
-            command,
-            cwd=self._folder,
-            env=self.relay.settings() | variables,
-            stdin=asyncio.subprocess.DEVNULL,
-            stdout=asyncio.subprocess.PIPE,
-            stderr=asyncio.subprocess.PIPE,
-        )
-        out, err = await asyncio.wait_for(process.communicate(), 90)
-        assert process.returncode == code, (out + err).decode()
-        assert shown is None or is_shown(out.decode(), shown), out.decode()
-        return out.decode()
-
-    def emit(self, kind, *totals):
-        with psycopg.connect(self.database.dsn) as connection:
-            return [emit(connection, "order", n, kind, n) for n in totals]
-
-    async def bill(self, connection, event):
-        if event.json() in self.broken:
-            raise PermanentError("no VAT number")
-        await connection.execute("INSERT INTO invoice VALUES (%s)", [event.json()])
-
-    @asynccontextmanager
-    async def billing(self, *types, database=None, stream=None):
-        inbox, stop = Inbox("billing"), asyncio.Event()
-        handlers = dict.fromkeys(types, self.bill) | {"*": None}
-        dsn = (database or self.database).dsn
-        async with (
-            await psycopg.AsyncConnection.connect(dsn) as connection,
-            (stream or self.stream).source(is_async=True) as source,
-        ):
-            task = asyncio.create_task(
-                inbox.run(source, connection, handlers, stop=stop)
-            )
-            try:
-                yield inbox
-            finally:
-                stop.set()
-                await asyncio.wait_for(task, 60)
-
-    def has_billed(self, *totals, database=None):
-        async def is_so():
-            assert await (database or self.database).value(BILLED) == list(totals)
-            return True
-
-        return eventually(is_so, 60)
+commands = partial(shell_blocks, PAGE)
 
 
 @pytest.fixture
 async def shop(database, tmp_path):
-    await database.execute("CREATE TABLE invoice (total int, number serial)")
-    with redis_server() as server:
-        relay = RedisRelay(source=database, url=server.url)
-        await relay.succeeds("init", "--yes")
-        async with relay.process() as process:
-            await process.streaming()
-            yield Shop(relay, tmp_path)
+    async with open_shop(database, tmp_path) as shop:
+        yield shop
 
 
 async def test_status_shows_a_consumer_that_stands_still(database, tmp_path):
