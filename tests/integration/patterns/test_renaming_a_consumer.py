@@ -33,6 +33,7 @@ SELECT array_agg(name) FROM (
 """
 
 
+@pytest.mark.timeout(300)
 async def test_each_order_is_billed_once_and_in_order(service, tmp_path):
     relay = await service("order")
     shop, database, totals = Shop(relay, tmp_path), relay.source, []
