@@ -223,7 +223,7 @@ def test_listing_blames_no_earlier_event_for_the_first_of_a_key(db, database, ca
     for is_suspect in False, False, True:
         main(["inbox", "parked", "--all", "--dsn", uri(database.dsn)])
         first, second, _ = capsys.readouterr().out.splitlines()
-        assert ("earlier" in first, "earlier" in second) == (False, True)
+        assert ("for event" in first, "for event a1" in second) == (False, True)
         assert ("Unfinished" in first) == is_suspect
         assert dies(db, 1)
 
