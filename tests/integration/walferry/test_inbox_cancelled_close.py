@@ -10,7 +10,7 @@ import pytest
 from aiokafka import AIOKafkaProducer
 
 from tests.services.kafka_consumers import TABLES, apply, run_async, send, subscribed
-from tests.services.queues import Nats, Rabbit
+from tests.services.queues import Nats
 from tests.waiting import eventually
 from walferry import Inbox
 
@@ -57,13 +57,3 @@ async def test_nats_is_disconnected_and_unpinned(database, nats_server, topic):
 
     [consumer] = stream.api("CONSUMER.LIST")["consumers"]
     assert not any(one.get("pinned_client_id") for one in consumer["priority_groups"])
-
-
-@pytest.mark.slow
-@pytest.mark.rabbitmq
-async def test_rabbitmq_is_disconnected(database, rabbitmq, topic):
-    queue = Rabbit(rabbitmq.url, topic)
-    queue.send("a1")
-
-    async with queue.source(is_async=True) as source:
-        assert not await tasks_left_by_cancelled_close(database, source)

@@ -10,7 +10,7 @@ import logging
 import random
 import time
 from abc import abstractmethod
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from math import inf
 from typing import Any, Final
 
@@ -109,11 +109,7 @@ class QueueReceiver(Receiver):
         await self._try(self._acknowledge_finished)
 
     async def close(self) -> None:
-        await self._finish_closing(
-            self._try(lambda: self._close([*self._receipts.values()]))
-        )
-
-    async def _finish_closing(self, closing: Coroutine[Any, Any, object]) -> None:
+        closing = self._try(lambda: self._close([*self._receipts.values()]))
         await (finish_closing(closing) if self._is_async else closing)
 
     async def let_go(self) -> None:
@@ -145,7 +141,7 @@ class QueueReceiver(Receiver):
                 _log.warning("%s; trying again", problem)
             self._error = problem
             self._retry_later()
-            await self._finish_closing(self._reset())
+            await self._reset()
             return False
         return True
 
