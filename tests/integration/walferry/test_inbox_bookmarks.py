@@ -166,6 +166,24 @@ async def test_restore_is_noticed_after_a_restart(shop, options, effects):
 
 
 @slow
+async def test_restore_that_lacks_only_ignored_events_is_no_loss(shop):
+    async def has_passed_b1():
+        return await shop.committed() == 2
+
+    async with started(shop):
+        await consume(shop, "a1")
+        await back_up(shop.database)
+        await shop.send("b1", kind="Viewed", partition=0)
+        await eventually(has_passed_b1, 60)
+    await restore(shop.database)
+
+    async with started(shop):
+        await consume(shop, "a2")
+
+    assert await shop.database.value(EFFECTS) == ["a1", "a2"]
+
+
+@slow
 async def test_each_client_reads_the_labels_of_the_other(shop):
     async with started(shop):
         await consume(shop, "a1")

@@ -163,7 +163,8 @@ async def test_restore_that_lacks_only_skipped_events_is_no_loss(shop):
 
 async def test_pause_stores_a_cursor_past_every_applied_event(shop):
     """The last events before a pause have no bookmark yet when the loop notices it."""
-    shop.stream.send(*(f"b{number}" for number in range(200)))
+    names = [f"b{number}" for number in range(200)]
+    shop.stream.send(*names)
 
     def slowly(connection, event):
         connection.execute("SELECT pg_sleep(0.1)")
@@ -181,9 +182,8 @@ async def test_pause_stores_a_cursor_past_every_applied_event(shop):
     shop.stream.api("STREAM.PURGE", {"seq": applied + 1})
     await operate(shop.database, "resume", "billing")
 
-    await shop.start_and_bill()
-
-    assert len(await shop.database.value(EFFECTS)) == 201
+    async with shop.running():
+        await has_effects(shop.database, *names)
 
 
 async def test_row_level_security_on_the_bookmarks_only_warns(shop, caplog):
