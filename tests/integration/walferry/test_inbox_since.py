@@ -4,9 +4,11 @@ import asyncio
 import json
 import threading
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
+from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 
 import pytest
+from aiokafka import AIOKafkaProducer
 from psycopg_pool import ConnectionPool
 
 from tests.brokers.registry import BROKERS
@@ -106,3 +108,29 @@ async def test_old_events_are_skipped_also_when_they_are_replayed(
     assert inbox.status().skipped >= 2 * len(old)
     assert set(await database.value(STORED)) & {*old, *new} == {*new}
     assert counted(audit) == {"applied": len(new), "unknown": len(old)}
+
+
+@pytest.mark.kafka
+@pytest.mark.slow
+async def test_kafka_timestamp_dates_another_producers_record(
+    source_of, local_kafka, topics, topic
+):
+    database, checked = await source_of("18", "pgoutput"), []
+    await database.execute(Inbox.create_table())
+    await topics.create(topic, partitions=1)
+    address = local_kafka.bootstrap_servers
+    since = datetime.now(UTC).replace(microsecond=0) - timedelta(hours=1)
+    async with AIOKafkaProducer(bootstrap_servers=address) as producer:
+        for name, later_ms in (b"old", -1), (b"new", 0):
+            at_ms = int(since.timestamp()) * 1000 + later_ms
+            record = {"timestamp_ms": at_ms, "headers": [("id", name)]}
+            await producer.send_and_wait(topic, b"{}", **record)
+    broker = SimpleNamespace(sink="kafka", address=address, queues=[topic])
+    inbox = Inbox("fraud", since=since.isoformat())
+
+    async with consuming(
+        inbox, broker, database.dsn, lambda _, e: checked.append(e.id)
+    ):
+        await eventually(lambda: "new" in checked, 120)
+
+    assert checked == ["new"]

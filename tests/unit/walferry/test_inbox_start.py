@@ -12,7 +12,7 @@ from sqlalchemy import create_engine
 from cdc.outbox.times import time_text
 from walferry import Inbox, Message, UsageError, hold
 from walferry.inbox import ParkedMessage
-from walferry.inbox.message import read
+from walferry.inbox.message import KafkaRecord, read
 from walferry.inbox.processing.start import Start
 from walferry.inbox.status import Totals
 
@@ -63,12 +63,12 @@ def test_time_from_a_clock_or_without_a_zone_is_refused(since):
     later_us=st.integers(-(10**15), 10**15) | st.integers(-2, 2),
     minutes=st.integers(-720, 840),
     header=st.sampled_from(["cdc.committed", "cdc.created"]),
-    record_ms=st.none() | st.integers(-1, 2 * AT_MS),
+    record_ms=st.integers(-1, 2 * AT_MS),
 )
 def test_header_decides_to_the_microsecond(later_us, minutes, header, record_ms):
     since = AT.astimezone(timezone(timedelta(minutes=minutes))).isoformat()
     headers = ((header, time_text(AT_MS * 1000 + later_us)),)
-    message = Message(headers=headers, timestamp_ms=record_ms)
+    message = KafkaRecord(headers=headers, timestamp_ms=record_ms)
 
     assert start(since).skips(message) == (later_us < 0)
 

@@ -10,9 +10,9 @@ from dataclasses import dataclass
 from typing import Final, Self
 
 from walferry.errors import UsageError
+from walferry.inbox.message import KafkaRecord, Message
 from walferry.inbox.processing.failures import ParkedMessage
 from walferry.inbox.timings import unix_time
-lazy from walferry.inbox.message import Message
 lazy from walferry.inbox.status import Totals
 
 _MS: Final = 1000
@@ -52,12 +52,16 @@ class Start:
         time = message.header("cdc.committed") or message.header("cdc.created")
         if (time_s := unix_time(time)) is not None:
             is_old = time_s < self.at_s
-        # An old record has an old event, but a new record may be a replay.
-        elif not (is_old := 0 < (message.timestamp_ms or 0) < self.at_s * _MS):
+        elif not (is_old := self._is_old_record(message)):
             self._warn_once(_UNDATED, message)
         if is_old:
             self._warn_once(_SKIPS, message)
         return is_old
+
+    def _is_old_record(self, message: Message) -> bool:
+        """Return whether Kafka's timestamp is old; a new one may be a replay's."""
+        record_ms = message.timestamp_ms if isinstance(message, KafkaRecord) else 0
+        return 0 < record_ms < self.at_s * _MS
 
     def _warn_once(self, text: str, message: Message) -> None:
         if self.totals.is_first(text):
