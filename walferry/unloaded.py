@@ -4,24 +4,27 @@ SQLAlchemy removes such a column from the object's ``__dict__``, and loads it at
 next access. But pydantic reads ``__dict__`` directly, so it would omit the column of a
 SQLModel object without an error.
 
-A deferred column stays out, because the application has chosen not to load it. It may
-be a secret, or too large for the broker.
+A deferred column of such an object stays out, because the application has chosen not to
+load it. It may be a secret, or too large for the broker. A dataclass has every field.
 """
 
 import sys
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import fields, is_dataclass
 from functools import lru_cache
 from types import NoneType
 from typing import Any, Final
 
+from walferry.engines import as_in_flush
+from walferry.outdated import outdated_columns
+
 _SCALARS: Final = frozenset({str, int, float, bool, NoneType})
 
 
 def load_nested(model: object) -> None:
-    """Load the columns of each SQLModel object in a pydantic model, itself included."""
-    if "sqlmodel" not in sys.modules:
+    """Load the columns of each mapped object in what pydantic is about to dump."""
+    if "sqlalchemy.orm" not in sys.modules:
         return
     seen, waiting = dict[int, object](), [model]
     while waiting:
@@ -32,22 +35,34 @@ def load_nested(model: object) -> None:
 
 def _parts(value: Any) -> Iterable[object]:
     kind: type = type(value)
-    if isinstance(value, dict):
-        return value.values()
     if isinstance(value, (list, tuple, set, frozenset, deque)):
         return value
-    if names := _dumped_fields(kind):
-        load_columns(value, names)
-        return [*map(vars(value).get, names), value.model_extra]
-    if is_dataclass(value) and not isinstance(value, type):
-        return dataclass_values(value).values()
-    return ()
+    if (dumped := _dumped_fields(kind)) is None:
+        return value.values() if isinstance(value, Mapping) else ()
+    names, computed = dumped
+    load_columns(value, names)
+    if hasattr(value, "__pydantic_extra__"):
+        parts = [*map(vars(value).get, names), value.__pydantic_extra__]
+    else:
+        parts = [getattr(value, name, None) for name in names]
+    if computed and "sqlmodel" in sys.modules:  # only then worth computing them twice
+        parts += [getattr(value, name) for name in computed]
+    return parts
 
 
 @lru_cache(maxsize=1024)
-def _dumped_fields(kind: type) -> tuple[str, ...]:
-    declared = getattr(kind, "model_fields", {})
-    return tuple(name for name, field in declared.items() if not field.exclude)
+def _dumped_fields(kind: type) -> tuple[list[str], list[str]] | None:
+    """Return the stored and the computed fields of a model or dataclass."""
+    declared = getattr(kind, "__pydantic_fields__", None)
+    if declared is None and not is_dataclass(kind):
+        return None
+    declared = declared or {}
+    names = [field.name for field in fields(kind)] if is_dataclass(kind) else declared
+    methods = getattr(kind, "__pydantic_decorators__", None)
+    return (
+        [name for name in names if not (name in declared and declared[name].exclude)],
+        list(methods.computed_fields) if methods else [],
+    )
 
 
 def dataclass_values(instance: Any) -> dict[str, object]:
@@ -57,25 +72,51 @@ def dataclass_values(instance: Any) -> dict[str, object]:
     return {name: getattr(instance, name) for name in names}
 
 
-def load_columns(instance: object, names: Iterable[str]) -> None:
-    """Load these fields, if the object is mapped; raise ValueError if that fails."""
+def load_columns(instance: object, names: Sequence[str]) -> None:
+    """Load these fields of a mapped object; raise ValueError unless they are final."""
     if (state := getattr(instance, "__dict__", {}).get("_sa_instance_state")) is None:
         return
-    missing = [name for name in names if _needs_query(state, name)]
-    if missing and not _loads(instance, state, missing):
+    is_copy = state.obj() is not instance  # model_copy() shares the original's state
+    missing = [
+        name
+        for name in names
+        if name not in vars(instance) and _needs_query(instance, state, name)
+    ]
+    is_loaded = not missing or (not is_copy and _loads(instance, state, missing))
+    if outdated := () if is_copy else outdated_columns(state):
+        _refuse_outdated(instance, state, [name for name in names if name in outdated])
+    if not is_loaded:
         raise ValueError(
             f"{type(instance).__name__} has not loaded {', '.join(missing)}, and cannot"
             f" do so here. First call session.refresh(it, {missing}), with await in an"
-            " asynchronous session, and before you delete the object or close the"
-            " session. Or pass a dictionary of only the fields that you need"
+            " asynchronous session, and before you copy or delete the object, or close"
+            " the session. Or pass a dictionary of only the fields that you need"
         )
 
 
-def _needs_query(state: Any, name: str) -> bool:
-    column = state.mapper.column_attrs.get(name)
-    if column is None or column.deferred or name in state.dict:
+def _refuse_outdated(instance: object, state: Any, names: list[str]) -> None:
+    # pydantic omits what is not loaded, such as a deferred column.
+    if names := [
+        name
+        for name in names
+        if name in vars(instance) or state.pending or is_dataclass(instance)
+    ]:
+        add = "" if state.session else "session.add(it) and "
+        raise ValueError(
+            f"{type(instance).__name__} gets its {', '.join(names)} only from the next"
+            f" flush. First call {add}session.flush(), with await in an asynchronous"
+            " session; in a hook, use after_flush instead of before_flush. Or pass a"
+            " dictionary of only the fields that you need"
+        )
+
+
+def _needs_query(instance: object, state: Any, name: str) -> bool:
+    if (column := state.mapper.column_attrs.get(name)) is None:
         return False
-    return name in state.expired_attributes
+    if column.deferred or name in state.callables:  # by the model, or by the query
+        return is_dataclass(instance) and state.has_identity
+    # The original of a copy may have loaded the column since.
+    return name in state.expired_attributes or state.obj() is not instance
 
 
 def _loads(instance: object, state: Any, names: Iterable[str]) -> bool:
@@ -84,10 +125,10 @@ def _loads(instance: object, state: Any, names: Iterable[str]) -> bool:
     if state.session is None or (state.async_session and not _is_in_run_sync()):
         return False
     try:
-        with state.session.no_autoflush:  # a flush would lock the changed rows early
-            for name in names:
-                getattr(instance, name)
-    except InvalidRequestError:  # the row is gone
+        # A flush would lock the changed rows early, and a reader would not see them.
+        for name in names:
+            as_in_flush(state.session, getattr, instance, name)
+    except InvalidRequestError, KeyError:  # the row is gone, or was rolled back
         return False
     return True
 
