@@ -12,6 +12,7 @@ from uuid import UUID
 
 import pytest
 from django.core.serializers.json import DjangoJSONEncoder
+from django.db.models.expressions import DatabaseDefault, Value
 from django.utils.functional import lazystr
 from hypothesis import given
 from hypothesis import strategies as st
@@ -188,3 +189,10 @@ def test_lazy_string_and_url_are_written_as_text():
     payload = [lazystr("paid"), HttpUrl("https://shop.example/a")]
 
     assert json_text(payload, "") == '["paid","https://shop.example/a"]'
+
+
+def test_key_that_djangos_database_has_yet_to_assign_is_rejected() -> None:
+    unsaved = DatabaseDefault(Value(1))
+
+    with pytest.raises(UsageError, match=r"save\(\)"):
+        outbox_row("order", unsaved, "OrderPlaced", {}, None, None)
