@@ -37,7 +37,8 @@ def as_in_flush[T](session: Any, call: Callable[..., T], *arguments: object) -> 
 
 def has_one_engine(session: Any) -> bool:
     """Return whether a synchronous session has neither binds nor its own get_bind()."""
-    return not session.binds and session.get_bind.__module__ == "sqlalchemy.orm.session"
+    has_binds = getattr(session, "binds", True)  # SQLAlchemy 2.0 does not tell
+    return not has_binds and session.get_bind.__module__ == "sqlalchemy.orm.session"
 
 
 def writer_of(session: Any) -> Any:
