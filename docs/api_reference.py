@@ -1,19 +1,19 @@
 """The reference of the Python API, written from the docstrings.
 
-The headings of ``docs/api.md`` list the public names, and ``make docs`` rewrites the
-text below each. ``tests/unit/test_api_reference.py`` fails while that text is stale.
+The headings of ``docs/api.md`` and ``docs/sink-api.md`` list the public names, and
+``make docs`` rewrites the text below each. ``tests/unit/test_api_reference.py`` fails
+while that text is stale.
 """
 
 import re
 import textwrap
-from contextlib import suppress
 from pathlib import Path
 lazy from collections.abc import Iterable, Iterator
 
 import griffe
 
 ROOT = Path(__file__).parents[1]
-PAGE = ROOT / "docs/api.md"
+PAGES = ROOT / "docs/api.md", ROOT / "docs/sink-api.md"
 ENTRY = re.compile(r"(?ms)^### `(\S+)`\n.*?(?=^###? |\Z)")
 _ROLE = re.compile(r":(?:attr|class|data|exc|func|meth|mod):`(?:~[\w.]*\.)?([\w.]+)`")
 _LINE_LENGTH = 88
@@ -21,12 +21,15 @@ _LINE_LENGTH = 88
 _WITHOUT_MEMBERS = {
     "CeleryBackend",
     "MemorySink",
+    "Moment",
     "OutboxAMQP",
     "OutboxBroker",
     "Sender",
     "SinkContract",
 }
 _NOT_CREATED_BY_USERS = {"Outbox", "OutboxAMQP"}
+_PRIVATE_BASES = {"Source", "base_errors.WalferryError"}
+_ALIASES_WITH_ENTRY = {"Delivery"}
 _STARS = {
     griffe.ParameterKind.var_positional: "*",
     griffe.ParameterKind.var_keyword: "**",
@@ -57,8 +60,10 @@ def _described(one: griffe.Object | griffe.Alias) -> Iterator[str]:
         declaration := _declaration(target)
     ):
         yield f"```python\n{declaration}\n```"
-    if isinstance(target, griffe.Class) and target.bases:
-        yield f"Derives from {', '.join(f'`{base}`' for base in target.bases)}."
+    if isinstance(target, griffe.Class) and (
+        bases := [f"`{one}`" for one in target.bases if str(one) not in _PRIVATE_BASES]
+    ):
+        yield f"Derives from {', '.join(bases)}."
     yield from _paragraphs(target)
     if isinstance(target, griffe.Class) and target.name not in _WITHOUT_MEMBERS:
         for name, member in target.members.items():
@@ -67,53 +72,85 @@ def _described(one: griffe.Object | griffe.Alias) -> Iterator[str]:
                 yield from _described(member)
 
 
-def _declaration(one: griffe.Object) -> str:
+def _declaration(one: griffe.Object) -> str:  # noqa: PLR0911 - one for each kind
     match one:
         case griffe.Function():
             keyword = "async def" if "async" in one.labels else "def"
-            returns = f" -> {one.returns}" if one.returns else ""
+            result = _synchronous(one).returns
+            returns = f" -> {_spelled(result, one)}" if result else ""
             return _call(f"{keyword} {one.name}", _parameters(one), returns)
         case griffe.Class() if "__init__" in one.members:
             return _call(one.name, _parameters(one["__init__"]))
         case griffe.Class() if "NamedTuple" in map(str, one.bases):
             fields = [f for f in one.attributes.values() if "property" not in f.labels]
-            return _call(
-                one.name, (_typed(f.name, f.annotation, f.value) for f in fields)
-            )
+            return _call(one.name, map(_declaration, fields))
+        case griffe.Class() if any(str(base).endswith("Enum") for base in one.bases):
+            return "\n".join(f"{one.name}.{name}" for name in one.attributes)
         case griffe.Attribute():
-            return _typed(one.name, one.annotation, one.value)
+            return _typed(one, one.name, one.annotation, one.value)
         case griffe.TypeAlias():
             return f"type {one.name} = {one.value}"
     return ""
 
 
+def _synchronous(function: griffe.Function) -> griffe.Function:
+    """Return the last overload, which is the one for synchronous connections."""
+    return function.overloads[-1] if function.overloads else function
+
+
 def _parameters(function: griffe.Function) -> Iterator[str]:
-    has_star = False
+    has_star, exact = False, _synchronous(function).parameters
     for one in function.parameters:
+        # The overloads tell connections apart by private protocols.
+        kind = "Any" if str(one.annotation) == "Any" else exact[one.name].annotation
         if one.kind in _STARS:
             has_star = True
-            yield _typed(_STARS[one.kind] + one.name, one.annotation, None)
-        elif one.name not in {"self", "cls"}:
+            yield _typed(function, _STARS[one.kind] + one.name, kind, None)
+        elif one.name not in {"self", "cls"} and not _is_private_field(function, one):
             if one.kind is griffe.ParameterKind.keyword_only and not has_star:
                 has_star = True
                 yield "*"
-            yield _typed(one.name, one.annotation, _default(function, one))
+            yield _typed(function, one.name, kind, one.default)
 
 
-def _default(function: griffe.Function, parameter: griffe.Parameter) -> object:
-    """Return a parameter's default, or its value if it is one of our constants."""
-    default = parameter.default
-    if isinstance(default, griffe.ExprName | griffe.ExprAttribute):
-        with suppress(KeyError):
-            named = function.modules_collection[default.canonical_path]
-            if named.is_attribute and isinstance(named.value, str):
-                return named.value
-    return default
+def _is_private_field(function: griffe.Function, parameter: griffe.Parameter) -> bool:
+    return function.name == "__init__" and parameter.name.startswith("_")
 
 
-def _typed(name: str, annotation: object, default: object) -> str:
-    typed = f"{name}: {annotation}" if annotation else name
-    return typed if default is None else f"{typed} = {default}"
+def _typed(owner: griffe.Object, name: str, annotation: object, default: object) -> str:
+    typed = f"{name}: {_spelled(annotation, owner)}" if annotation else name
+    return typed if default is None else f"{typed} = {_spelled(default, owner)}"
+
+
+def _spelled(code: object, owner: griffe.Object) -> str:
+    """Replace our constants and type aliases, which have no entry, by their values."""
+    if not isinstance(code, griffe.Expr):
+        return str(code)
+    name = code.left if isinstance(code, griffe.ExprSubscript) else code
+    if (named := _constant_or_alias(name, owner)) is not None:
+        value = _spelled(named.value, owner)
+        if isinstance(code, griffe.ExprSubscript):
+            (parameter,) = named.type_parameters
+            return re.sub(rf"\b{parameter.name}\b", _spelled(code.slice, owner), value)
+        return value
+    if isinstance(code, griffe.ExprName | griffe.ExprAttribute):
+        return str(code)
+    return "".join(_spelled(part, owner) for part in code.iterate(flat=False))
+
+
+def _constant_or_alias(
+    code: object, owner: griffe.Object
+) -> griffe.Attribute | griffe.TypeAlias | None:
+    if not isinstance(code, griffe.ExprName | griffe.ExprAttribute):
+        return None
+    try:
+        named = owner.modules_collection[code.canonical_path]
+        named = named.final_target if named.is_alias else named
+    except KeyError, griffe.AliasResolutionError:  # not one of ours
+        return None
+    is_value = isinstance(named, griffe.Attribute | griffe.TypeAlias)
+    is_hidden = named.name not in _ALIASES_WITH_ENTRY
+    return named if is_value and is_hidden and named.parent.is_module else None
 
 
 def _call(head: str, parameters: Iterable[str], tail: str = "") -> str:
@@ -127,7 +164,8 @@ def _call(head: str, parameters: Iterable[str], tail: str = "") -> str:
 def _paragraphs(one: griffe.Object) -> Iterator[str]:
     if one.docstring is None:
         return
-    sections = one.docstring.parse(
+    # First, or the colons of a role would end the type of a section "Returns".
+    sections = griffe.Docstring(_markdown(one.docstring.value), parent=one).parse(
         "google",
         warnings=False,
         returns_multiple_items=False,
@@ -136,11 +174,11 @@ def _paragraphs(one: griffe.Object) -> Iterator[str]:
     for section in sections:
         match section:
             case griffe.DocstringSectionText():
-                yield _markdown(section.value)
+                yield section.value
             case griffe.DocstringSectionAdmonition():
-                yield f"{section.title}: {_markdown(section.value.description)}"
+                yield f"{section.title}: {section.value.description}"
             case griffe.DocstringSectionReturns():
-                yield f"Returns: {_markdown(section.value[0].description)}"
+                yield f"Returns: {section.value[0].description}"
             case griffe.DocstringSectionRaises():
                 yield "Raises:"
                 yield _bullets((e.annotation, e.description) for e in section.value)
@@ -156,8 +194,7 @@ def _paragraphs(one: griffe.Object) -> Iterator[str]:
 
 def _bullets(entries: Iterable[tuple[object, str]]) -> str:
     return "\n".join(
-        f"- `{name}`: {textwrap.indent(_markdown(text), '  ').lstrip()}"
-        for name, text in entries
+        f"- `{name}`: {textwrap.indent(text, '  ').lstrip()}" for name, text in entries
     )
 
 
@@ -167,4 +204,6 @@ def _markdown(text: str) -> str:
 
 
 if __name__ == "__main__":
-    PAGE.write_text(with_entries(PAGE.read_text("utf-8"), load_modules()), "utf-8")
+    loaded = load_modules()
+    for path in PAGES:
+        path.write_text(with_entries(path.read_text("utf-8"), loaded), "utf-8")
