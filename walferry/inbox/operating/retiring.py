@@ -1,7 +1,9 @@
 """Counts and deletes all rows of a consumer, in short transactions.
 
 Each statement takes the next rows in the primary key's order, so its cost depends on
-neither the consumer's size nor the other consumers. The steps need autocommit mode.
+neither the consumer's size nor the other consumers.
+
+The steps need a connection of their own in autocommit mode, closed after any error.
 """
 
 # ruff: noqa: S608 - statements are composed from constants
@@ -10,7 +12,7 @@ import json
 from math import inf
 from typing import Final, NamedTuple
 
-from walferry.connections import Query, Steps
+from walferry.connections import Query, Rows, Steps
 from walferry.inbox import states
 from walferry.inbox.operating import outcomes, pausing, recorded_losses
 from walferry.inbox.tables import BOOKMARKS, FORCE_DURABLE_COMMIT, Tables
@@ -80,9 +82,8 @@ def survey(tables: Tables, consumer: str) -> Steps[Holdings]:
     """Count a consumer's rows, and change nothing."""
     names, ids, last, ages = tables._asdict(), 0, "", []
     while last is not None:
-        [(last, count, age_s)] = yield Query(
-            _COUNT_IDS.format(**names), (consumer, last)
-        )
+        counting = Query(_COUNT_IDS.format(**names), (consumer, last))
+        [(last, count, age_s)] = yield from _in_key_order(counting)
         ids += count
         ages.append(age_s)
     [row] = yield Query(_COUNT_REST.format(**names), _with_prefix(consumer))
@@ -124,7 +125,16 @@ def _delete_each(table: str, key: str, condition: str, consumer: str) -> Steps[N
     """
     last = ""
     while last is not None:
-        [(last, _)] = yield Query(sql, (consumer, last))
+        [(last, _)] = yield from _in_key_order(Query(sql, (consumer, last)))
+
+
+def _in_key_order(query: Query) -> Steps[Rows]:
+    """Run a batch. With stale statistics, each would sort all the remaining rows."""
+    yield Query("BEGIN", has_rows=False)
+    yield Query("SET LOCAL enable_sort = off", has_rows=False)
+    rows = yield query
+    yield Query("COMMIT", has_rows=False)
+    return rows
 
 
 def _with_prefix(consumer: str) -> tuple[str, str]:
