@@ -1,140 +1,137 @@
-"""The loop's promises. Each rule yields how a finished run has broken it."""
+"""The promises about effects, which are checked as a history is played.
+
+The ledger hears of each commit at the moment that Postgres makes it. So it knows which
+effects exist, even if the instance never gets the reply.
+"""
 
 from collections import defaultdict
-from itertools import pairwise
+from typing import NamedTuple
 
-from tests.simulation.consumer.run import STALLED
+from tests.simulation.consumer.kernel import kernel
+from tests.simulation.consumer.outcome import Call
 
-_MAX_WAITING = 1000
-_MAX_BACKOFF_S = 10
-_OUTAGE_S = 60
-_RETRY_PAUSE_S = 4
-_NOTICE_S = 5.01
+_WAIT_FOR_OTHERS_S = 4
 
 
-def violations(run):
-    return [problem for rule in RULES for problem in [*rule(run)][:1]]
+class _Backup(NamedTuple):
+    tables: tuple
+    applied: set[str]
+    discarded: set[str]
 
 
-def everything_is_applied(run):
-    if not run.is_complete():
-        yield f"only {len(run.database.applied)} events were applied"
+class Ledger:
+    """What has become of each event, by its id.
 
+    Attributes:
+        wanted: the events that must be applied in the end, unless they are excused.
+        excused: those that the operator has given up, or has tried to.
+        discarded: those that a command has reported as discarded.
+        lost: those that were applied or stored when a failover lost commits.
+        has_lost_commits: whether that failover has changed any row.
 
-def keys_keep_their_order(run):
-    last_at = {}
-    for message in run.sent:
-        at = run.database.applied.get(message.id, float("inf"))
-        if at < last_at.get(message.key, 0):
-            yield f"{message.id} overtook an event of its key"
-        last_at[message.key] = at
+    """
 
+    def __init__(self, primary):
+        self._primary, self._first_call_at = primary, {}
+        self.calls, self.applied, self.has_lost_commits = [], set(), False
+        self.excused, self.discarded, self.lost = set(), set(), set()
+        events = [one for one in kernel.plan.events if kernel.plan.wants(one)]
+        self.wanted, self._ids_by_key = {one.id for one in events}, defaultdict(list)
+        for event in events:
+            self._ids_by_key[event.key].append(event.id)
 
-def key_has_one_handler_at_a_time(run):
-    free_at = defaultdict(float)
-    for this in run.database.tries:
-        if this.began < free_at[this.key]:
-            yield f"{this.event_id} ran beside another event of its key"
-        free_at[this.key] = this.ended
+    def stored(self):
+        """Return the ids of the stored events, each with whether it is parked."""
+        query = "SELECT event_id, is_parked FROM walferry_inbox_failed ORDER BY 1"
+        return dict(self._primary.postgres.ask(query))
 
+    def missing(self):
+        return sorted(self.wanted - self.applied - self.excused)
 
-def commit_precedes_acknowledgement(run):
-    for name, at in run.broker.acknowledged.items():
-        if run.database.committed.get(name, float("inf")) > at:
-            yield f"{name} was acknowledged before its commit"
+    def begin_call(self, connection, event, *, is_retry):
+        """Add a handler's effect to its transaction."""
+        if event.id not in self.wanted:
+            kernel.fail("a handler gets an event that it should not", event.id)
+        if not connection.is_broken:
+            self._require_key_alone(connection, event)
+        instance = connection.process.name
+        overtaken = self._overtaken_by(event, connection.effects)
+        call = Call(event, instance, is_retry, overtaken, kernel.now)
+        self._first_call_at.setdefault(instance, kernel.now)
+        self.calls.append(call)
+        connection.effects.append(call)
+        return call
 
+    def _require_key_alone(self, connection, event):
+        # A handler whose connection is broken may still run, but can have no effect.
+        calls = [
+            call
+            for other in self._primary.connections
+            if other is not connection and not other.is_broken
+            for call in other.effects
+        ]
+        for call in calls:
+            if call.event.key == event.key and not self._is_parked_by_another(call):
+                kernel.fail("two handlers of a key", call.event.id, event.id)
 
-def backlog_stays_in_the_broker(run):
-    # Beyond the limit: those that run, one request, and a keep-alive's message.
-    if run.broker.most_unfinished > _MAX_WAITING + 3 * run.scenario.concurrency + 1:
-        yield f"{run.broker.most_unfinished} messages were held at once"
+    def _is_parked_by_another(self, call):
+        """The manual's exception for ``park_key=False``.
 
+        Two instances have received an event. One parks it and goes on with its key,
+        while the other's first try still runs.
+        """
+        is_exempt = not (kernel.plan.park_key or call.is_retry)
+        return is_exempt and self.stored().get(call.event.id)
 
-def broker_is_kept_alive(run):
-    scenario = run.scenario
-    # Without concurrency, the handler runs in the loop.
-    handler_s = 1.5 * max(scenario.work_s, scenario.retry_s * bool(scenario.parked))
-    limit_s = 1 + handler_s * (scenario.concurrency == 1)
-    for earlier, later in pairwise(run.broker.contacts):
-        if later - earlier > limit_s:
-            yield f"the broker heard nothing for {later - earlier:.1f} s"
+    def _overtaken_by(self, event, batch):
+        ids = self._ids_by_key[event.key]
+        earlier = {*ids[: ids.index(event.id)]} if event.id in ids else set()
+        earlier -= self.applied | self.excused | {call.event.id for call in batch}
+        if earlier and not kernel.plan.park_key:
+            earlier -= {name for name, is_parked in self.stored().items() if is_parked}
+        return sorted(earlier)
 
+    def check_commit(self, effects):
+        for call in effects:
+            name = call.event.id
+            if name in self.applied:
+                kernel.fail("applied twice", name)
+            if name in self.discarded:
+                kernel.fail("applied although discarded", name)
+            if call.overtaken:
+                kernel.fail("out of order", name, "before", call.overtaken)
+            if self._is_too_soon_after_failover(call):
+                kernel.fail("leaves the other instances no time to report a loss", name)
+            self.applied.add(name)
 
-def backoff_grows(run):
-    scenario = run.scenario
-    # A new copy, tries that we miss, or a longer wait.
-    if scenario.rebalances or scenario.outage_s or scenario.pause_s:
-        return
-    times = _stalled_tries(run, are_retries=False)
-    for number, (earlier, later) in enumerate(pairwise(times)):
-        wait_s = min(2**number, _MAX_BACKOFF_S)
-        latest_s = wait_s + 1 + 1.5 * max(scenario.work_s, scenario.retry_s)
-        if not wait_s / 2 <= later - earlier <= latest_s:
-            yield f"wait {number + 1} took {later - earlier:.1f} s"
+    def _is_too_soon_after_failover(self, call):
+        """Except on Kafka, only the instance whose commits are lost can tell."""
+        primary = self._primary
+        knew_old_server = self._first_call_at[call.instance] < primary.started_at
+        is_soon = call.began < primary.down_until + _WAIT_FOR_OTHERS_S
+        return kernel.plan.broker != "kafka" and knew_old_server and is_soon
 
+    def check_acknowledgement(self, event):
+        name = event.id
+        kernel.note("acknowledges", name)
+        is_settled = any(name in one for one in (self.applied, self.excused, self.lost))
+        if name in self.wanted and not is_settled and name not in self.stored():
+            kernel.fail("acknowledged before its commit", name)
 
-def retry_pauses_after_a_transient_error(run):
-    for earlier, later in pairwise(_stalled_tries(run, are_retries=True)):
-        if later - earlier < _RETRY_PAUSE_S:
-            yield f"a retry followed a transient error after {later - earlier:.1f} s"
+    def note_discarded(self, ids):
+        if applied := self.applied & ids:
+            kernel.fail("applied although discarded", *sorted(applied))
+        self.discarded |= ids
 
+    def back_up(self):
+        tables = self._primary.postgres.back_up()
+        return _Backup(tables, self.applied.copy(), self.discarded.copy())
 
-def _stalled_tries(run, *, are_retries):
-    return [
-        this.began
-        for this in run.database.tries
-        if (this.event_id, this.is_retry) == (STALLED, are_retries)
-        and this.began < run.scenario.stall_s
-    ]
-
-
-def lasting_stall_shows(run):
-    # It starts again with the last rebalance, within 20 s, or only after a pause.
-    scenario = run.scenario
-    pause_ends = scenario.pause_s and scenario.pause_at + scenario.pause_s
-    since = _OUTAGE_S + 5 + max(20 * bool(scenario.rebalances), pause_ends)
-    for at, state, _ in run.samples:
-        if since < at < run.scenario.stall_s and state != "waiting":
-            yield f"the state was {state} after a stall of {at:.0f} s"
-
-
-def retries_leave_workers_for_new_messages(run):
-    scenario = run.scenario
-    if scenario.per_s or scenario.concurrency == 1:  # at times, nothing new waits
-        return
-    until = max((at for at, _, backlog in run.samples if backlog), default=0)
-    changes = sorted(
-        change
-        for this in run.database.tries
-        if this.is_retry and this.began < until
-        for change in [(this.began, 1), (this.ended, -1)]
-    )
-    running = 0
-    for at, change in changes:
-        running += change
-        is_paused = any(state == "paused" for _, state, _ in run.samples)
-        if 2 * running > scenario.concurrency and not is_paused:
-            yield f"{running} retries ran at {at:.0f} s, beside a backlog"
-
-
-def no_handler_starts_in_a_pause(run):
-    scenario = run.scenario
-    since = scenario.pause_at and scenario.pause_at + _NOTICE_S
-    for this in run.database.tries:
-        if since <= this.began < scenario.pause_at + scenario.pause_s:
-            yield f"{this.event_id} was tried at {this.began:.1f} s"
-
-
-RULES = (
-    everything_is_applied,
-    keys_keep_their_order,
-    key_has_one_handler_at_a_time,
-    commit_precedes_acknowledgement,
-    backlog_stays_in_the_broker,
-    broker_is_kept_alive,
-    backoff_grows,
-    retry_pauses_after_a_transient_error,
-    lasting_stall_shows,
-    retries_leave_workers_for_new_messages,
-    no_handler_starts_in_a_pause,
-)
+    def restore(self, backup):
+        """Return to a backup, together with the database."""
+        postgres = self._primary.postgres
+        self.has_lost_commits = postgres.back_up() != backup.tables
+        self.lost = (self.applied - backup.applied) | self.stored().keys()
+        kernel.note("the failover loses", sorted(self.applied - backup.applied))
+        self.applied, self.discarded = backup.applied, backup.discarded
+        postgres.restore(backup.tables)
