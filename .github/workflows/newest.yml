@@ -1,6 +1,7 @@
 # Users install the newest dependencies, not those of constraints.txt. `beyond-bounds` also
 # tries the releases that pyproject.toml excludes, to show what raising a bound would break.
-name: newest dependencies
+# The consumer's simulation runs here too, because new seeds can fail without a change.
+name: weekly
 
 on:
   schedule:
@@ -34,5 +35,19 @@ jobs:
         with:
           go-version-file: examples/consumers/go/go.mod
           cache: false
-      - run: sh tests/servers/toolchain.sh >>"$GITHUB_PATH"
+      - name: Fetch gcc for C23, cargo and npm from conda-forge
+        run: sh tests/servers/toolchain.sh >>"$GITHUB_PATH"
       - run: make test-all SHARD=${{ matrix.shard }}
+
+  simulation:
+    name: An hour of the consumer's simulation
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@6d4fd22b20465ccc0f7354476588e8df7c9ca0e0 # v7.1.0
+        with:
+          python-version-file: .python-version
+      - run: make simulate ARGS="--minutes 60"
