@@ -14,7 +14,7 @@ KNOWN = {
     "a retry stalls": Load(per_s=10, stall_s=40, is_stall_stored=True),
     "slow retries": Load(events=600, parked=40, retry_s=10),
     "one slow key": Load(concurrency=2, events=1200, keys=1, work_s=1),
-    "one quick key": Load(concurrency=2, events=1100, keys=1, work_s=0.002),
+    "one quick key": Load(concurrency=2, events=1150, keys=1, work_s=0.02),
     "outage": Load(outage_s=80, failing=0.1, rebalances=2, is_async=True),
     "starts paused": Load(concurrency=1, parked=5, pause_s=30),
     "pause ends in an outage": Load(per_s=5, outage_s=60, pause_at=1, pause_s=20),
