@@ -70,9 +70,14 @@ class Ledger:
             if other is not connection and not other.is_broken
             for call in other.effects
         ]
+        # An event whose loss was accepted has no place in its key's order any more. An
+        # instance that still has it in memory can apply it beside a later one.
+        given_up = self.excused & self.lost
         for call in calls:
-            if call.event.key == event.key and not self._is_parked_by_another(call):
-                kernel.fail("two handlers of a key", call.event.id, event.id)
+            ids = call.event.id, event.id
+            is_rival = call.event.key == event.key and given_up.isdisjoint(ids)
+            if is_rival and not self._is_parked_by_another(call):
+                kernel.fail("two handlers of a key", *ids)
 
     def _is_parked_by_another(self, call):
         """The manual's exception for ``park_key=False``.
