@@ -170,8 +170,7 @@ class Applier:
         now = self._finished_at = time.monotonic()
         self._read_only.note_success()
         self._scheduler.end(jobs, len(results))
-        ids = (str(job.arrival.event_id) for job in jobs)
-        self._continuity.note(server, zip(ids, results, strict=False))
+        self._continuity.note(server, map(_as_committed, jobs, results))
         for job, result in zip(jobs, results, strict=False):
             if keeper := self._receiver.bookkeeper:
                 keeper.note_try(job.message)
@@ -194,3 +193,12 @@ class Applier:
     def _drop_revoked(self) -> None:
         is_unfinished = self._receiver.is_unfinished
         self._scheduler.keep_only(lambda job: is_unfinished(job.message))
+
+
+def _as_committed(job: Job, result: Result) -> tuple[str, Result]:
+    """Take a duplicate for our own commit if the reply to that may have been lost.
+
+    It may also be another instance's, so like a stored event, it can have any time.
+    """
+    may_be_own = result == "duplicate" and job.was_interrupted
+    return str(job.arrival.event_id), "waiting" if may_be_own else result

@@ -38,13 +38,20 @@ class Stall:
 
 @dataclass(slots=True, eq=False)
 class Job:
-    """A message that is not finished. ``number`` is its place in the broker's order."""
+    """A message that is not finished.
+
+    Attributes:
+        number: its place in the broker's order.
+        was_interrupted: whether a try has ended without a result.
+
+    """
 
     number: int
     message: Message  # as the receiver knows it
     arrival: Arrival
     key: object
     source: str
+    was_interrupted: bool = False
 
 
 class Scheduler:
@@ -120,6 +127,8 @@ class Scheduler:
         if finished:
             self.stalls.pop(jobs[0], None)
         if rest := jobs[finished:]:
+            for job in rest:
+                job.was_interrupted = True
             self._replace([*rest, *self._unstarted()])
         elif queue := self._queues[key]:
             self._offer(queue[0])
