@@ -2,7 +2,8 @@
 
 import sys
 
-from walferry_base.errors import hiding_problem, remedy_for_missing
+from walferry_base.errors import remedy_for_missing
+from walferry_base.shadowing import hiding_problem
 
 if _problem := hiding_problem("slots"):
     sys.stderr.write(f"cdc: {_problem}\n")

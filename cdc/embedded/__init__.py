@@ -1,6 +1,7 @@
 """Runs the relay inside an application. Start at ``relay``."""
 
-from walferry_base.errors import hiding_problem, remedy_for_missing
+from walferry_base.errors import remedy_for_missing
+from walferry_base.shadowing import hiding_problem
 
 if _problem := hiding_problem("slots"):
     raise ImportError(_problem, name="slots")
