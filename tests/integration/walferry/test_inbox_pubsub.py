@@ -483,3 +483,27 @@ async def test_call_that_cannot_work_is_rejected_before_any_request(shop):
         for remedy, source in mistakes:
             with pytest.raises(UsageError, match=remedy):
                 await asyncio.to_thread(shop.inbox.run, source, pool, apply)
+
+
+@pytest.mark.usefixtures("soon_stuck")
+async def test_consumer_that_hangs_in_a_retry_keeps_the_next_event_of_its_key(shop):
+    """Another instance would wait for the lock on the stored event, and stop too."""
+    queue = shop.subscribe(ack_deadline_seconds=10)
+    tries, may_end = [], threading.Event()
+    queue.send("a1")
+
+    def handler(connection, event):
+        tries.append(event.id)
+        if len(tries) == 1:
+            raise KeyError(event.id)
+        may_end.wait(120)
+        return apply(connection, event)
+
+    async with shop.running(handler):
+        try:
+            await eventually(lambda: tries == ["a1", "a1"], 60)
+            queue.send("a2")
+            await eventually(lambda: len(shop.requests.delivered()) == 2)
+            await eventually(lambda: shop.requests.renewals().count({"a2"}) > 1, 20)
+        finally:
+            may_end.set()

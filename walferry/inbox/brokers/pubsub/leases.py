@@ -316,7 +316,9 @@ class Leases:
             # If an ack keeps failing, a redelivery is the way out.
             finished = {*_finished_in_order(self._held)}
             leases = [one for one in self._held if one not in finished]
-            if monotonic() >= self._stuck_at:
+            # If none has started, a stored event's retry may hang, and lock any key.
+            has_started = any(one.is_started and not one.is_finished for one in leases)
+            if has_started and monotonic() >= self._stuck_at:
                 leases = _of_started_keys(leases)
         started = monotonic()
         self._set_deadline(leases, self._deadline_s)
