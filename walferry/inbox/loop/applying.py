@@ -170,7 +170,7 @@ class Applier:
         now = self._finished_at = time.monotonic()
         self._read_only.note_success()
         self._scheduler.end(jobs, len(results))
-        self._continuity.note(server, map(_as_committed, jobs, results))
+        self._continuity.note(server, map(_as_committed, jobs, results, strict=False))
         for job, result in zip(jobs, results, strict=False):
             if keeper := self._receiver.bookkeeper:
                 keeper.note_try(job.message)
