@@ -63,8 +63,12 @@ async def require_subscription(client: Client, topic: str) -> None:
                     return
         except Denied:  # it may belong to another project
             return
-    with suppress(RateLimited):  # this only tells which of the two is missing
+    try:  # this only tells which of the two is missing
         await client.call("GetTopic", topic=topic)
+    except Missing:
+        raise
+    except SinkUnavailable as exc:
+        raise NoSubscription(topic) from exc
     raise NoSubscription(topic)
 
 

@@ -181,15 +181,16 @@ async def test_an_exhausted_quota_for_lookups_stops_only_a_topic_without_an_answ
     assert (await known.ids(), await unknown.ids()) == (ids(events), [])
 
 
+@pytest.mark.parametrize("next_answer", ["RESOURCE_EXHAUSTED", "UNAVAILABLE"])
 async def test_an_empty_list_of_subscriptions_outlasts_an_exhausted_quota(
-    pubsub, gateway, reader, new_reader, topic, monkeypatch
+    pubsub, gateway, new_reader, topic, monkeypatch, next_answer
 ):
     monkeypatch.setattr(subscriptions, "RECHECK_S", 0)
-    waiting = event()
+    reader, waiting = new_reader(topic), event()
 
     async with pubsub_sink(topic) as sink:
         await deliver(sink, event())
-        gateway.reject = exhausted_except("ListTopicSubscriptions")
+        gateway.reject = lambda method, _request: method == "GetTopic" and next_answer
         with pubsub.subscriber() as subscriber:
             subscriber.delete_subscription(subscription=reader.path)
         delivery = await sink.publish(batch_of([waiting]))
