@@ -7,11 +7,12 @@ A mask may sit in a type alias, a custom type, a ``TypedDict`` or the class's se
 All of them end up in pydantic's core schema, so that is searched, not the annotations.
 """
 
+import re
 import sys
 from collections.abc import Mapping
-from dataclasses import is_dataclass
+from dataclasses import fields, is_dataclass
 from functools import lru_cache
-from typing import Any, Final
+from typing import Any, Final, get_args
 
 # The keys under which a schema holds the schemas of what is dumped with it.
 _PARTS: Final = (
@@ -19,6 +20,7 @@ _PARTS: Final = (
     *("lax_schema", "strict_schema", "json_schema", "python_schema"),
     *("fields", "choices", "steps", "serialization"),
 )
+_MARK_IN_TEXT: Final = re.compile(r"\bexclude(?:_if)? *=|(?:Plain|Wrap)Serializer\(")
 
 
 @lru_cache(maxsize=1024)
@@ -30,13 +32,29 @@ def hiding_adapter(kind: type) -> Any:
         adapter = pydantic.TypeAdapter(kind)
         adapter.rebuild()
     except Exception as error:  # a standard dataclass may have any annotations
-        if any(map(hiding_adapter, filter(is_dataclass, kind.__bases__))):
+        parts = [part for one in fields(kind) for part in (one.type, one.default)]
+        parts += [one for one in vars(kind).values() if not isinstance(one, str)]
+        bases = filter(is_dataclass, kind.__bases__)
+        if any(map(_is_marked, parts)) or any(map(hiding_adapter, bases)):
             raise ValueError(
-                f"{kind.__name__} inherits a hidden field, but pydantic cannot dump it:"
-                f" {error}"
+                f"{kind.__name__} has a hidden field, but pydantic cannot dump it:"
+                f" {error}. Pass a dictionary of only the fields that you need"
             ) from error
         return None
     return adapter if _hides(adapter.core_schema, kind) else None
+
+
+def _is_marked(part: Any) -> bool:
+    """Return whether an annotation, default or method has pydantic hide a value."""
+    pydantic = sys.modules["pydantic"]
+    if isinstance(part, pydantic.fields.FieldInfo):
+        return bool(part.exclude or getattr(part, "exclude_if", None))
+    if isinstance(part, str):  # an annotation that cannot be evaluated
+        return _MARK_IN_TEXT.search(part) is not None
+    if "Serializer" in type(getattr(part, "decorator_info", None)).__name__:
+        return True
+    masks = pydantic.PlainSerializer, pydantic.WrapSerializer
+    return isinstance(part, masks) or any(map(_is_marked, get_args(part)))
 
 
 def _hides(root: Mapping[str, Any], kind: type) -> bool:

@@ -204,3 +204,29 @@ def test_subclass_that_pydantic_cannot_dump_is_rejected():
 
     with pytest.raises(UsageError, match="hidden field"):
         dumped(made("ada", SECRET, 1))
+
+
+@pytest.mark.parametrize(
+    "secret",
+    [
+        ("secret", str, pydantic.Field(exclude=True)),
+        ("secret", Annotated[str, pydantic.Field(exclude=True)]),
+        ("secret", Annotated[str, pydantic.PlainSerializer(len)] | None),
+        ("secret", "Annotated[str, Field(exclude=True)]"),
+    ],
+)
+@pytest.mark.parametrize("other", ["OnlyForTypeCheckers", type("Code", (str,), {})])
+def test_hiding_class_that_pydantic_cannot_dump_is_rejected(other, secret):
+    made = make_dataclass("Made", [("a", other), secret])
+
+    with pytest.raises(UsageError, match="hidden field"):
+        dumped(made("a", SECRET))
+
+
+def test_masking_class_that_pydantic_cannot_dump_is_rejected():
+    mask = pydantic.field_serializer("secret")(lambda _self, _value: "***")
+    members = [("a", "OnlyForTypeCheckers"), ("secret", str)]
+    made = make_dataclass("Made", members, namespace={"mask": mask})
+
+    with pytest.raises(UsageError, match="hidden field"):
+        dumped(made("a", SECRET))
