@@ -5,6 +5,7 @@ on another engine than its change would be stored even if the change then fails.
 """
 
 from collections.abc import Callable
+from functools import partial
 from itertools import chain
 from typing import Any, Final
 
@@ -60,10 +61,12 @@ def require_changes_on(connection: Any, session: Any, besides: Any = ()) -> None
     deleted = private(session, "_deleted", "SQLAlchemy")
     modified = private(session.identity_map, "_modified", "SQLAlchemy")
     has_others = False
-    for state in chain(new, deleted, modified):
+    for state in chain(modified, deleted, new):
         if issubclass(state.class_, besides):
             continue
-        bind = as_in_flush(session, session.get_bind, state.mapper)
+        # A sharded session chooses by the object, as its flush does.
+        by = {"instance": state.obj()} if session.connection_callable else {}
+        bind = as_in_flush(session, partial(session.get_bind, state.mapper, **by))
         if bind.engine is connection.engine:
             return
         has_others |= (

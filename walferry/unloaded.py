@@ -12,14 +12,19 @@ import sys
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import fields, is_dataclass
+from datetime import date, datetime
+from decimal import Decimal
 from functools import lru_cache
 from types import NoneType
 from typing import Any, Final
+from uuid import UUID
 
 from walferry.engines import as_in_flush
 from walferry.outdated import outdated_columns
 
-_SCALARS: Final = frozenset({str, int, float, bool, NoneType})
+_SCALARS: Final = frozenset(
+    {str, int, float, bool, NoneType, UUID, Decimal, date, datetime}
+)
 
 
 def load_nested(model: object) -> None:

@@ -17,6 +17,7 @@ from sqlalchemy.ext.asyncio import (
     async_sessionmaker,
     create_async_engine,
 )
+from sqlalchemy.ext.horizontal_shard import ShardedSession
 from sqlalchemy.orm import (
     DeclarativeBase,
     Mapped,
@@ -277,3 +278,22 @@ def test_cancellation_cannot_commit_without_its_change(engines, observer):
             connection.commit()
 
     assert observer.execute(WRITES).fetchone() == (0, 0)
+
+
+def test_sharded_session_with_a_default_shard(engines, observer):
+    class WithDefault(ShardedSession):
+        def get_bind(self, mapper=None, *, shard_id=None, **options):
+            shard_id = shard_id if mapper else "even"
+            return super().get_bind(mapper, shard_id=shard_id, **options)
+
+    with WithDefault(
+        shards=dict(zip(("even", "odd"), engines.sync, strict=True)),
+        shard_chooser=lambda _mapper, order, **_: "odd" if order.id % 2 else "even",
+        identity_chooser=lambda *_, **__: ["even", "odd"],
+        execute_chooser=lambda _context: ["even", "odd"],
+    ) as session:
+        session.add(Order(2, 1))
+        emit(session, *EVENT)
+        session.commit()
+
+    assert observer.execute(WRITES).fetchone() == (2, 1)
