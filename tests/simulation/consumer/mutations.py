@@ -61,6 +61,10 @@ def _failures(plan):
     return plan.has_trouble("fails", "permanent")
 
 
+def _parks_at_once(plan):
+    return plan.inbox["attempts"] == 1
+
+
 def _concurrency(plan):
     return plan.has_option("concurrency")
 
@@ -98,7 +102,7 @@ MUTATIONS = {
         "stored/queries.py",
         "return has_row and (yield from count)",
         "return (yield from count)",
-        (_loss_at(Step.RETRY), _failures),
+        (_loss_at(Step.RETRY), _failures, _parks_at_once),
     ),
     "early-looks-settle": Mutation(
         "loop/continuity.py",
@@ -199,6 +203,18 @@ MUTATIONS = {
         "self._scheduler.end(jobs, len(results))",
         "self._scheduler.end(jobs, len(jobs))",
         (_batches,),
+    ),
+    "replays-are-undated": Mutation(
+        "processing/start.py",
+        ' or message.header("cdc.created")',
+        "",
+        (lambda plan: plan.since is not None and plan.has_fault("resend"),),
+    ),
+    "new-name-accepted": Mutation(
+        "brokers/takeover.py",
+        "raise UsageError(text)",
+        "pass",
+        (lambda plan: plan.broker == "redis" and plan.has_fault("rename"), _failures),
     ),
 }
 
