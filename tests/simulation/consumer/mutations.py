@@ -154,6 +154,14 @@ MUTATIONS = {
         "        if False:\n",
         (_loss_at(Step.COMMITTED, lag_s=5), _concurrency, _not_kafka),
     ),
+    # Few histories lose only a commit whose reply was lost before.
+    "unanswered-commit-forgotten": Mutation(
+        "loop/scheduler.py",
+        "job.was_interrupted = True",
+        "pass",
+        test="tests/integration/walferry/test_inbox_lost_commit_reply.py"
+        "::test_loss_is_noticed_although_the_next_try_found_a_duplicate",
+    ),
     "no-seek-back": Mutation(
         "brokers/kafka/bookkeeper.py",
         "            self._client.return_to(partition, offset)\n",

@@ -6,7 +6,7 @@ from tests.simulation.consumer.mutations import MUTATIONS, notice
 from tests.simulation.consumer.seeds import plan_of
 
 pytestmark = pytest.mark.postgres
-QUICKLY_NOTICED = "no-stamp"
+QUICKLY_NOTICED = "no-settling"
 
 
 @pytest.mark.parametrize("first", range(0, 120, 20))
