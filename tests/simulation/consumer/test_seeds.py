@@ -9,7 +9,7 @@ pytestmark = pytest.mark.postgres
 QUICKLY_NOTICED = "no-settling"
 
 
-@pytest.mark.parametrize("first", range(0, 120, 20))
+@pytest.mark.parametrize("first", range(0, 160, 20))
 def test_twenty_seeds_keep_the_rules(play, first):
     outcomes = [play(plan_of(seed)) for seed in range(first, first + 20)]
 

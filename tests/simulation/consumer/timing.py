@@ -68,8 +68,9 @@ def retry_pauses_after_a_transient_error(outcome, load):
 
 
 def lasting_stall_shows(outcome, load):
-    # The stall begins anew after a rebalance, and after a pause.
-    faults = [one for one in outcome.plan.faults if one.kind != "no_database"]
+    # The stall begins anew after a pause, and after a rebalance. The new copy of the
+    # message gets its first try only once an outage is over.
+    faults = outcome.plan.faults if load.rebalances or load.pause_s else []
     began = max((fault.at + fault.seconds for fault in faults), default=0)
     since = began + _STALL_SHOWS_AFTER_S + 5 + _longest_handler_s(load)
     for sample in outcome.samples:
