@@ -52,17 +52,17 @@ class Ledger:
         """Add a handler's effect to its transaction."""
         if event.id not in self.wanted:
             kernel.fail("a handler gets an event that it should not", event.id)
-        if not connection.is_broken:
-            self._require_key_alone(connection, event)
         instance = connection.process.name
         overtaken = self._overtaken_by(event, connection.effects)
         call = Call(event, instance, is_retry, overtaken, kernel.now)
+        if not connection.is_broken:
+            self._require_key_alone(connection, call)
         self._first_call_at.setdefault(instance, kernel.now)
         self.calls.append(call)
         connection.effects.append(call)
         return call
 
-    def _require_key_alone(self, connection, event):
+    def _require_key_alone(self, connection, new):
         # A handler whose connection is broken may still run, but can have no effect.
         calls = [
             call
@@ -74,16 +74,16 @@ class Ledger:
         # instance that still has it in memory can apply it beside a later one.
         given_up = self.excused & self.lost
         for call in calls:
-            ids = call.event.id, event.id
-            is_rival = call.event.key == event.key and given_up.isdisjoint(ids)
-            if is_rival and not self._is_parked_by_another(call):
+            ids = call.event.id, new.event.id
+            is_rival = call.event.key == new.event.key and given_up.isdisjoint(ids)
+            if is_rival and not any(map(self._is_parked_by_another, (call, new))):
                 kernel.fail("two handlers of a key", *ids)
 
     def _is_parked_by_another(self, call):
         """The manual's exception for ``park_key=False``.
 
         Two instances have received an event. One parks it and goes on with its key,
-        while the other's first try still runs.
+        while the other's first try still runs, or still waits for the event's id.
         """
         is_exempt = not (kernel.plan.park_key or call.is_retry)
         return is_exempt and self.stored().get(call.event.id)
