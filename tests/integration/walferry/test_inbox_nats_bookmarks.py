@@ -24,12 +24,14 @@ from tests.services.lost_commits import (
 from tests.services.queues import Nats, consuming
 from tests.waiting import eventually
 from walferry import Inbox
+from walferry.inbox.loop import continuity
 from walferry.inbox.operating.pausing import PAUSED_UNTIL
 
 pytestmark = [pytest.mark.postgres, pytest.mark.nats]
 slow = pytest.mark.slow
 ACCEPT = "rewind", "billing", "--accept-loss"
 LABEL = "walferry.bookmark"
+COUNTED_TWICE = "SELECT max(epoch) >= 2 FROM walferry_inbox_offsets"
 
 
 class Shop:
@@ -114,6 +116,28 @@ async def test_restart_after_a_restore_waits_for_the_manuals_remedy(shop, is_asy
     await operate(shop.database, *ACCEPT)
     async with shop.running():
         await has_effects(shop.database, "a1", "a2", "a3")
+
+
+async def test_standby_sees_a_recorded_loss_as_it_takes_over(shop, monkeypatch):
+    """The first instance has moved the bookmark on, so only its record tells."""
+    monkeypatch.setattr(continuity, "_LOOK_EVERY_S", 3600)
+    await shop.start_and_bill()
+    await back_up(shop.database)
+
+    async with AsyncExitStack() as stack:
+        async with shop.running() as first:
+            await shop.bill()
+            await eventually(lambda: shop.config()["metadata"][LABEL].endswith(" 2"))
+            await restore(shop.database)
+            standby = await stack.enter_async_context(shop.running())
+            await eventually(lambda: standby.status().state == "standing_by", 60)
+            shop.send()
+            await waits_for_operator(first)
+            await eventually(lambda: shop.database.value(COUNTED_TWICE), 60)
+        await eventually(lambda: standby.status().state != "standing_by", 60)
+        await waits_for_operator(standby)
+
+    assert await shop.database.value(EFFECTS) == ["a1"]
 
 
 @slow

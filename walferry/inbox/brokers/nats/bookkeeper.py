@@ -77,6 +77,9 @@ class Bookkeeper(Keeper):
         elif not self._has_warned:
             self._has_warned = True
             _log.warning(NO_BOOKMARKS, store.consumer, store.tables.offsets)
+        # The predecessor may have moved the bookmark past a loss that it has recorded.
+        if series is not self._compared and not loss:
+            loss = yield from recorded_losses.read(store)
 
         def report() -> None:
             series.bookmarked = Bookmarked(label, progress)
