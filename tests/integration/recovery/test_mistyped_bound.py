@@ -36,7 +36,7 @@ async def test_hint_for_an_unknown_age_shows_ages_that_work(source_of, tmp_path)
     await relay.succeeds("init", "--yes")
     await relay.run_once(1)
 
-    refusal = await relay.output("replay", "--since", "1w", "--yes", code=2)
+    refusal = await relay.output("replay", "--since", "1y", "--yes", code=2)
 
     ages = re.findall(r"\b\d+[smhd]\b", refusal)
     assert "7d" in ages

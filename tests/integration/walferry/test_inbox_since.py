@@ -77,6 +77,12 @@ async def test_old_events_are_skipped_also_when_they_are_replayed(
         report = await ask(relay, "trace", event_id)
         return report["events"][0]["state"] == "published"
 
+    async def audit_once_delivered():
+        """The stored position, by which the audit judges, lags behind the sink."""
+        options = "--inbox", database.dsn, "--consumer", "fraud", "--grace", "0s"
+        report = await ask(relay, "audit", *options)
+        return "undelivered" not in counted(report) and report
+
     async with AsyncExitStack() as stack:
         server = await stack.enter_async_context(SharedServer(BROKERS[name]))
         broker = await stack.enter_async_context(server.kind())
@@ -101,8 +107,7 @@ async def test_old_events_are_skipped_also_when_they_are_replayed(
             await relay.succeeds("replay", "--since", "1h", "--yes")
             new.append(await emit())  # behind the replay, as all have one key
             await eventually(lambda: new[-1] in checked, 120)
-        options = "--inbox", database.dsn, "--consumer", "fraud", "--grace", "0s"
-        audit = await ask(relay, "audit", *options)
+        audit = await eventually(audit_once_delivered, 120)
 
     assert checked == new
     assert inbox.status().skipped >= 2 * len(old)
